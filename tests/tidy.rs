@@ -88,8 +88,7 @@ const LOCKS: &[Exception] = &[
     ("kit/web/clients.rs", 4, "the open connections and their tasks, so that any thread can close one to make room"),
     ("kit/web/refusals.rs", 2, "counts refused requests by a text that is not known in advance"),
     // The store, and the handles through which requests use an actor's state.
-    ("store/storage/pieces.rs", 2, "checkpoints and rewrites take turns at changing the files; commits and reads take no lock"),
-    ("store/storage/fjall.rs", 2, "a stop may save the key index while the snapshotter does"),
+    ("store/storage/pieces.rs", 2, "refuses a second thread that writes files; nobody waits for this lock"),
     ("store/auth/login.rs", 3, "counts the waiting passwords by source and user, so that a login can be refused at once"),
     ("control/accounts/owners.rs", 1, "a new connection or token must get its owner at once"),
     // The tasks of the peer actors and of the peer port.
@@ -344,6 +343,7 @@ const CORES: &[&str] = &[
     "src/replica/backup",
     "src/control/backup",
     "src/store/watch",
+    "src/store/writer",
     "src/replica/raft",
     "src/store/lease",
     "src/store/cluster",
@@ -388,7 +388,7 @@ fn cores_depend_only_on_their_arguments() {
         "membership/recovery_file.rs",
         "bbolt/reader.rs",
         "snapshot/environment.rs",
-        "snapshot/checkpoints.rs",
+        "writer/environment.rs",
         "snapshot/transfer.rs",
         "auth/signature.rs", // some signatures contain random numbers
     ];

@@ -146,7 +146,7 @@ fn measure_reopen(results: &mut Results, path: &Path, settings: &storage::Option
     store.commit(WriteBatch { deleted_rows, ..WriteBatch::default() }).expect("commit");
     store.checkpoint().expect("sync");
     let start = Instant::now();
-    while store.free_space(Threshold::Normal, || ()).expect("rewrite") {}
+    while store.free_space(Threshold::Normal).expect("rewrite") {}
     results.add("freeing half of the rows", millis(start.elapsed()), "ms");
     results.add("disk afterwards", store.disk_bytes() as f64 / MIB, "MiB");
 }

@@ -183,6 +183,12 @@ pub enum Bug {
     EmptyClusterServes,
     /// A restart undoes `member remove` and `member leave`.
     RemovedMemberRejoins,
+    /// A partial manifest leaves out the rows that were deleted from older pieces.
+    ManifestLacksDeadRows,
+    /// A rewrite adds its new piece at the end of the list.
+    RewrittenPieceComesLast,
+    /// A start uses a saved index although a newer revision was compacted.
+    OutdatedIndexIsUsed,
 }
 
 static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();

@@ -1,6 +1,6 @@
 //! The metrics of snapshots, and of connections to other members.
 
-use actd_kit::metrics::{Counter, DISK_TIME_BUCKETS, Gauge, Histogram, Labeled, doubling};
+use actd_kit::metrics::{Counter, Gauge, Histogram, Labeled, doubling};
 
 /// Histogram buckets from 0.1 ms to 3.2768 s.
 const ROUND_TRIP_TIME_BUCKETS: &[f64] = &doubling::<16>(0.0001);
@@ -11,9 +11,6 @@ const SNAPSHOT_TIME_BUCKETS: &[f64] = &doubling::<10>(0.1);
 
 actd_kit::metrics_table! {
     Metrics {
-        store_sync_times: Histogram, "actd_store_sync_duration_seconds",
-            "Time to write a checkpoint of the store, which happens in the background.", DISK_TIME_BUCKETS;
-        store_disk_bytes: Gauge, "actd_store_disk_bytes", "Size of the store's files on disk.";
         downloads_running: Gauge, "etcd_mvcc_db_open_read_transactions",
             "Number of snapshot downloads in progress, each of which keeps old data on disk.";
         download_times: Histogram, "etcd_disk_backend_snapshot_duration_seconds",

@@ -4,7 +4,7 @@
 //! - [`request`] lists what an entry can contain, and how it is encoded.
 //! - [`mvcc`] has the keys with their revisions, [`lease`] the leases, [`auth`] users and roles, [`v2`] the keys of the old API.
 //! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`limits`] has those of operators.
-//! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall.
+//! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files are written.
 //! - [`watch`] sends changes to watchers.
 
 pub mod apply;
@@ -20,5 +20,6 @@ pub mod storage;
 pub mod text;
 pub mod v2;
 pub mod watch;
+pub mod writer;
 
 actd_kit::use_small_limits_in_tests!();

@@ -1,4 +1,4 @@
-//! The metrics of the applier.
+//! The metrics of the applier and the store writer.
 
 use actd_kit::metrics::{APPLY_TIME_BUCKETS, Counter, DISK_TIME_BUCKETS, Gauge, Histogram, MetricFamily, doubling};
 
@@ -40,6 +40,9 @@ actd_kit::metrics_table! {
             "Number of leases revoked, on request or because they expired.";
         store_blocked: MetricFamily, "actd_store_blocked_seconds_total",
             "Time that writes waited for a checkpoint, because the store's memory for changes was full.";
+        store_sync_times: Histogram, "actd_store_sync_duration_seconds",
+            "Time to write a checkpoint of the store, which happens in the background.", DISK_TIME_BUCKETS;
+        store_disk_bytes: Gauge, "actd_store_disk_bytes", "Size of the store's files on disk.";
         store_commit_times: Histogram, "etcd_disk_backend_commit_duration_seconds",
             "Time to commit a batch of changes to the store.", DISK_TIME_BUCKETS;
     }

@@ -75,7 +75,7 @@ fn actors_and_gates_are_shown() {
     let names: Vec<&str> =
         all["actors"].as_array().expect("actors").iter().filter_map(|a| a["name"].as_str()).collect();
     let expected = ["raft", "wal", "apply", "snapshotter", "lease_expirer", "membership", "monitor", "verifier"];
-    for name in expected.into_iter().chain(["rpc-0", "watch_hub-0"]) {
+    for name in expected.into_iter().chain(["store_writer", "rpc-0", "watch_hub-0"]) {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");
@@ -107,7 +107,7 @@ fn every_thread_is_listed_and_has_a_metric() {
             .collect()
     };
     // A new thread sets its name only when it first runs.
-    let expected = ["audit-log", "backup-changes", "defragmenter"];
+    let expected = ["audit-log", "backup-changes", "store-writer", "store-rewrite"];
     eventually("the threads have their names", || expected.iter().all(|name| names().contains(*name)));
     let (before, listed) = (names(), get(&server, "/actors")["thread_cpu_seconds"].clone());
     let metrics = common::http_get(server.client_port, "/metrics").expect("a response");

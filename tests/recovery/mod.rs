@@ -2,6 +2,7 @@
 
 mod damaged_data;
 mod deletions;
+mod hanging_store;
 mod imported;
 mod kill;
 mod real_power_loss;

@@ -71,13 +71,18 @@ impl State {
         }
     }
 
-    /// Returns how long a call of a job takes. Only the end of a checkpoint and a new store are slow: elsewhere a job may hold
-    /// a lock, for which the other threads would wait in real time.
+    /// Returns how long a call of a job takes. Only the files of a store are slow. A job may hold the engine's lock meanwhile, so
+    /// a read that takes this lock would hang the run.
     pub fn job_delay(&mut self, call: Call, path: impl Fn() -> Option<String>) -> Option<Duration> {
-        let is_slow = |path: String| path.ends_with("APPLIED") || path.contains(".new/") && call == Call::Sync;
+        let slow_percent = |path: String| match call {
+            _ if path.ends_with("APPLIED") => 50,
+            Call::Sync if path.contains(".new/") => 50,
+            Call::Sync if path.contains("/store/") => 15,
+            _ => 0,
+        };
         let max = Some(self.settings.sync_time_max).filter(|max| !max.is_zero() && call != Call::Read)?;
-        (is_slow(path()?) && self.rng.random_bool(0.5))
-            .then(|| self.up_to(if call == Call::Sync { max } else { 20 * max }))
+        let percent = Some(slow_percent(path()?)).filter(|percent| *percent > 0)?;
+        self.rng.random_ratio(percent, 100).then(|| self.up_to(if call == Call::Sync { max } else { 20 * max }))
     }
 
     /// Returns the delay of each copy of a message.

@@ -16,7 +16,7 @@ use actd_kit::{actor::tuning::ActorState, sim::count_branch};
 use actd_store::{
     mvcc::view::Sizes,
     request::Request,
-    storage::{Bucket, Storage},
+    storage::{Backlog, Bucket, Storage},
 };
 use futures_util::FutureExt;
 
@@ -213,7 +213,8 @@ fn space_that_is_kept(machine: &Machine) -> Option<String> {
     let node = machine.node()?;
     let (view, store, dir) =
         (node.replica.view().load(), node.replica.storage().load(), machine.disk.dir.join("member"));
-    let is_idle = !view.kv.is_cleaning && store.unwritten_bytes() == 0;
+    // A few changes may wait for an hour.
+    let is_idle = !view.kv.is_cleaning && store.backlog() <= Backlog::Small;
     if !is_idle {
         return Some(format!(
             "m{}: {} bytes of changes in memory, or obsolete rows",

@@ -222,10 +222,12 @@ impl Mix {
             ("compaction-sleep-interval", &["0s", "0s", "1ms", "20ms"]),
         ];
         self.flags.extend(flags.map(|(name, values)| (name, one_of(rng, values).to_owned())));
-        let constants: [(_, &[_]); 7] = [
+        let constants: [(_, &[_]); 9] = [
             ("segment_bytes", &[2000, 8000, 32_000]),
             ("piece_bytes", &[2000, 8000, 8 << 20]),
             ("store_memory_bytes", &[1, 64 << 20]),
+            ("checkpoint_wait_secs", &[2, 3600]),
+            ("index_missing_bytes", &[500, 16 << 20]),
             ("cache_bytes", &[0, 32 << 20]),
             ("backlog_bytes", &[1, 300, 3000, 64 << 20, 64 << 20]),
             ("stream_queue_bytes", &[300, 2000, 1 << 20]),

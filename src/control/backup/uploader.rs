@@ -528,16 +528,14 @@ impl StoreState {
         writer.add(&Record::Reset)?;
         let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key).map(|bucket| (bucket, Vec::new()));
         for (bucket, from) in others.chain([(Bucket::Key, Revision::new(self.after + 1, 0).to_row_key(false))]) {
-            let mut added = Ok(());
-            self.rows.scan(bucket, &from, &[], &mut |key, value| {
+            self.rows.try_scan::<Error>(bucket, &from, &[], |key, value| {
                 on_row();
                 // Earlier objects still contain the rows that this member's compactions have deleted.
                 if is_base || bucket != Bucket::Meta || key != FINISHED_COMPACT_KEY {
-                    added = writer.add(&Record::Put(bucket, key, &value));
+                    writer.add(&Record::Put(bucket, key, &value))?;
                 }
-                added.is_ok()
+                Ok(true)
             })?;
-            added?;
         }
         writer.add(&Record::Commit(self.position))
     }

@@ -137,10 +137,8 @@ fn drop_rows(store: &FjallStorage, is_dropped: impl Fn(Revision, &[u8]) -> bool)
 
 /// Visits the key and the record of each row, the oldest first.
 fn for_each_record(store: &FjallStorage, mut visit: impl FnMut(&[u8], KeyValue)) -> anyhow::Result<()> {
-    let mut decoded = Ok(());
-    store.scan(Bucket::Key, &[], &[], &mut |row_key, value| {
-        decoded = KeyValue::decode(value).map(|record| visit(row_key, record));
-        decoded.is_ok()
-    })?;
-    decoded.context("a row is invalid")
+    store.snapshot().try_scan(Bucket::Key, &[], &[], |row_key, value| {
+        visit(row_key, KeyValue::decode(value).context("a row is invalid")?);
+        Ok(true)
+    })
 }

@@ -120,9 +120,15 @@ pub const ACTORS: &[ActorInfo] = &[
         ..HOUSEKEEPING
     },
     ActorInfo {
-        kind: "snapshotter",
-        task: "starts checkpoints of the store, and sends it to clients and to members that are too far behind",
+        kind: "store_writer",
+        task: "writes checkpoints of the store, frees the disk space of deleted rows, and saves the key index",
         reason_against_pause: Some("writes would fill the store's memory, and then stop"),
+        ..HOUSEKEEPING
+    },
+    ActorInfo {
+        kind: "snapshotter",
+        task: "sends the store to clients and to members that are too far behind",
+        reason_against_pause: Some("a member that is far behind could not catch up"),
         ..DEFAULT_INFO
     },
     ActorInfo {
@@ -134,7 +140,6 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..HOUSEKEEPING },
     ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..HOUSEKEEPING },
     ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..HOUSEKEEPING },
-    ActorInfo { kind: "defragmenter", task: "frees the disk space of deleted rows", ..HOUSEKEEPING },
     ActorInfo {
         kind: "timeline",
         task: "lets a quorum confirm which revision belongs to each second",

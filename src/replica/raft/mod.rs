@@ -38,7 +38,7 @@
 //! **Inbox.** The inbox has two lanes. The data lane carries proposals and reads of clients, and log entries of other
 //! members. Each of them holds a permit of a gate, so the lane cannot overflow. The control lane is read first. It
 //! carries messages without log entries, connection failures, and reports of the log writer, the applier and the
-//! snapshotter. Ticks are no messages: raft ticks at the end of a turn, so ticks go on while it is busy or paused. A request
+//! store writer. Ticks are no messages: raft ticks at the end of a turn, so ticks go on while it is busy or paused. A request
 //! whose deadline has passed is rejected at the next tick.
 //!
 //! **Backpressure.** Raft never waits for the log writer or the applier. Both wake raft when their inbox has room
@@ -110,7 +110,7 @@ pub use options::{Options, Recovered};
 use actd_client::pb::raftpb;
 use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
 pub use actd_store::request::{Answer, CommittedEntry, ConfChanged, InstallSnapshot};
-use actd_store::{apply, request::Ticket};
+use actd_store::{apply, request::Ticket, writer::StoreNotice};
 pub use actor::{RaftActor, Wiring, start};
 use bytes::Bytes;
 pub use clock::ClockSettings;
@@ -244,8 +244,17 @@ impl From<apply::ApplyNotice> for Control {
     }
 }
 
-/// Returns a callback with which the log writer or the applier reports to raft. With this callback, the modules `wal`
-/// and `apply` need not depend on the module `raft`.
+impl From<StoreNotice> for Control {
+    fn from(notice: StoreNotice) -> Self {
+        match notice {
+            StoreNotice::Synced(index) => Control::StoreSynced(index),
+            StoreNotice::Idle(index) => Control::StoreIdle(index),
+        }
+    }
+}
+
+/// Returns a callback with which the log writer, the applier or the store writer reports to raft. With this callback, their
+/// modules need not depend on the module `raft`.
 pub fn notifier<N: Into<Control>>(raft: &RaftSender) -> Box<dyn Fn(N) + Send> {
     let raft = raft.clone();
     Box::new(move |notice| _ = raft.control(notice.into()))

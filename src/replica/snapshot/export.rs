@@ -122,12 +122,7 @@ impl Export {
         if bucket == Bucket::Meta {
             return self.meta.iter().try_for_each(|(key, value)| visit(key, value));
         }
-        let mut visited = Ok(());
-        self.rows.scan(bucket, &[], &[], &mut |key, value| {
-            visited = visit(key, &value);
-            visited.is_ok()
-        })?;
-        visited
+        self.rows.try_scan(bucket, &[], &[], |key, value| visit(key, &value).map(|()| true))
     }
 
     fn is_empty(&self, bucket: Bucket) -> Result<bool, storage::Error> {

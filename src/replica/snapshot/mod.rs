@@ -1,11 +1,9 @@
-//! Checkpoints of the store, and the store as a database file in etcd's format.
+//! Transfers of the store, and the store as a database file in etcd's format.
 //!
 //! A database file contains the whole state of a member. Clients download it as a snapshot, and it brings etcd
 //! members up to date.
 //!
 //! * [`actor`] is the snapshotter. It decides when the work of this module runs, with the limits of [`jobs`].
-//! * [`checkpoints`] syncs the store in the background, so that old log entries can be deleted.
-//! * [`saved_index`] saves the key index, so that the next start is fast.
 //! * [`transfer`] sends, receives and installs a store, if a follower is too far behind. [`records`] is its format between actd
 //!   members.
 //! * [`download`] sends the store to a client.
@@ -14,7 +12,6 @@
 
 pub mod actor;
 pub mod bbolt;
-pub mod checkpoints;
 pub(crate) mod checksum;
 pub mod download;
 mod environment;
@@ -25,7 +22,6 @@ pub mod jobs;
 mod records;
 pub mod restore;
 pub mod rewrite;
-pub mod saved_index;
 #[cfg(test)]
 mod tests;
 pub mod transfer;
@@ -33,7 +29,6 @@ pub mod v2_member_tree;
 
 pub use self::{
     actor::{Snapshotter, SnapshotterInbox},
-    checkpoints::Checkpoints,
     environment::start,
     error::Error,
     transfer::{Database, DatabaseSnapshots, Format, StoreTransfers},

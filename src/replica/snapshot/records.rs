@@ -15,12 +15,13 @@ use std::io::{self, BufWriter, Read, Write};
 
 use actd_store::{
     apply::View,
+    mvcc::saved_index,
     storage::{Bucket, Storage},
 };
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Error, bbolt::Visitor, export::Export, saved_index};
+use super::{Error, bbolt::Visitor, export::Export};
 use crate::backup::record::{self, BLOCK_BYTES, Record};
 
 /// In the field `context` of the snapshot message, this text is followed by the approximate size of the store.
@@ -58,7 +59,7 @@ impl<'a> Writer<'a> {
     /// `view` must not be newer than the rows.
     pub(super) fn write_index(&mut self, view: &View) -> Result<(), Error> {
         let mut frames = BufWriter::with_capacity(BLOCK_BYTES, self);
-        saved_index::write(view, &mut frames)?;
+        saved_index::write(&view.kv, &mut view.lease_keys(), &mut frames)?;
         Ok(frames.flush()?)
     }
 

@@ -517,7 +517,7 @@ fn records_give_the_same_store_as_a_file_and_any_damage_is_found() {
     let (store, from_file) = (FjallStorage::open(&stores.path("42"), &options).unwrap(), MemStorage::default());
     import::fill_store(temp_file(&download_file(&state)), &from_file, Some(&expected)).unwrap();
     assert_eq!(rows(&store), rows(&from_file));
-    assert_eq!(std::io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "saved index");
+    assert_eq!(std::io::read_to_string(store.open_saved_index().unwrap()).unwrap(), "saved index");
 
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/data/formats/0.1.0/records");
     if !std::path::Path::new(fixture).exists() && std::env::var_os("WRITE_FIXTURE").is_some() {

@@ -212,11 +212,11 @@ fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Snapsho
     readings.actor_busy.with(&[("actor", name)]).add(0, busy / actors.len() as u32);
     readings.actor_handled.with(&labels).absolute(sum(|actor| actor.messages));
     readings.actor_restarts.with(&labels).absolute(sum(|actor| actor.restarts));
-    // The snapshotter syncs the store on a thread of its own.
-    let is_snapshotter = name == "snapshotter";
-    let sync_time = if is_snapshotter { node.snapshotter.checkpoint_time(Instant::now()).as_secs_f64() } else { 0.0 };
+    // The store writer waits for the disk on a thread of its own.
+    let write_time = (name == "store_writer").then(|| node.maintenance.store_writer.write_time(Instant::now()));
+    let sync_time = write_time.unwrap_or_default().as_secs_f64();
     readings.actor_turn_time.with(&labels).set(max(|actor| actor.current_turn_time.as_secs_f64()).max(sync_time));
-    if (info.is_housekeeping || is_snapshotter) && !is_extensive {
+    if (info.is_housekeeping || name == "snapshotter") && !is_extensive {
         return;
     }
     readings.actor_messages.with(&labels).set(max(|actor| actor.depth as f64));

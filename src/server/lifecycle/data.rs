@@ -21,10 +21,7 @@ use actd_store::{
     lease,
     mvcc::saved_index::{self, SavedIndex},
     request::CommittedEntry,
-    storage::{
-        CurrentStore, FjallStorage, Options, WriteBatch,
-        layout::{Progress, StoreDir},
-    },
+    storage::{CurrentStore, FjallStorage, Options, WriteBatch, layout::StoreDir},
 };
 use anyhow::{Context, bail, ensure};
 use prost::Message;
@@ -216,7 +213,7 @@ fn read(
     let mut apply_core = apply::Core::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
         .context("cannot read the store")?;
     let applied = apply_core.applied_index().max(storage.load().last_applied());
-    stores.check_progress(progress(&apply_core.view()))?;
+    stores.check_progress(apply_core.view().progress())?;
     log.check_contains(applied)?;
     replay_log(recovered_log, &mut apply_core, applied).with_context(|| {
         let hint = match Path::new(&config.data_dir).join("member/snap/db").exists() {
@@ -326,11 +323,6 @@ fn read_in_parallel(
 /// Returns the index and the term of the last entry.
 fn last_entry(log: &wal::Recovered) -> (u64, u64) {
     log.entries.last().map_or((log.snapshot.index(), log.snapshot.term()), |entry| (entry.index(), entry.term()))
-}
-
-/// Returns how far the store has applied the log.
-pub(super) fn progress(view: &apply::View) -> Progress {
-    Progress { applied_index: view.applied_index, revision: view.kv.revision }
 }
 
 /// Why a log and a store do not match.

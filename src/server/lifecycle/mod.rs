@@ -9,8 +9,8 @@
 //!   only after it was compared with the store, because lost data can look like a torn end.
 //! - **Panic in an actor.** Ends the process, so that no member goes on without a part of its work. Only the compactor
 //!   is restarted.
-//! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the log writer
-//!   and the applier end, one after the other.
+//! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the log writer,
+//!   the applier and the store writer end, one after the other.
 //! - **Clients of a member that stops** get an HTTP/2 GOAWAY, and their writes in progress are answered
 //!   (`web::clients`). So they change to another member without an error. Watches and long reads are cut off when no
 //!   write is in progress. Clients can repeat them safely.
@@ -65,14 +65,14 @@ use actd_kit::{
 };
 use actd_replica::{
     peer::{self, ListenerGuard, Transport, client::Client},
-    snapshot::{self, Snapshotter, saved_index},
+    snapshot::{self, Snapshotter},
     wal::{self, writer::WalSender},
 };
 use actd_store::{
     apply::{self, AnswerQueues},
     auth::Logins,
-    lease, request,
-    storage::{self, Storage},
+    lease, request, storage,
+    writer::StoreWriter,
 };
 use anyhow::{Context, bail};
 pub use auto_join::set_data_aside;
@@ -299,8 +299,10 @@ fn start_actors(
     let (raft, raft_inbox) = wiring::raft_inbox();
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
+    let (store_writer, store_writer_inbox) = StoreWriter::new();
+    let senders = wiring::Senders { raft, leases, snapshotter, store_writer };
     let backup = prepared.backup.as_ref();
-    let handles = wiring::handles(config, &opened, (raft, leases, snapshotter), prepared.logins.clone(), backup);
+    let handles = wiring::handles(config, &opened, senders, prepared.logins.clone(), backup);
     actor::threads::measure_thread(&handles.registry, "main");
     let mut actor_threads = ActorThreads::new(handles.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
@@ -318,30 +320,22 @@ fn start_actors(
         membership: membership.clone(),
         hubs: hub_clients.clone(),
     };
-    let StartedPipeline { wal, apply, transport, admission, checkpoints } =
+    let StartedPipeline { wal, apply, transport, admission, writer_wiring, store_files } =
         pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
     let identity = pipeline.identity;
     let peer_client = peer_client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current());
     let (accounts, unstarted_accounts) = accounts::open(config, &handles)?;
 
     // Start the node, and everything that sends requests through it.
-    let node = wiring::node(
-        config,
-        &mut actor_threads,
-        &handles,
-        (apply, hub_clients),
-        transport.clone(),
-        peer_client,
-        accounts,
-    )?;
+    let node = wiring::node(config, &handles, (apply, hub_clients), transport.clone(), peer_client, accounts)?;
     let file_limits = prepared.file_limits.clone();
     accounts::start(&mut actor_threads, config, (&handles, &node.replica), unstarted_accounts, file_limits)?;
     // IMPORTANT: the disk guard must be in effect before other members can send log entries.
     let monitor = monitor::start(&mut actor_threads, config, &handles, &node);
-    let (snapshotter, store) =
-        ((handles.snapshotter.clone(), snapshotter_inbox), wiring::store_for_index(node.clone()));
-    snapshot::start(&mut actor_threads, snapshotter, checkpoints, handles.view.clone(), store)
-        .context("cannot start a thread for checkpoints")?;
+    let started = handles.store_writer.start(&mut actor_threads, store_writer_inbox, writer_wiring, store_files);
+    started.context("cannot start a thread for checkpoints")?;
+    let (storage, metrics) = (handles.storage.clone(), handles.metrics.replica.clone());
+    snapshot::start(&mut actor_threads, handles.snapshotter.clone(), snapshotter_inbox, storage, metrics);
     v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), prepared.descriptors.peers);
@@ -465,31 +459,24 @@ impl RunningMember {
                 return;
             }
             monitor.stop(&node, Instant::now() + STOP_TIMEOUT / 2).await;
-            let (worker, storage) = (Worker::default(), node.replica.storage().clone());
-            let synced = worker.run(move || storage.checkpoint()).await;
-            transport.stop();
-            drop(peer_port);
-            if let Some(backup) = backup {
-                backup::finish(backup).await;
-            }
-            let deadline = Instant::now() + STOP_TIMEOUT;
-            stop_actor(&node.replica.accounts().actor, actd_control::accounts::core::Control::Stop, deadline).await;
+            let stop_others = async {
+                transport.stop();
+                drop(peer_port);
+                if let Some(backup) = backup {
+                    backup::finish(backup).await;
+                }
+                let deadline = Instant::now() + STOP_TIMEOUT;
+                stop_actor(&node.replica.accounts().actor, actd_control::accounts::core::Control::Stop, deadline).await;
+            };
+            tokio::join!(node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT), stop_others);
             let close = move || {
                 actor_threads.stop();
                 // All calls have ended now, so their spans are complete.
                 if let Some(tracing) = &node.tracing {
                     tracing.stop();
                 }
-                match synced {
-                    Ok(()) => saved_index::save(&**node.replica.storage(), &node.replica.view().load_full()),
-                    Err(e) => {
-                        tracing::warn!(
-                            "cannot sync the store at shutdown: {e}; the next start replays the write-ahead log"
-                        );
-                    }
-                }
             };
-            worker.run(close).await;
+            Worker::default().run(close).await;
         };
         if tokio::time::timeout(3 * STOP_TIMEOUT, finish).await.is_err() {
             tracing::warn!(

@@ -352,7 +352,7 @@ fn observe(node: &Node) -> Observation {
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
         needs_write_to_compact: replica.needs_write_to_compact(),
         deletable_keys: replica.deletable_keys(),
-        rewrite_failure: node.maintenance.defragmenter.failure(),
+        rewrite_failure: node.maintenance.store_writer.rewrite_failure(),
         snapshot_refusal: node.snapshotter.refusal(now),
         counters: slowness_counters(node, now),
         greedy_writer: owners::greedy_writer(&owners),
@@ -368,7 +368,7 @@ fn observe(node: &Node) -> Observation {
         log_syncs: (syncs.counts().total(), syncs.sum()),
         log_write_time: turn_time("wal"),
         apply_time: turn_time("apply"),
-        store_sync_time: node.snapshotter.checkpoint_time(now),
+        store_sync_time: node.maintenance.store_writer.write_time(now),
         refusals: refusals::counts(),
         backup_problems: replica.backup().status.load().problems.clone(),
         ..Observation::default()

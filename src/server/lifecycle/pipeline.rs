@@ -15,12 +15,12 @@ use actd_kit::{actor::placement::ActorThreads, sim};
 use actd_replica::{
     peer::{MemberConnections, Transport},
     raft::{self, RaftInbox},
-    snapshot::{checkpoints, transfer},
+    snapshot::transfer,
     wal::{self, writer::WalSender},
 };
 use actd_store::{
     apply::{self, AnswerQueues, ApplySender},
-    storage, watch,
+    storage, watch, writer,
 };
 
 use super::{data::OpenedData, wiring};
@@ -49,8 +49,9 @@ pub(crate) struct StartedPipeline {
     pub apply: ApplySender,
     pub transport: Arc<Transport>,
     pub admission: Arc<V2Admission>,
-    /// For the snapshotter, which starts later.
-    pub checkpoints: checkpoints::Wiring,
+    /// For the store writer, which starts later.
+    pub writer_wiring: writer::Wiring,
+    pub store_files: writer::Files,
 }
 
 impl Pipeline {
@@ -109,7 +110,9 @@ impl Pipeline {
             }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
-        let checkpoints = wiring::checkpoints(config, handles, stores, snapshot_index, log_bytes);
-        Ok(StartedPipeline { wal, apply, transport, admission, checkpoints })
+        let writer_wiring = wiring::store_writer(config, handles, snapshot_index, log_bytes);
+        let store_files =
+            writer::Files { store: handles.storage.clone(), dir: stores, metrics: handles.metrics.store.clone() };
+        Ok(StartedPipeline { wal, apply, transport, admission, writer_wiring, store_files })
     }
 }

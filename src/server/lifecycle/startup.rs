@@ -21,7 +21,7 @@ pub(crate) fn defragment_at_start(node: &Node, config: &Config) {
     let freeable_bytes = node.replica.storage().load().dead_bytes();
     if freeable_bytes >= threshold_bytes {
         tracing::info!(freeable_bytes, threshold_bytes, "defragmenting the store in the background");
-        node.maintenance.defragmenter.request();
+        node.maintenance.store_writer.defragment();
     } else {
         tracing::info!(freeable_bytes, threshold_bytes, "Skipping defragmentation");
     }

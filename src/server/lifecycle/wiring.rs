@@ -27,7 +27,7 @@ use actd_replica::{
     backup::Position,
     peer::{self, MemberReport, Transport, client::Client},
     raft::{self, RaftInbox, RaftSender, Recovered},
-    snapshot::{Snapshotter, StoreTransfers, actor::StoreForIndex, checkpoints},
+    snapshot::{Snapshotter, StoreTransfers},
     wal::{self, Wal},
 };
 use actd_store::{
@@ -36,15 +36,16 @@ use actd_store::{
     cluster::ids::RequestIds,
     lease::{self, Expirer, actor::LeaseSender},
     request::AnswerReceiver,
-    storage::{Defragmenter, Storage, StoreDir},
+    storage::StoreDir,
     watch,
+    writer::{self, StoreWriter},
 };
 use anyhow::{Context, anyhow};
 use aws_lc_rs::rand;
 
 use super::{
     backup::PreparedBackup,
-    data::{self, Ids, OpenedData},
+    data::{Ids, OpenedData},
     peers,
     pipeline::Pipeline,
     standby,
@@ -70,13 +71,22 @@ const APPLY_LAG_MAX: u64 = 5_000;
 /// limit is higher, so that revocations are still accepted when other proposals are refused.
 const REVOKE_LAG_MAX: u64 = 10_000;
 
+/// The senders to actors that start later.
+pub(crate) struct Senders {
+    pub raft: RaftSender,
+    pub leases: LeaseSender,
+    pub snapshotter: Snapshotter,
+    pub store_writer: StoreWriter,
+}
+
 pub(crate) fn handles(
     config: &Config,
     opened: &OpenedData,
-    (raft, leases, snapshotter): (RaftSender, LeaseSender, Snapshotter),
+    senders: Senders,
     logins: Arc<Logins>,
     backup: Option<&PreparedBackup>,
 ) -> Handles {
+    let Senders { raft, leases, snapshotter, store_writer } = senders;
     Handles {
         settings: node_settings(config, opened.ids),
         view: ViewCell::new(opened.apply_core.view()),
@@ -85,6 +95,7 @@ pub(crate) fn handles(
         raft_status: Arc::default(),
         leases,
         snapshotter,
+        store_writer,
         monitor: Arc::default(),
         backup: Arc::new(BackupState {
             url: config.backup_url.clone(),
@@ -275,7 +286,6 @@ pub(crate) fn applier_wiring(
     let (leases, monitor) = (handles.leases.clone(), handles.monitor.clone());
     let (logins, identity) = (handles.logins.clone(), pipeline.identity.clone());
     let (removed, member_id) = (handles.removed.clone(), handles.settings.member_id);
-    let snapshotter = handles.snapshotter.clone();
     apply::Wiring {
         notify_raft: raft::notifier(&handles.raft),
         answer_queues: pipeline.answer_queues.clone(),
@@ -289,7 +299,7 @@ pub(crate) fn applier_wiring(
         )),
         send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
         request_space_alarm: Box::new(move || monitor.report_exceeded_quota()),
-        request_checkpoint: Box::new(move || snapshotter.request_checkpoint()),
+        store_writer: handles.store_writer.clone(),
         change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
         metrics: handles.metrics.store.clone(),
         install,
@@ -310,36 +320,21 @@ pub(crate) fn applier_wiring(
     }
 }
 
-pub(crate) fn checkpoints(
+pub(crate) fn store_writer(
     config: &Config,
     handles: &Handles,
-    stores: Arc<StoreDir>,
     snapshot_index: u64,
     log_bytes: Arc<AtomicU64>,
-) -> checkpoints::Wiring {
-    let view = handles.view.clone();
-    checkpoints::Wiring {
-        storage: handles.storage.clone(),
-        raft: handles.raft.clone(),
-        progress: Box::new(move || data::progress(&view.load())),
-        record_progress: Box::new(move |progress| {
-            if let Err(e) = stores.record_progress(progress) {
-                tracing::warn!("cannot record how far the store is synced: {e}");
-            }
-        }),
-        entries_per_checkpoint: config.snapshot_count,
+) -> writer::Wiring {
+    let monitor = handles.monitor.clone();
+    writer::Wiring {
+        view: handles.view.clone(),
+        notify_raft: raft::notifier(&handles.raft),
+        snapshot_count: config.snapshot_count,
         snapshot_index,
         log_bytes,
-        metrics: handles.metrics.replica.clone(),
+        is_space_short: Box::new(move || monitor.health().is_space_short()),
     }
-}
-
-/// The key index is saved only after the member has joined its cluster, and only while there is enough space.
-pub(crate) fn store_for_index(node: Arc<Node>) -> StoreForIndex {
-    Box::new(move || {
-        let may_save = node.has_joined.initialized() && !node.health().is_space_short();
-        may_save.then(|| node.replica.storage().load() as Arc<dyn Storage>)
-    })
 }
 
 pub(crate) fn expirer(config: &Config) -> Expirer {
@@ -355,21 +350,18 @@ fn request_timeout(config: &Config) -> Duration {
 
 pub(crate) fn node(
     config: &Config,
-    actor_threads: &mut ActorThreads,
     handles: &Handles,
     (apply, hubs): (ApplySender, Vec<watch::HubClient>),
     member_connections: Arc<Transport>,
     peer_client: Client,
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
-    let defragmenter = Defragmenter::start(actor_threads, handles.storage.clone(), handles.view.clone());
     let wiring = node::Wiring {
         apply,
         hubs,
         accounts,
         member_connections,
         peer_client,
-        defragmenter: defragmenter.context("cannot start a thread for defragmentation")?,
         limits: Limits::new(&handles.registry, &handles.raft.stats, client_memory_max(config.max_client_memory_bytes)),
         request_ids: RequestIds::new(handles.settings.member_id, unix_time().as_millis() as u64),
         tracing: tracing(config)?,

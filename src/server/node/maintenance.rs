@@ -28,7 +28,7 @@ use actd_store::{
     cluster::{Version, version::ETCD_VERSION},
     mvcc::hash::{self, HashKv},
     request,
-    storage::Defragmenter,
+    writer::StoreWriter,
 };
 use tokio::sync::oneshot;
 
@@ -46,7 +46,7 @@ pub struct Maintenance {
     pub(super) replica: Arc<Replica>,
     pub(super) members: Arc<Membership>,
     pub apply: ApplySender,
-    pub defragmenter: Defragmenter,
+    pub store_writer: StoreWriter,
 }
 
 impl Maintenance {
@@ -107,7 +107,7 @@ impl Maintenance {
         }
         self.replica.metrics.defragment_times.record(began.elapsed());
         // The space of these rows on disk is freed in the background, which blocks no request.
-        self.defragmenter.request();
+        self.store_writer.defragment();
         Ok(DefragmentResponse { header: None })
     }
 
@@ -257,11 +257,14 @@ mod tests {
             node.maintenance.apply = apply;
             let node = Arc::new(node);
             let storage = node.replica.storage.load();
-            // Hashes read this row from the engine.
+            // Hashes read this row from its file.
             let mut batch = WriteBatch::default();
             batch.put(Bucket::Key, actd_store::mvcc::Revision::new(1, 0).to_row_key(false), "");
             storage.commit(batch).and_then(|()| storage.checkpoint()).unwrap();
-            let locked = storage.lock_engine();
+            // Opening a pipe waits until somebody opens it for writing.
+            let table = std::fs::read_dir(dir.path().join("rows/keyspaces/1/tables")).unwrap().next().unwrap().unwrap();
+            std::fs::remove_file(table.path()).unwrap();
+            assert!(std::process::Command::new("mkfifo").arg(table.path()).status().unwrap().success());
 
             let applier = async {
                 let mut replies = 0;
@@ -286,10 +289,10 @@ mod tests {
             let read = tokio::task::spawn_blocking(move || rows.get(Bucket::Key, b"row"));
             let read = tokio::select! {
                 biased;
-                _ = async { tokio::join!(hashes, revision_hashes) } => panic!("hashes must wait for the engine"),
+                _ = async { tokio::join!(hashes, revision_hashes) } => panic!("hashes must wait for the file"),
                 read = tokio::time::timeout(Duration::from_secs(10), read) => read,
             };
-            drop(locked);
+            let _pipe = std::fs::File::options().read(true).write(true).open(table.path()).unwrap();
             assert_eq!(read.expect("a read while maintenance is blocked").unwrap().unwrap(), None);
             drop(node);
             while Arc::strong_count(&storage) > 1 {

@@ -62,8 +62,9 @@ use actd_store::{
     auth::Logins,
     cluster::ids::RequestIds,
     lease::actor::LeaseSender,
-    storage::{CurrentStore, Defragmenter},
+    storage::CurrentStore,
     watch,
+    writer::StoreWriter,
 };
 pub use caller::Caller;
 pub use error::{Error, Invalid};
@@ -119,6 +120,7 @@ pub struct Handles {
     pub raft: RaftSender,
     pub raft_status: Arc<raft::Status>,
     pub leases: LeaseSender,
+    pub store_writer: StoreWriter,
     pub snapshotter: Snapshotter,
     pub monitor: Arc<monitor::Handle>,
     pub backup: Arc<BackupState>,
@@ -139,7 +141,6 @@ pub struct Wiring {
     pub accounts: Arc<Accounts>,
     pub member_connections: Arc<dyn MemberConnections>,
     pub peer_client: Client,
-    pub defragmenter: Defragmenter,
     pub limits: Limits,
     pub request_ids: RequestIds,
     pub tracing: Option<Tracing>,
@@ -147,8 +148,8 @@ pub struct Wiring {
 
 impl Node {
     pub fn new(handles: Handles, wiring: Wiring) -> Self {
-        let Handles { leases, snapshotter, removed, registry, .. } = handles;
-        let Wiring { apply, hubs, defragmenter, tracing, .. } = wiring;
+        let Handles { leases, snapshotter, store_writer, removed, registry, .. } = handles;
+        let Wiring { apply, hubs, tracing, .. } = wiring;
         let replica = Arc::new(Replica {
             settings: handles.settings,
             view: handles.view,
@@ -176,7 +177,7 @@ impl Node {
             cluster_status: tokio::sync::Mutex::default(),
             incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),
             users: Users { replica: replica.clone() },
-            maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, defragmenter },
+            maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, store_writer },
             recipes: Arc::new(Recipes { keys: keys.clone(), leases: leases.clone(), watches: watches.clone() }),
             v2: V2Keys::new(replica.clone()),
             traffic,

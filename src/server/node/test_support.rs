@@ -18,8 +18,9 @@ use actd_store::{
     apply::{self, Core, ViewCell},
     auth::{Logins, TokenProvider},
     cluster::{Version, ids::RequestIds},
-    storage::{CurrentStore, Defragmenter, FjallStorage, Options},
+    storage::{CurrentStore, FjallStorage, Options},
     watch,
+    writer::StoreWriter,
 };
 
 use super::{Handles, Limits, Node, Settings, Wiring};
@@ -48,7 +49,6 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
     let (raft, inbox) = Inbox::new("raft", 10, 1 << 20);
     let registry = Registry::default();
     let tokens = TokenProvider::new("simple", Duration::from_secs(300), Instant::now(), |_| unreachable!()).unwrap();
-    let defragmenter = Defragmenter::new().0;
     let handles = Handles {
         settings: Settings {
             cluster_id: 1,
@@ -84,6 +84,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
         leases: Inbox::new("leases", 1, 1).0,
         snapshotter: Snapshotter::new().0,
+        store_writer: StoreWriter::new().0,
         removed: Arc::default(),
         registry: registry.clone(),
     };
@@ -93,7 +94,6 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         accounts: Arc::new(Accounts::new(Owners::default(), None).0),
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
-        defragmenter,
         limits: Limits::new(&registry, &actd_kit::actor::Stats::new("raft", &[], 1, 1), usize::MAX),
         request_ids: RequestIds::new(1, 1),
         tracing: None,

@@ -31,6 +31,7 @@ use crate::{
     },
     request::durations::RequestDurations,
     storage::{Backlog, WriteBatch},
+    writer::StoreWriter,
 };
 
 /// The functions and queues that connect the applier to other parts of the server.
@@ -47,8 +48,7 @@ pub struct Wiring {
     pub send_lease_notices: Box<dyn Fn(Vec<LeaseNotice>) + Send>,
     /// Proposes a NOSPACE alarm. Called when the store is nearly full.
     pub request_space_alarm: Box<dyn Fn() + Send>,
-    /// Called after each turn while the store has enough changes for a checkpoint.
-    pub request_checkpoint: Box<dyn Fn() + Send>,
+    pub store_writer: StoreWriter,
     /// Adds or removes login tokens that this member accepts.
     pub change_tokens: Box<dyn Fn(Vec<TokenChange>) + Send>,
     pub metrics: Metrics,
@@ -389,6 +389,9 @@ impl ApplyActor {
 
     /// Executes one clean-up step: deletes some obsolete rows, and starts the pause before the next step.
     fn clean_up(&mut self, now: Instant) {
+        if self.core.has_saveable_index() {
+            self.wiring.store_writer.before_clean_up(self.wiring.view.load_full());
+        }
         let began = Instant::now();
         self.core.delete_obsolete_rows(self.wiring.clean_up.keys);
         let is_busy = std::mem::take(&mut self.is_busy);
@@ -416,7 +419,7 @@ impl ApplyActor {
     fn check_backlog(&mut self, now: Instant) {
         let backlog = self.core.backlog();
         if backlog >= Backlog::Due {
-            (self.wiring.request_checkpoint)();
+            self.wiring.store_writer.wake();
         }
         let was_full_at = std::mem::replace(&mut self.store_full_at, (backlog == Backlog::Full).then_some(now));
         self.has_resumed = was_full_at.is_some() && self.store_full_at.is_none();

@@ -93,6 +93,7 @@ pub struct Core {
     applied_index: u64,
     applied_term: u64,
     epochs: Epochs,
+    last_unmarked_index: u64,
     /// The writes for the next commit, except the writes of `store`, which has a batch of its own.
     batch: WriteBatch,
     /// The applied index and term that were last committed to storage.
@@ -145,6 +146,7 @@ impl Core {
             applied_index,
             applied_term,
             epochs,
+            last_unmarked_index: 0,
             batch,
             stored_index: applied_index,
             stored_term: applied_term,
@@ -172,6 +174,11 @@ impl Core {
     /// The revision after the entries that were applied so far, even if they are not committed to the store yet.
     pub(super) fn revision(&self) -> i64 {
         self.store.revision()
+    }
+
+    /// See [`mvcc::View::cleaned_revision`].
+    pub(super) fn has_saveable_index(&self) -> bool {
+        self.store.cleaned_revision().is_some()
     }
 
     pub(super) fn backlog(&self) -> Backlog {
@@ -270,6 +277,9 @@ impl Core {
         needs.permission?;
         self.check_alarms(&needs)?;
         self.request_alarm_if_full(needs.bytes);
+        if mark.is_none() && request.depends_on_settings() {
+            self.last_unmarked_index = index;
+        }
         let (auth, batch) = (&mut self.auth, &mut self.batch);
         match request {
             Request::Put(put) => {
@@ -465,6 +475,9 @@ impl Core {
         let kind = change.r#type();
         let node_id = change.node_id.unwrap_or(0);
         let change = MemberChange::decode(&change).unwrap_or_else(|e| cannot_apply(entry.index, &e));
+        if !matches!(change, MemberChange::AddWithLimit { .. }) {
+            self.last_unmarked_index = entry.index;
+        }
         let result = self.members.apply(change, self.settings.max_learners, &mut self.batch);
         let change = result.is_ok().then_some((kind, node_id));
         let outcome = result.map(|()| Response::Members(self.members.clone())).map_err(Error::Member);
@@ -551,7 +564,8 @@ impl Core {
             let mut meta = WriteBatch::default();
             meta.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
             self.storage.commit(meta)?;
-            self.storage.checkpoint()?;
+            // This fails while another checkpoint runs.
+            let _ = self.storage.checkpoint();
         }
         if has_applied && !(sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning()) {
             batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
@@ -597,6 +611,7 @@ impl Core {
             applied_index: self.applied_index,
             applied_term: self.applied_term,
             epochs: self.epochs.clone(),
+            last_unmarked_index: self.last_unmarked_index,
         }
     }
 }

@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::Notify;
 
 use super::{Alarms, Epochs, RevisionMarks};
-use crate::{auth::Auth, cluster::Members, lease::LeaseSet, limits, mvcc, v2};
+use crate::{auth::Auth, cluster::Members, lease::LeaseSet, limits, mvcc, storage::layout::Progress, v2};
 
 /// The replicated state of this member after the entry with `applied_index`. A view never changes.
 #[derive(Clone, Debug)]
@@ -21,12 +21,23 @@ pub struct View {
     pub applied_index: u64,
     pub applied_term: u64,
     pub epochs: Epochs,
+    /// The last entry of this process whose result may depend on this member's settings, or 0. See [`super::Settings`].
+    pub last_unmarked_index: u64,
 }
 
 impl View {
     /// Returns the size of the data that the quota limits.
     pub fn store_bytes(&self) -> u64 {
         self.kv.sizes.total + self.v2.bytes()
+    }
+
+    pub fn progress(&self) -> Progress {
+        Progress { applied_index: self.applied_index, revision: self.kv.revision }
+    }
+
+    /// Returns each key that has a lease, with the id of this lease.
+    pub fn lease_keys(&self) -> impl Iterator<Item = (i64, &[u8])> {
+        self.leases.ids().flat_map(|id| self.leases.keys(id).map(move |key| (id, key)))
     }
 
     /// Returns the view of a new store, for tests of the actors that read views.

@@ -68,19 +68,13 @@ impl PartialEq for PermissionCache {
 impl Auth {
     pub fn load(storage: &dyn Storage) -> Result<Self, storage::Error> {
         let mut state = State::default();
-        let mut damaged = None;
         for bucket in [Bucket::Auth, Bucket::AuthUsers, Bucket::AuthRoles] {
-            storage.scan(bucket, &[], &[], &mut |key, value| {
-                if state.add_row(bucket, key, &value).is_none() {
-                    damaged = Some(format!("a row of the bucket {:?} cannot be read: {key:02x?}", bucket.name()));
-                }
-                damaged.is_none()
+            storage.try_scan(bucket, &[], &[], |key, value| {
+                let damaged = || format!("a row of the bucket {:?} cannot be read: {key:02x?}", bucket.name());
+                state.add_row(bucket, key, &value).map(|()| true).ok_or_else(|| storage::Error::Fatal(damaged()))
             })?;
         }
-        match damaged {
-            Some(text) => Err(storage::Error::Fatal(text)),
-            None => Ok(Self(Arc::new(state))),
-        }
+        Ok(Self(Arc::new(state)))
     }
 
     /// Returns true if `self` and `other` are clones of the same state. If the result is false, they may still be

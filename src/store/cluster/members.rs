@@ -11,7 +11,7 @@ use actd_kit::sim::{self, Bug};
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Version, ids, json, repair::Replacement};
-use crate::storage::{self, Bucket, RowVisitor, Snapshot, Storage, WriteBatch};
+use crate::storage::{self, Bucket, Snapshot, Storage, WriteBatch};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
@@ -112,17 +112,13 @@ const REMOVED_VALUE: &[u8] = b"removed";
 impl Members {
     /// Loads the members from the store.
     pub fn load(storage: &dyn Storage) -> Result<Self, storage::Error> {
-        Self::load_from(&|bucket, visit| storage.scan(bucket, &[], &[], visit))
+        Self::load_snapshot(&storage.snapshot())
     }
 
     /// Loads the members from a snapshot of the store.
     pub fn load_snapshot(snapshot: &Snapshot) -> Result<Self, storage::Error> {
-        Self::load_from(&|bucket, visit| snapshot.scan(bucket, &[], &[], visit))
-    }
-
-    fn load_from(scan_bucket: &BucketScanner<'_>) -> Result<Self, storage::Error> {
         let mut state = MembersState::default();
-        decode_rows(scan_bucket, Bucket::Members, |key, value| {
+        decode_rows(snapshot, Bucket::Members, |key, value| {
             let member = Member::from(serde_json::from_slice::<MemberJson>(value).map_err(|e| e.to_string())?);
             if parse_id(key)? != member.id {
                 return Err(format!("the key is not the id of the stored member {:x}", member.id));
@@ -130,7 +126,7 @@ impl Members {
             state.members.insert(member.id, member);
             Ok(())
         })?;
-        decode_rows(scan_bucket, Bucket::MembersRemoved, |key, value| {
+        decode_rows(snapshot, Bucket::MembersRemoved, |key, value| {
             let id = parse_id(key)?;
             state.removed.insert(id);
             // etcd reads only the key of such a row.
@@ -139,7 +135,7 @@ impl Members {
             }
             Ok(())
         })?;
-        decode_rows(scan_bucket, Bucket::Cluster, |key, value| {
+        decode_rows(snapshot, Bucket::Cluster, |key, value| {
             match key {
                 CLUSTER_VERSION_KEY => {
                     let text = std::str::from_utf8(value).map_err(|e| e.to_string())?;
@@ -488,24 +484,17 @@ fn parse_id(key: &[u8]) -> Result<u64, String> {
     if ids::hex(id) == text { Ok(id) } else { Err("the key is not a member id".to_owned()) }
 }
 
-/// A function that visits all rows of a bucket, either in the store or in a snapshot.
-type BucketScanner<'a> = dyn Fn(Bucket, RowVisitor<'_>) -> Result<(), storage::Error> + 'a;
-
 /// Calls the function `decode` for each row of a bucket. Stops at the first row that cannot be decoded, and returns an
 /// error.
 fn decode_rows(
-    scan_bucket: &BucketScanner<'_>,
+    snapshot: &Snapshot,
     bucket: Bucket,
     mut decode: impl FnMut(&[u8], &[u8]) -> Result<(), String>,
 ) -> Result<(), storage::Error> {
-    let mut decode_error = None;
-    scan_bucket(bucket, &mut |key, value| match decode(key, &value) {
-        Ok(()) => true,
-        Err(reason) => {
+    snapshot.try_scan(bucket, &[], &[], |key, value| {
+        decode(key, &value).map(|()| true).map_err(|reason| {
             let key = String::from_utf8_lossy(key);
-            decode_error = Some(storage::Error::Fatal(format!("row {key:?} of {}: {reason}", bucket.name())));
-            false
-        }
-    })?;
-    decode_error.map_or(Ok(()), Err)
+            storage::Error::Fatal(format!("row {key:?} of {}: {reason}", bucket.name()))
+        })
+    })
 }

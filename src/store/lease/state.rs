@@ -40,18 +40,13 @@ impl Leases {
     /// Loads all leases from the store, but not their keys. The caller must attach the keys afterwards.
     pub fn load(storage: &dyn Storage, min_ttl: i64) -> Result<Self, storage::Error> {
         let mut leases = Self::new(min_ttl);
-        let mut damaged = None;
-        storage.scan(Bucket::Lease, &[], &[], &mut |key, value| match decode_row(key, value) {
-            Some(row) => {
-                leases.set.insert(row.id, row.ttl, row.remaining_ttl);
-                true
-            }
-            None => {
-                damaged = Some(storage::Error::Fatal(format!("the row {key:02x?} in the bucket \"lease\" is damaged")));
-                false
-            }
+        storage.try_scan::<storage::Error>(Bucket::Lease, &[], &[], |key, value| {
+            let damaged = || storage::Error::Fatal(format!("the row {key:02x?} in the bucket \"lease\" is damaged"));
+            let row = decode_row(key, value).ok_or_else(damaged)?;
+            leases.set.insert(row.id, row.ttl, row.remaining_ttl);
+            Ok(true)
         })?;
-        damaged.map_or(Ok(leases), Err)
+        Ok(leases)
     }
 
     /// Returns the current leases. The applier publishes them as part of a view.

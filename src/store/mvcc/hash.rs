@@ -183,25 +183,17 @@ fn hash_rows(
     mut is_included: impl FnMut(Revision, bool, &[u8]) -> bool,
 ) -> Result<u32, Error> {
     let mut hash = crc32c::crc32c(Bucket::Key.name().as_bytes());
-    let mut damaged = false;
-    rows.scan(Bucket::Key, &[], &[], &mut |key, value| {
-        let Some((rev, tombstone)) = Revision::from_row_key(key) else {
-            damaged = true;
-            return false;
-        };
+    rows.try_scan::<Error>(Bucket::Key, &[], &[], |key, value| {
+        let (rev, tombstone) = Revision::from_row_key(key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
         if rev.main > hash_revision {
-            return false;
+            return Ok(false);
         }
-        if !is_included(rev, tombstone, &value) {
-            return true;
+        if is_included(rev, tombstone, &value) {
+            hash = crc32c::crc32c_append(hash, key);
+            hash = crc32c::crc32c_append(hash, &value);
         }
-        hash = crc32c::crc32c_append(hash, key);
-        hash = crc32c::crc32c_append(hash, &value);
-        true
+        Ok(true)
     })?;
-    if damaged {
-        return Err(Error::damaged("a row key is invalid"));
-    }
     Ok(hash)
 }
 

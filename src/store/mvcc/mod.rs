@@ -5,7 +5,7 @@
 //!
 //! - **Key index**: in memory, a persistent B-tree. Cloning it costs one pointer, so every view has its own. It is
 //!   saved in a file (`mvcc::saved_index`) at a normal stop, and whenever the file lacks many rows
-//!   (`snapshot::saved_index`). A start reads this file and the newer rows. If the file is damaged, older than the last
+//!   (`writer`). A start reads this file and the newer rows. If the file is damaged, older than the last
 //!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::load`). The file, the log
 //!   and the store are read by three threads at once (`lifecycle::data`).
 //! - **Sizes of prefixes**: the key index knows the size of each sub-tree, so the size of any range takes O(log n).

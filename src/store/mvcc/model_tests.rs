@@ -27,7 +27,7 @@ use super::{
     test_support::TestStore,
     txn::{is_read_only, txn_read_only},
 };
-use crate::storage::Bucket;
+use crate::storage::{Bucket, Storage};
 
 /// The result of a request. Errors are texts, so that those of the store and of the model can be compared.
 type Outcome<T> = Result<T, &'static str>;
@@ -682,6 +682,8 @@ impl ModelTest {
         }
         self.pending_hash_job = None;
         self.test_store.reopen();
+        // After another start with this index, the size would include deleted rows until the clean-up has finished.
+        self.test_store.storage.delete_saved_index();
         assert_same(
             &hash_kv(&self.test_store.store.view(), &*self.test_store.storage, 0).unwrap(),
             &hash,

@@ -220,29 +220,27 @@ impl StorageRows<'_> {
     fn scan<'r>(&self, wanted: &'r [WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<&'r [WantedRow], Error> {
         let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(wanted) };
         self.begin_seek()?;
-        let (mut left, mut skipped, mut is_missing, mut checked) = (wanted, 0, false, Ok(()));
+        let mut left = wanted;
+        let mut skipped = 0;
+        let missing = |row: &WantedRow| missing_row_error(self.storage, self.compact_revision, row.revision);
         let (from, to) = (first.revision.to_row_key(false), last.revision.to_row_key(true));
-        self.storage.scan(Bucket::Key, &from, &to, &mut |row_key, value| {
-            let (Some(next), Some((rev, _))) = (left.first(), Revision::from_row_key(row_key)) else { return false };
+        self.storage.try_scan(Bucket::Key, &from, &to, |row_key, value| {
+            let (Some(next), Some((rev, _))) = (left.first(), Revision::from_row_key(row_key)) else {
+                return Ok(false);
+            };
             match rev.cmp(&next.revision) {
                 Ordering::Less => skipped += 1,
-                Ordering::Greater => is_missing = true,
+                Ordering::Greater => return Err(missing(next)),
                 Ordering::Equal => {
-                    checked = next.check(self.storage, value).map(&mut *take);
+                    take(next.check(self.storage, value)?);
                     left = &left[1..];
                     skipped = 0;
                 }
             }
-            !left.is_empty() && skipped <= SKIPPED_ROWS_MAX && !is_missing && checked.is_ok()
+            Ok(!left.is_empty() && skipped <= SKIPPED_ROWS_MAX)
         })?;
-        checked?;
-        match left.first() {
-            // If the scan has found none of the requested rows, the first of them is missing.
-            Some(next) if is_missing || left.len() == wanted.len() => {
-                Err(missing_row_error(self.storage, self.compact_revision, next.revision))
-            }
-            _ => Ok(left),
-        }
+        // If the scan has found none of the requested rows, the first of them is missing.
+        if left.len() == wanted.len() { Err(missing(first)) } else { Ok(left) }
     }
 }
 

@@ -71,43 +71,34 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
     // Revision 1 is the empty store and has no rows.
     let mut expected = Revision::new(first_revision.max(compact_revision + 1).max(2), 0);
     let mut bytes = 0;
-    let mut failed = None;
     let end = Revision::new(replay.next, 0).to_row_key(false);
-    storage.scan(Bucket::Key, &Revision::new(first_revision, 0).to_row_key(false), &end, &mut |key, value| {
-        let Some((rev, tombstone)) = Revision::from_row_key(key) else {
-            failed = Some(Error::damaged("a row key is invalid"));
-            return false;
-        };
+    storage.try_scan(Bucket::Key, &Revision::new(first_revision, 0).to_row_key(false), &end, |key, value| {
+        let (rev, tombstone) = Revision::from_row_key(key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
         let is_next_revision = replay.changes.last().is_some_and(|last| last.revision.main < rev.main);
         if is_next_revision && limit.is_reached(replay.changes.len(), bytes) {
             replay.next = rev.main;
-            return false;
+            return Ok(false);
         }
         if rev.main > compact_revision {
             if rev.main > expected.main && expected.sub > 0 {
                 expected = Revision::new(expected.main + 1, 0);
             }
             if rev != expected {
-                failed = Some(missing_row_error(storage, compact_revision, expected));
-                return false;
+                return Err(missing_row_error(storage, compact_revision, expected));
             }
             expected.sub += 1;
         }
         bytes += value.len();
-        match change_of_row(view, rev, tombstone, RawKeyValue(value)) {
-            Ok(change) => replay.changes.push(change),
-            Err(e) => failed = Some(e),
-        }
-        failed.is_none()
+        replay.changes.push(change_of_row(view, rev, tombstone, RawKeyValue(value))?);
+        Ok(true)
     })?;
     if expected.sub > 0 {
         expected = Revision::new(expected.main + 1, 0);
     }
-    match failed {
-        Some(e) => Err(e),
-        None if expected.main < replay.next => Err(missing_row_error(storage, compact_revision, expected)),
-        None => Ok(replay),
+    if expected.main < replay.next {
+        return Err(missing_row_error(storage, compact_revision, expected));
     }
+    Ok(replay)
 }
 
 fn change_of_row(view: &View, rev: Revision, tombstone: bool, row: RawKeyValue) -> Result<Change, Error> {

@@ -3,7 +3,7 @@
 //! The saved data has three sections. Each of them consists of blocks with checksums, and ends with an empty block:
 //!
 //! ```text
-//! state     FORMAT, revision, compact revision + 1 (0 if there was no compaction)
+//! state     FORMAT, revision, revision of the last finished clean-up + 1 (0 if there was none)
 //! keys      for each key: shared length, rest of the key, number of rows, rows from the oldest to the newest
 //!           shared length: number of bytes at the start that are the same as in the previous key
 //!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone),
@@ -12,7 +12,8 @@
 //! ```
 //!
 //! A compaction up to the saved revision leaves the newer rows alone, so the saved index stays usable: the next start removes the
-//! obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old.
+//! obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old. After a compaction at a
+//! higher revision, the index is saved as it was before the first step of the clean-up, which can take minutes.
 //!
 //! All numbers are varints, and the length of a key is written before the key. A
 //! server that cannot read the saved data builds the index from the rows.
@@ -35,24 +36,26 @@ fn block_bytes() -> usize {
     actd_kit::limit!(64 << 10, in_tests: 100)
 }
 
-/// Saves the index of `view`. `lease_keys` returns all keys that have a lease, and
-/// their leases. Saves nothing while the clean-up after a compaction is running: the index then already lacks some rows
-/// that are still in storage, and the clean-up would not find them after the next start.
-pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<()> {
-    if view.is_cleaning {
-        return Ok(());
+/// Saves the index of `view`, and returns its size. `lease_keys` returns all keys that have a lease, and their leases. Keeps
+/// the older file if the index cannot be saved, see [`write`].
+pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<u64> {
+    let mut bytes = 0;
+    if view.cleaned_revision.is_some() {
+        storage.save_index(&mut |output| write(view, lease_keys, output).map(|written| bytes = written))?;
     }
-    storage.save_index(&mut |output| write(view, lease_keys, output))
+    Ok(bytes)
 }
 
-/// Writes the index to `output`. Must not be called during the clean-up after a compaction, see [`save`].
+/// Writes the index to `output`, and returns its size. Writes nothing in the middle of a clean-up: the index then lacks some
+/// rows that are still in storage, and the clean-up would not find them after the next start.
 pub fn write(
     view: &View,
     lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>,
     output: &mut dyn Write,
-) -> io::Result<()> {
-    let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), result: Ok(()) };
-    blocks.add_numbers([view.revision, view.compact_revision + 1]);
+) -> io::Result<u64> {
+    let Some(cleaned_revision) = view.cleaned_revision else { return Ok(0) };
+    let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), written_bytes: 0, result: Ok(()) };
+    blocks.add_numbers([view.revision, cleaned_revision + 1]);
     blocks.end_section();
     let (mut rows, mut previous_key) = (Vec::<Row>::new(), Vec::new());
     view.index.for_each(&mut |key, history| {
@@ -78,13 +81,13 @@ pub fn write(
         blocks.write_if_full();
     }
     blocks.end_section();
-    blocks.result
+    blocks.result.map(|()| blocks.written_bytes)
 }
 
 /// An index that was read, but not yet compared with the rows of the store.
 pub struct SavedIndex {
     pub(super) state: LoadedState,
-    /// The compact revision at the time when the index was saved.
+    /// The revision of the last compaction whose obsolete rows were removed from this index.
     pub(super) compact_revision: i64,
 }
 
@@ -168,6 +171,7 @@ fn read_key<'a>(rest: &mut &'a [u8]) -> io::Result<&'a [u8]> {
 struct BlockWriter<'a> {
     output: &'a mut dyn Write,
     block: Vec<u8>,
+    written_bytes: u64,
     /// The error of the first write that failed. After an error, nothing more is written.
     result: io::Result<()>,
 }
@@ -202,6 +206,7 @@ impl BlockWriter<'_> {
         if self.result.is_ok() {
             self.result = write();
         }
+        self.written_bytes += self.block.len() as u64;
         self.block.clear();
     }
 }
@@ -244,6 +249,9 @@ mod tests {
         db.save_index();
         db.compact(4);
         assert_eq!(key_count_if_first_row_is_missing(&db), 2, "the clean-up has not finished");
+        assert_eq!(key_count_if_first_row_is_missing(&db), 2, "so no new index can be saved, and the old one stays");
+        db.storage.delete_saved_index();
+        assert!(!db.store.delete_obsolete_rows(1));
         db.save_index();
         db.finish_clean_up();
         assert_eq!(key_count_if_first_row_is_missing(&db), 1, "the index was not saved during the clean-up");
@@ -280,15 +288,24 @@ mod tests {
 
     #[test]
     fn clean_up_goes_on_with_the_saved_index() {
-        for steps in 0..8 {
+        for (steps, is_saved_after_compaction) in (0..8).flat_map(|steps| [(steps, false), (steps, true)]) {
             let mut db = TestStore::new();
             ["a", "b", "a", "c", "b", "d", "c", "d"].into_iter().for_each(|key| _ = db.put(key, "1"));
-            let (revision, _) = (db.put("e", "1"), db.delete("a", ""));
+            let mut revision = db.put("e", "1");
+            db.delete("a", "");
             db.save_index();
             db.put("b", "2");
             db.compact(4);
             db.finish_clean_up();
+            if is_saved_after_compaction {
+                db.delete("c", "");
+                revision = db.put("f", "1");
+            }
             db.compact(revision);
+            if is_saved_after_compaction {
+                db.save_index();
+                assert_eq!(load(&mut db.storage.open_saved_index().unwrap()).unwrap().compact_revision, 4);
+            }
             for _ in 0..steps {
                 db.store.delete_obsolete_rows(1);
                 db.commit();
@@ -299,6 +316,7 @@ mod tests {
                 assert!(history.rows_up_to(i64::MAX).all(|row| is_stored(row).unwrap().is_some()), "{history:?}");
             });
             db.finish_clean_up();
+            db.storage.delete_saved_index();
             let (saved, built) = (db.store.view(), Store::open(db.storage.clone(), &mut db.leases).unwrap().view());
             assert_eq!((saved.revision, saved.sizes), (built.revision, built.sizes), "after {steps} steps");
             assert_eq!(index_content(&saved.index), index_content(&built.index), "after {steps} steps");
@@ -310,12 +328,12 @@ mod tests {
         let mut db = TestStore::new();
         let saved_index = |db: &TestStore| {
             db.save_index();
-            load(&mut db.storage.take_saved_index().unwrap()).unwrap()
+            load(&mut db.storage.open_saved_index().unwrap()).unwrap()
         };
         let open = |db: &TestStore, index| {
             db.storage.save_index(&mut |file| file.write_all(b"not read again")).unwrap();
             let store = Store::open_with_index(db.storage.clone(), &mut TestLeases::default(), Some(index)).unwrap();
-            assert!(db.storage.take_saved_index().is_none());
+            assert!(db.storage.open_saved_index().is_none());
             store.view().index.len()
         };
         // Each index is emptied, so the number of keys shows whether it was used.
@@ -389,7 +407,7 @@ mod tests {
         }
         db.save_index();
         let mut saved = Vec::new();
-        db.storage.take_saved_index().unwrap().read_to_end(&mut saved).unwrap();
+        db.storage.open_saved_index().unwrap().read_to_end(&mut saved).unwrap();
         let SavedIndex { state, compact_revision } = load(&mut &saved[..]).unwrap();
         assert_eq!((state.index.len(), state.newest_revision, compact_revision), (3, 7, -1));
         for i in 0..saved.len() {

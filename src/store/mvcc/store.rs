@@ -53,6 +53,8 @@ pub struct Store {
     compact_revision: i64,
     sizes: Sizes,
     clean_up: Option<CleanUp>,
+    /// See [`View::cleaned_revision`].
+    cleaned_revision: Option<i64>,
     obsolete_rows: BTreeSet<ObsoleteRow>,
     hashes: CompactionHashes,
     hash_job: Option<HashJobState>,
@@ -200,8 +202,14 @@ impl Store {
         let scheduled = read_compaction_revision(&*storage, SCHEDULED_COMPACT_KEY)?;
         let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
-        let saved = load_saved_index(&*storage, index, compact_revision, finished.unwrap_or(-1))?;
+        let cleaned_revision = finished.unwrap_or(-1);
+        let saved = load_saved_index(&*storage, index, compact_revision, cleaned_revision)?;
         let may_have_deleted_rows = saved.is_some() && scheduled > finished;
+        // An index that was not used may not match the rows that are written from now on. One that was used could be wrong
+        // in spite of all checks, and must not make each start fail. It stays only if no new one can be saved for a while.
+        if !may_have_deleted_rows {
+            storage.delete_saved_index();
+        }
         let mut loaded = load_rows(&*storage, saved)?;
         // The clean-up may have deleted any of the obsolete rows in the saved index, so readers must not find them there.
         // It deletes all of them now, some for the second time, which does no harm.
@@ -231,6 +239,7 @@ impl Store {
             compact_revision,
             sizes: loaded.sizes,
             clean_up: (scheduled > finished).then(|| CleanUp::new(compact_revision + simulated_offset)),
+            cleaned_revision: obsolete_rows.is_empty().then_some(cleaned_revision),
             obsolete_rows: obsolete_rows.into_iter().collect(),
             hashes: CompactionHashes::default(),
             hash_job: None,
@@ -256,6 +265,11 @@ impl Store {
         self.compact_revision
     }
 
+    /// See [`View::cleaned_revision`].
+    pub(crate) fn cleaned_revision(&self) -> Option<i64> {
+        self.cleaned_revision
+    }
+
     pub fn sizes(&self) -> Sizes {
         self.sizes
     }
@@ -269,6 +283,7 @@ impl Store {
             sizes: self.sizes,
             hashes: self.hashes.clone(),
             is_cleaning: self.clean_up.is_some(),
+            cleaned_revision: self.cleaned_revision,
         }
     }
 
@@ -422,6 +437,7 @@ impl Store {
     /// needs a row that was deleted here, the reader must read again from the newest view.
     pub fn delete_obsolete_rows(&mut self, keys_max: usize) -> bool {
         let Some(clean_up) = &mut self.clean_up else { return true };
+        self.cleaned_revision = None;
         if let Some(HashJobState::Waiting { .. }) = self.hash_job {
             // The hash needs rows that are deleted from now on, so the compaction gets no hash.
             self.hash_job = None;
@@ -455,6 +471,7 @@ impl Store {
         }
         let compact_revision = clean_up.compact_revision;
         self.clean_up = None;
+        self.cleaned_revision = Some(compact_revision);
         self.batch.put(Bucket::Meta, FINISHED_COMPACT_KEY, Revision::new(compact_revision, 0).to_row_key(false));
         true
     }
@@ -622,12 +639,9 @@ impl Store {
 fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<LoadedState, Error> {
     let from = saved.as_ref().map(|saved| Revision::new(saved.newest_revision + 1, 0).to_row_key(false));
     let mut loader = IndexLoader::new(saved.unwrap_or_else(LoadedState::new));
-    let mut failed = None;
-    storage.scan(Bucket::Key, from.as_deref().unwrap_or_default(), &[], &mut |key, value| {
-        failed = loader.add_row(key, value).err();
-        failed.is_none()
-    })?;
-    failed.map_or_else(|| Ok(loader.finish()), Err)
+    let add_row = |key: &[u8], value| loader.add_row(key, value).map(|()| true);
+    storage.try_scan(Bucket::Key, from.as_deref().unwrap_or_default(), &[], add_row)?;
+    Ok(loader.finish())
 }
 
 /// Loads the saved index, without the rows that are obsolete at `cleaned_revision`, the newest compaction whose clean-up
@@ -639,8 +653,7 @@ fn load_saved_index(
     compact_revision: i64,
     cleaned_revision: i64,
 ) -> Result<Option<LoadedState>, Error> {
-    // Always remove the saved index from storage, because it may not match the rows that are written from now on.
-    let saved = storage.take_saved_index().and_then(|mut input| index.or_else(|| saved_index::load(&mut input).ok()));
+    let saved = index.or_else(|| saved_index::load(&mut storage.open_saved_index()?).ok());
     let Some(SavedIndex { mut state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
     // A compaction may have deleted the newest rows.
     let mut has_newest_rows = state.newest_revision == compact_revision.max(1);
@@ -650,7 +663,8 @@ fn load_saved_index(
         false
     })?;
     // A compaction above the saved revision may have removed tombstones, so deleted keys would reappear.
-    if !has_newest_rows || compact_revision > state.newest_revision {
+    let may_lack_deletions = compact_revision > state.newest_revision;
+    if (!has_newest_rows || may_lack_deletions) && !(may_lack_deletions && sim::has(Bug::OutdatedIndexIsUsed)) {
         return Ok(None);
     }
     // A power loss may have undone the end of a clean-up. The index then lacks rows that are left to delete.

@@ -104,7 +104,14 @@ impl TestStore {
         });
         assert_eq!(leases, leases_with_saved_index);
         assert_eq!((store.revision, store.sizes), (with_saved_index.revision, with_saved_index.sizes));
-        assert_eq!(index_content(&store.index), index_content(&with_saved_index.index));
+        // A start with a saved index removes the rows of an unfinished clean-up from the index at once.
+        let [built, saved] = [store, with_saved_index].map(|mut view| {
+            if view.is_cleaning {
+                view.index.remove_obsolete_rows(view.compact_revision, &[], usize::MAX, &mut Vec::new());
+            }
+            index_content(&view.index)
+        });
+        assert_eq!(built, saved);
     }
 
     /// Saves the index, as the server does when it stops.

@@ -14,6 +14,9 @@ pub struct View {
     pub sizes: Sizes,
     /// Whether the rows that the last compaction has made obsolete are still being removed.
     pub is_cleaning: bool,
+    /// The revision of the newest compaction whose clean-up has finished, or -1 if there is none. `None` from the first step of
+    /// the next clean-up to its end. The index then lacks rows that are still in storage, and cannot be saved.
+    pub cleaned_revision: Option<i64>,
     pub hashes: CompactionHashes,
 }
 

@@ -51,6 +51,11 @@ macro_rules! requests {
                     $(Request::$kind(_) => RequestKind::$kind,)*
                 }
             }
+
+            /// Whether the result depends on the settings of the applier, unless the entry has a mark.
+            pub fn depends_on_settings(&self) -> bool {
+                matches!(self, Request::LeaseGrant(_) | Request::LeaseCheckpoint(_))
+            }
         }
 
         impl Response {

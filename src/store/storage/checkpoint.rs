@@ -1,10 +1,8 @@
-//! Writes pieces and manifests, reads the manifests at the start, and deletes the files that nobody needs anymore.
+//! Writes pieces and manifests, reads the manifests at the start, and drops the files that nobody needs anymore.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
+use actd_kit::sim::{self, Bug};
 use bytes::Bytes;
 use imbl::OrdMap;
 use prost::Message;
@@ -13,8 +11,9 @@ use roaring::RoaringTreemap;
 use super::{
     Error, Files, PieceStorage, REMEDY, Space,
     fjall::Key,
-    pieces::Rows,
-    state::{Changes, Piece, State, Stored, row_bytes, row_number, shared_prefix},
+    pieces::{RowFile, Rows},
+    scan_with_errors,
+    state::{Changes, Piece, PieceFile, State, Stored, other_row_bytes, row_bytes, row_number, shared_prefix},
 };
 
 /// After this many partial manifests, a complete one replaces them.
@@ -69,75 +68,104 @@ impl ManifestPiece {
         let mut dead_rows = Vec::new();
         piece.dead_rows.serialize_into(&mut dead_rows).expect("writing to memory cannot fail");
         let (first_key, last_key) = (piece.first_key.to_vec(), piece.last_key.to_vec());
-        Self { number: *piece.number, first_key, last_key, bytes: piece.bytes, dead_rows, dead_bytes: piece.dead_bytes }
+        Self {
+            number: piece.file.number,
+            first_key,
+            last_key,
+            bytes: piece.bytes,
+            dead_rows,
+            dead_bytes: piece.dead_bytes,
+        }
     }
 
-    fn into_piece(self) -> Option<Arc<Piece>> {
+    fn into_piece(self, rows: Box<dyn RowFile>) -> Option<Arc<Piece>> {
         let Self { number, first_key, last_key, bytes, dead_rows, dead_bytes } = self;
         let dead_rows = RoaringTreemap::deserialize_from(&dead_rows[..]).ok()?;
-        let (number, first_key, last_key) = (number.into(), first_key.into(), last_key.into());
-        Some(Arc::new(Piece { number, first_key, last_key, bytes, dead_rows, dead_bytes }))
+        let file = PieceFile::new(number, rows);
+        Some(Arc::new(Piece {
+            file,
+            first_key: first_key.into(),
+            last_key: last_key.into(),
+            bytes,
+            dead_rows,
+            dead_bytes,
+        }))
     }
 }
 
-/// The state of the one thread that may change the files of a store.
+/// The manifests on disk, and which files are still needed. Only the thread that writes uses this.
 #[derive(Default)]
-pub(super) struct Writer {
+pub(super) struct Manifests {
     /// The highest number of a piece or manifest so far.
     last_number: u64,
-    /// The numbers and sizes of the last complete manifest and of the later ones.
-    manifests: Vec<(u64, u64)>,
+    /// The last complete manifest, and the later ones.
+    needed: Vec<WrittenManifest>,
     /// Set if writing the last manifest failed. It may be on disk anyway, so no file is deleted until a later one succeeds.
     is_uncertain: bool,
-    /// The numbers of replaced pieces that readers may still use.
-    pub replaced: Vec<Arc<u64>>,
+    /// The files of replaced pieces that readers may still use. These references are always the last ones.
+    pub replaced: Vec<Arc<PieceFile>>,
     /// Whether there may be files that nobody needs.
     has_unused_files: bool,
-    /// Pieces that a rewrite could not read.
-    pub unreadable: BTreeSet<u64>,
 }
 
-impl Writer {
+struct WrittenManifest {
+    number: u64,
+    bytes: u64,
+}
+
+impl Manifests {
     pub(super) fn load(files: &dyn Files) -> Result<(Self, Stored), Error> {
         let damaged = |what: String| Error::Refused(format!("{what} of the store is missing or damaged. {REMEDY}"));
-        let (mut manifests, existing) = (files.numbers(Space::Manifests), files.numbers(Space::Pieces));
-        let last_number = manifests.last().max(existing.last()).copied().unwrap_or(0);
-        let mut writer = Self { last_number, has_unused_files: true, ..Self::default() };
-        let mut needed: Vec<(u64, Manifest)> = Vec::new();
-        while needed.last().map_or(!manifests.is_empty(), |(_, oldest)| !oldest.is_complete) {
-            let (number, mut manifest) = (manifests.pop_last().ok_or_else(|| damaged("a manifest".into()))?, None);
-            files.scan(Space::Manifests, number, &[], &mut |_, row| {
+        let mut manifest_files = files.list(Space::Manifests);
+        let mut piece_files = files.list(Space::Pieces);
+        let last_number = manifest_files.keys().chain(piece_files.keys()).max().copied().unwrap_or(0);
+        let mut manifests = Self { last_number, has_unused_files: true, ..Self::default() };
+
+        let mut newest_first = Vec::new();
+        let mut is_complete = manifest_files.is_empty();
+        while !is_complete {
+            let (number, file) = manifest_files.pop_last().ok_or_else(|| damaged("a manifest".into()))?;
+            let mut manifest = None;
+            file.scan(&[], &mut |_, row| {
                 manifest = Manifest::decode(row).ok();
                 false
             })?;
-            needed.push((number, manifest.ok_or_else(|| damaged(format!("manifest {number}")))?));
+            let manifest = manifest.ok_or_else(|| damaged(format!("manifest {number}")))?;
+            is_complete = manifest.is_complete;
+            newest_first.push((number, file, manifest));
         }
-        let (mut stored, mut pieces, mut listed) = (Stored::default(), BTreeMap::new(), Vec::new());
-        for (number, manifest) in needed.into_iter().rev() {
-            let (mut bytes, mut decoded) = (manifest.encoded_len(), Ok(()));
-            files.scan(Space::Manifests, number, &1_u64.to_be_bytes(), &mut |_, row| {
-                bytes += row.len();
-                decoded = ManifestRow::decode(row).map(|row| stored.set_other(&row.key.into(), row.value.as_ref()));
-                decoded.is_ok()
-            })?;
-            decoded.map_err(|_| damaged(format!("manifest {number}")))?;
-            writer.manifests.push((number, bytes as u64));
+
+        let mut stored = Stored::default();
+        let mut pieces = BTreeMap::new();
+        let mut listed = Vec::new();
+        for (number, file, manifest) in newest_first.into_iter().rev() {
+            let mut bytes = manifest.encoded_len() as u64;
+            let add_row = |_: &[u8], row: Bytes| {
+                bytes += row.len() as u64;
+                let row = ManifestRow::decode(row).map_err(|_| damaged(format!("manifest {number}")))?;
+                stored.set_other(&row.key.into(), row.value.as_ref());
+                Ok::<_, Error>(true)
+            };
+            scan_with_errors(|visit| file.scan(&1_u64.to_be_bytes(), visit), add_row)?;
+            manifests.needed.push(WrittenManifest { number, bytes });
             listed = manifest.numbers;
             pieces.extend(manifest.pieces.into_iter().map(|piece| (piece.number, piece)));
         }
         for number in listed {
-            let piece = pieces.remove(&number).filter(|_| existing.contains(&number));
-            let piece = piece.and_then(ManifestPiece::into_piece).ok_or_else(|| damaged(format!("piece {number}")))?;
-            stored.bytes += piece.bytes;
+            let piece = pieces.remove(&number).zip(piece_files.remove(&number));
+            let piece = piece.and_then(|(piece, file)| piece.into_piece(file));
+            let piece = piece.ok_or_else(|| damaged(format!("piece {number}")))?;
+            stored.bytes = stored.bytes.saturating_add(piece.bytes);
             stored.pieces.push(piece);
         }
-        Ok((writer, stored))
+        stored.check_pieces().map_err(|error| Error::Refused(format!("{error}. {REMEDY}")))?;
+        Ok((manifests, stored))
     }
 
-    fn write(&mut self, files: &dyn Files, space: Space, rows: Rows<'_>) -> Result<u64, Error> {
+    /// Writes a file with the number `last_number + 1`.
+    fn write(&mut self, files: &dyn Files, space: Space, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error> {
         self.last_number += 1;
-        files.write(space, self.last_number, rows).inspect_err(|_| self.has_unused_files = true)?;
-        Ok(self.last_number)
+        files.write(space, self.last_number, rows).inspect_err(|_| self.has_unused_files = true)
     }
 
     /// Writes sorted rows as pieces of about `piece_bytes`. They become part of the store with the next manifest.
@@ -159,33 +187,45 @@ impl Writer {
                 };
                 let rows;
                 (rows, rest) = rest.split_at(rest.iter().position(is_last).map_or(rest.len(), |last| last + 1));
-                let number = Arc::new(self.write(files, Space::Pieces, &mut rows.iter().cloned())?);
+                let file = self.write(files, Space::Pieces, &mut rows.iter().cloned())?;
+                let file = PieceFile::new(self.last_number, file);
                 let (first_key, last_key) = (rows[0].0.clone(), rows[rows.len() - 1].0.clone());
                 let (dead_rows, dead_bytes) = Default::default();
-                pieces.push(Arc::new(Piece { number, first_key, last_key, bytes, dead_rows, dead_bytes }));
+                pieces.push(Arc::new(Piece { file, first_key, last_key, bytes, dead_rows, dead_bytes }));
             }
         }
         Ok(pieces)
     }
 
     /// Writes the manifest that leads from `old` to `new`. `changes` are the differences in the other buckets.
+    ///
+    /// Panics if `new` is invalid. The files are then still intact, and the next start can use them.
     fn write_manifest(
         &mut self,
         files: &dyn Files,
         (old, new): (&Stored, &Stored),
         changes: &OrdMap<Key, Option<Bytes>>,
     ) -> Result<(), Error> {
-        let outdated_bytes = self.manifests.iter().map(|(_, bytes)| bytes).sum::<u64>().saturating_sub(new.other_bytes);
-        let is_worthwhile = self.manifests.len() > PARTIAL_MANIFESTS_MAX
-            || outdated_bytes > OUTDATED_BYTES_MAX.max(new.other_bytes / 4);
+        if let Err(error) = new.check_pieces() {
+            panic!("refusing to write a manifest: {error}");
+        }
+        let needed_bytes: u64 = self.needed.iter().map(|manifest| manifest.bytes).sum();
+        let outdated_bytes = needed_bytes.saturating_sub(new.other_bytes);
+        let is_worthwhile =
+            self.needed.len() > PARTIAL_MANIFESTS_MAX || outdated_bytes > OUTDATED_BYTES_MAX.max(new.other_bytes / 4);
         // The margin keeps a large manifest from using up the reserve of the disk.
         let has_room = || check_room(files, new.other_bytes + (16 * new.other_bytes).min(256 << 20)).is_ok();
-        let is_complete = self.is_uncertain || self.manifests.is_empty() || is_worthwhile && has_room();
+        let is_complete = self.is_uncertain || self.needed.is_empty() || is_worthwhile && has_room();
+        if is_complete {
+            let other_bytes: u64 = new.others.iter().map(|(key, value)| other_row_bytes(key, value)).sum();
+            assert_eq!(other_bytes, new.other_bytes, "refusing to write a manifest: the sum of its rows is wrong");
+        }
         let is_unchanged = |piece: &Arc<Piece>| {
-            old.pieces.get(old.position(&piece.last_key)).is_some_and(|old| Arc::ptr_eq(old, piece))
+            let Some(old) = old.pieces.get(old.position(&piece.last_key)) else { return false };
+            Arc::ptr_eq(old, piece) || sim::has(Bug::ManifestLacksDeadRows) && Arc::ptr_eq(&old.file, &piece.file)
         };
         let pieces = new.pieces.iter().filter(|piece| is_complete || !is_unchanged(piece));
-        let numbers = new.pieces.iter().map(|piece| *piece.number).collect();
+        let numbers = new.pieces.iter().map(|piece| piece.file.number).collect();
         let manifest = Manifest { is_complete, numbers, pieces: pieces.map(ManifestPiece::new).collect() };
         let all = is_complete.then(|| new.others.iter().map(|(key, value)| (key, Some(value.clone()))));
         let changed = (!is_complete).then(|| changes.iter().map(|(key, value)| (key, value.clone())));
@@ -195,12 +235,12 @@ impl Writer {
         let rows = [manifest.encode_to_vec()].into_iter().chain(others).inspect(|row| bytes += row.len() as u64);
         let mut rows = (0_u64..).zip(rows).map(|(n, row)| (n.to_be_bytes().into(), row.into()));
         self.is_uncertain = true;
-        let number = self.write(files, Space::Manifests, &mut rows)?;
+        self.write(files, Space::Manifests, &mut rows)?;
         self.is_uncertain = false;
         if is_complete {
-            self.has_unused_files |= !std::mem::take(&mut self.manifests).is_empty();
+            self.has_unused_files |= !std::mem::take(&mut self.needed).is_empty();
         }
-        self.manifests.push((number, bytes));
+        self.needed.push(WrittenManifest { number: self.last_number, bytes });
         Ok(())
     }
 }
@@ -234,8 +274,8 @@ impl<F: Files> PieceStorage<F> {
 
     /// Writes all changes that were committed before this call. After an error, they stay in memory for the next call.
     pub(super) fn write_checkpoint(&self) -> Result<(), Error> {
-        let mut writer = self.lock_writer()?;
-        self.write_changes(&mut writer)?;
+        let mut manifests = self.manifests()?;
+        self.write_changes(&mut manifests)?;
         // Without room, the changes stay in `new`. There, a compaction can still delete rows, so that the rest fits.
         if let Err(e) = check_room(&*self.files, self.state.load().new.disk_bytes()) {
             self.state.rcu(|state| State { lacks_room: true, ..State::clone(state) });
@@ -247,11 +287,11 @@ impl<F: Files> PieceStorage<F> {
             stored: state.stored.clone(),
             lacks_room: false,
         });
-        self.write_changes(&mut writer)
+        self.write_changes(&mut manifests)
     }
 
     /// Moves [`State::writing`] to the disk.
-    fn write_changes(&self, writer: &mut Writer) -> Result<(), Error> {
+    fn write_changes(&self, manifests: &mut Manifests) -> Result<(), Error> {
         let (changes, old) = (self.state.load().writing.clone(), self.stored());
         if changes.memory_bytes == 0 {
             return Ok(());
@@ -267,10 +307,10 @@ impl<F: Files> PieceStorage<F> {
             }
         }
         let rows: Vec<_> = changes.rows.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-        new.pieces.extend(writer.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&old))?);
+        new.pieces.extend(manifests.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&old))?);
         new.bytes += rows.iter().map(row_bytes).sum::<u64>();
         changes.others.iter().for_each(|(key, value)| new.set_other(key, value.as_ref()));
-        writer.write_manifest(&*self.files, (&old, &new), &changes.others)?;
+        manifests.write_manifest(&*self.files, (&old, &new), &changes.others)?;
         self.files.cache(rows);
         let stored = Arc::new(new);
         self.state.rcu(|state| State { writing: Arc::default(), stored: stored.clone(), ..State::clone(state) });
@@ -278,29 +318,35 @@ impl<F: Files> PieceStorage<F> {
     }
 
     /// Makes `pieces` the pieces of the store.
-    pub(super) fn replace_pieces(&self, writer: &mut Writer, pieces: Vec<Arc<Piece>>) -> Result<(), Error> {
+    pub(super) fn replace_pieces(&self, manifests: &mut Manifests, pieces: Vec<Arc<Piece>>) -> Result<(), Error> {
         let (old, bytes) = (self.stored(), pieces.iter().map(|piece| piece.bytes).sum());
         let new = Arc::new(Stored { pieces, others: old.others.clone(), bytes, ..*old });
-        writer.write_manifest(&*self.files, (&old, &new), &OrdMap::new())?;
+        manifests.write_manifest(&*self.files, (&old, &new), &OrdMap::new())?;
         self.state.rcu(|state| State { stored: new.clone(), ..State::clone(state) });
         Ok(())
     }
 
-    /// Deletes old manifests, replaced pieces without readers, and the remains of failed writes and of crashes.
-    pub(super) fn delete_unused_files(&self, writer: &mut Writer) -> Result<(), Error> {
-        if writer.is_uncertain {
-            self.replace_pieces(writer, self.stored().pieces.clone())?;
+    /// Drops old manifests, replaced pieces without readers, and the remains of failed writes and of crashes. Returns their
+    /// files, which the caller must delete.
+    pub(super) fn drop_unused_files(&self, manifests: &mut Manifests) -> Result<Vec<PathBuf>, Error> {
+        if manifests.is_uncertain {
+            self.replace_pieces(manifests, self.stored().pieces.clone())?;
         }
-        let replaced_before = writer.replaced.len();
-        writer.replaced.retain(|number| Arc::strong_count(number) > 1);
-        writer.has_unused_files |= writer.replaced.len() < replaced_before;
-        if writer.has_unused_files {
-            let stored = self.stored();
-            let pieces = stored.pieces.iter().map(|piece| &piece.number).chain(&writer.replaced);
-            self.files.retain(Space::Pieces, &pieces.map(|number| **number).collect())?;
-            self.files.retain(Space::Manifests, &writer.manifests.iter().map(|(number, _)| *number).collect())?;
-            writer.has_unused_files = false;
+        // IMPORTANT: close these files before the engine drops them. Afterwards, whoever closes one last would delete it.
+        let replaced_before = manifests.replaced.len();
+        manifests.replaced.retain(|file| Arc::strong_count(file) > 1);
+        manifests.has_unused_files |= manifests.replaced.len() < replaced_before;
+        if !manifests.has_unused_files {
+            return Ok(Vec::new());
         }
-        Ok(())
+        let stored = self.stored();
+        let piece_files = stored.pieces.iter().map(|piece| &piece.file).chain(&manifests.replaced);
+        let needed_pieces = piece_files.map(|file| file.number).collect();
+        let needed_manifests = manifests.needed.iter().map(|manifest| manifest.number).collect();
+        let mut unused = self.files.retain(Space::Pieces, &needed_pieces)?;
+        unused.extend(self.files.retain(Space::Manifests, &needed_manifests)?);
+        // Their deletion can fail, so the next call looks again.
+        manifests.has_unused_files = !unused.is_empty();
+        Ok(unused)
     }
 }

@@ -51,10 +51,6 @@ impl<S: Storage> Storage for CurrentStore<S> {
         self.load().checkpoint()
     }
 
-    fn sync_applied(&self) -> Result<(), Error> {
-        self.load().sync_applied()
-    }
-
     fn snapshot(&self) -> Snapshot {
         self.load().snapshot()
     }
@@ -63,17 +59,17 @@ impl<S: Storage> Storage for CurrentStore<S> {
         self.load().save_index(write)
     }
 
-    fn take_saved_index(&self) -> Option<Box<dyn Read>> {
-        self.load().take_saved_index()
+    fn open_saved_index(&self) -> Option<Box<dyn Read>> {
+        self.load().open_saved_index()
+    }
+
+    fn delete_saved_index(&self) {
+        self.load().delete_saved_index();
     }
 
     fn reject_index(&self, difference: &str) -> Error {
         let error = self.load().reject_index(difference);
         tracing::error!("{error}; the saved index was deleted, and the process exits; the next start builds a new one");
         actd_kit::actor::shell::exit()
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.0.load().disk_bytes()
     }
 }

@@ -11,25 +11,41 @@
 //! the engine begin with the number of their piece or manifest. Numbers only grow, so tables never overlap, and the engine
 //! never merges them.
 //!
-//! Only this much depends on the inside of fjall: `Keyspace::tree` lists and drops tables, [`check`] reads the lists of
-//! tables, `change_list` knows how they are numbered, and `retain` deletes the files of dropped tables, which the engine
-//! would keep until its next write. [`salvage`] reads single tables.
+//! # What we know of fjall's inside
+//!
+//! Check each line before an upgrade of fjall or lsm-tree. The tests are in `fjall/tests.rs`, unless their path is given.
+//!
+//! | fact | needed by | test |
+//! |---|---|---|
+//! | `Keyspace::tree` lists and drops tables. Their files stay until a later write. | `retain` | `the_engine_never_rewrites_a_piece_and_leaves_nothing_behind` |
+//! | The engine never merges tables that do not overlap. | all handles and numbers | the same |
+//! | The format of the lists of tables. | [`check`] | `the_format_of_the_files_is_unchanged` |
+//! | The keyspaces are the folders 0 (its own), 1 (pieces) and 2 (manifests). | [`check`] | the same |
+//! | Lists are numbered, and a failed step uses its number again. | `change_list` | `a_failed_step_is_retried_only_if_the_file_current_is_unchanged` |
+//! | `persist` fails after the engine's worker has failed. | `change_list` | `a_failure_of_the_engines_worker_is_reported_by_the_next_write` |
+//! | It opens only if the empty file `lock` exists. | `open` | `a_deleted_lock_file_is_created_again` |
+//! | Some damage makes it panic while it opens. | `open_engine` | `no_damaged_table_makes_the_start_panic` |
+//! | The name of its thread begins with `fjall`. | the simulation | `the_engines_thread_has_a_known_name` |
+//! | A `Table` handle reads without the lock of the list, which is held over syncs. | [`tables`] | `reads_go_on_while_the_engine_is_locked` |
+//! | A write can create several tables, each of about 64 MiB. | [`tables`] | `a_large_piece_has_several_tables` |
+//! | The last handle of a dropped table deletes its file. | `drop_unused_files` | `a_reader_never_deletes_a_file` |
+//! | The iterator of a table goes on after a damaged block. | [`salvage`] | `tests/recovery/salvage.rs` |
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, Read, Write},
     os::unix::fs::FileExt,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
 use ::fjall::{
-    AbstractTree, Database, Keyspace, KeyspaceCreateOptions, LsmError, PersistMode, UserValue,
+    AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode,
     config::{BlockSizePolicy, CompressionPolicy, FilterPolicy, PartitioningPolicy},
 };
 use actd_kit::{
@@ -40,16 +56,18 @@ use actd_kit::{
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use paced_writer::PacedWriter;
-use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
+use tables::{Reads, Tables};
 
 use super::{
-    Error, Files, IndexWriter, Options, PieceStorage, REMEDY, RowVisitor, Space, access_error, damaged_error,
-    pieces::Rows, sync_dir,
+    Error, Files, IndexWriter, Options, PieceStorage, REMEDY, Space, access_error, damaged_error,
+    pieces::{RowFile, Rows},
+    sync_dir,
 };
 
 mod check;
 mod paced_writer;
 mod salvage;
+mod tables;
 #[cfg(test)]
 mod tests;
 
@@ -71,14 +89,11 @@ pub struct FjallFiles {
     db: Database,
     /// By [`Space`].
     keyspaces: [Keyspace; 2],
-    /// Values of `Bucket::Key`. They never change, so entries need no invalidation.
-    values: Option<Cache<Key, Bytes, ValueWeighter>>,
+    /// The size of the tables, by [`Space`]. Asking the engine could wait for a sync.
+    disk_bytes: [AtomicU64; 2],
+    reads: Arc<Reads>,
     applied_file: File,
     applied: AtomicU64,
-    /// Keeps two threads from writing the saved index at the same time.
-    index_lock: Mutex<()>,
-    /// The error of the last read that has found damaged data.
-    damage: ArcSwapOption<String>,
     /// The error after which this process must not write to the store again. See [`Self::change_list`].
     final_error: ArcSwapOption<String>,
 }
@@ -119,12 +134,11 @@ impl FjallStorage {
             id,
             db,
             keyspaces,
-            values: value_cache(options.value_cache_bytes),
+            disk_bytes: Default::default(),
+            reads: Arc::new(Reads::new(options.value_cache_bytes)),
             applied_file,
             // Without this index, raft applies the entries again a little later.
             applied: read_applied(dir).into(),
-            index_lock: Mutex::default(),
-            damage: ArcSwapOption::empty(),
             final_error: ArcSwapOption::empty(),
         };
         Self::load(Arc::new(files), options)
@@ -132,11 +146,11 @@ impl FjallStorage {
 
     /// Returns the error of a read that has found damaged data, if there was one.
     pub fn damage(&self) -> Option<String> {
-        self.files.damage.load().as_deref().cloned()
+        self.files.reads.damage()
     }
 
     /// Ends the process if a write has failed that must not be retried.
-    pub(super) fn exit_after_final_error(&self) {
+    pub(crate) fn exit_after_final_error(&self) {
         let Some(error) = self.files.final_error.load_full() else { return };
         // The exit must not interrupt the engine's worker while it writes a list. A simulated exit would poison the locks.
         let lock_lists = || self.files.keyspaces.each_ref().map(|keyspace| keyspace.tree.get_version_history_lock());
@@ -148,7 +162,7 @@ impl FjallStorage {
     }
 
     pub fn value_cache_bytes(&self) -> u64 {
-        self.files.values.as_ref().map_or(0, Cache::weight)
+        self.files.reads.cache_bytes()
     }
 
     /// Returns the memory for cached blocks of tables, and for changes that are not on disk yet.
@@ -156,10 +170,10 @@ impl FjallStorage {
         self.files.db.cache_size() + self.unwritten_bytes()
     }
 
-    /// Blocks reads of pieces and queries for the disk usage until the returned guard is dropped.
+    /// Holds the locks of the engine's lists of tables, as a write does during its syncs, until the result is dropped.
     #[cfg(any(test, feature = "test-support"))]
     pub fn lock_engine(&self) -> impl Sized + '_ {
-        self.files.keyspace(Space::Pieces).tree.get_version_history_lock()
+        self.files.keyspaces.each_ref().map(|keyspace| keyspace.tree.get_version_history_lock())
     }
 }
 
@@ -168,26 +182,12 @@ impl FjallFiles {
         &self.keyspaces[space as usize]
     }
 
-    /// Returns the path of each table, and the number of its piece or manifest.
-    fn tables(&self, space: Space) -> Vec<(u64, PathBuf)> {
+    /// Returns the tables of each piece or manifest by its number, and updates the size on disk. May wait for a sync.
+    fn tables(&self, space: Space) -> BTreeMap<u64, Tables> {
         let version = self.keyspace(space).tree.current_version();
-        let number = |key: &[u8]| key.first_chunk().map_or(0, |number| u64::from_be_bytes(*number));
-        version.iter_tables().map(|table| (number(table.metadata.key_range.min()), table.path.to_path_buf())).collect()
-    }
-
-    fn read_error(&self, space: Space, number: u64, error: &::fjall::Error) -> Error {
-        let tables = self.tables(space).into_iter().filter(|table| table.0 == number);
-        let paths: Vec<_> = tables.map(|(_, path)| path.display().to_string()).collect();
-        let text = format!("cannot read {}: {error}. If the disk works: {REMEDY}", paths.join(" or "));
-        match error {
-            ::fjall::Error::Storage(LsmError::Io(e)) if e.raw_os_error().is_some() => Error::Fatal(text),
-            _ => {
-                let way_out = ". Without an intact member or a backup, see `actdctl export --skip-damaged`";
-                let text = if space == Space::Pieces { text + way_out } else { text };
-                self.damage.store(Some(Arc::new(text.clone())));
-                Error::Damaged(text)
-            }
-        }
+        let bytes = version.iter_tables().map(|table| table.metadata.file_size).sum();
+        self.disk_bytes[space as usize].store(bytes, Relaxed);
+        Tables::group(version.iter_tables(), space, &self.reads)
     }
 
     /// Runs a step in which the engine writes a new list of tables, and then names it in the file `current`.
@@ -212,7 +212,7 @@ impl FjallFiles {
 }
 
 impl Files for FjallFiles {
-    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error> {
+    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error> {
         self.change_list(space, || {
             let mut table = self.keyspace(space).start_ingestion()?;
             let mut engine_key = number.to_be_bytes().to_vec();
@@ -222,68 +222,42 @@ impl Files for FjallFiles {
                 table.write(&engine_key[..], &value[..])?;
             }
             table.finish()
-        })
+        })?;
+        Ok(Box::new(self.tables(space).remove(&number).expect("the engine lists what it has written")))
     }
 
-    fn get(&self, number: u64, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let key = Key::from(key);
-        if let Some(value) = self.values.as_ref().and_then(|values| values.get(&key)) {
-            return Ok(Some(value));
-        }
-        let found = self.keyspace(Space::Pieces).get([&number.to_be_bytes(), &key[..]].concat());
-        let found = found.map_err(|e| self.read_error(Space::Pieces, number, &e))?.map(to_bytes);
-        if let Some((values, value)) = self.values.as_ref().zip(found.as_ref()) {
-            values.insert(key, value.clone());
-        }
-        Ok(found)
+    fn list(&self, space: Space) -> BTreeMap<u64, Box<dyn RowFile>> {
+        self.tables(space).into_iter().map(|(number, tables)| (number, Box::new(tables) as _)).collect()
     }
 
-    fn scan(&self, space: Space, number: u64, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
-        let range = [&number.to_be_bytes(), from].concat()..(number + 1).to_be_bytes().to_vec();
-        for row in self.keyspace(space).range(range) {
-            let (key, value) = row.into_inner().map_err(|e| self.read_error(space, number, &e))?;
-            if !visit(&key[NUMBER_BYTES..], to_bytes(value)) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn numbers(&self, space: Space) -> BTreeSet<u64> {
-        self.tables(space).into_iter().map(|(number, _)| number).collect()
-    }
-
-    fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<(), Error> {
-        let (keyspace, existing) = (self.keyspace(space), Vec::from_iter(self.numbers(space)));
+    fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<Vec<PathBuf>, Error> {
+        let keyspace = self.keyspace(space);
+        let existing: Vec<u64> = self.tables(space).into_keys().collect();
         let runs = existing.chunk_by(|a, b| numbers.contains(a) == numbers.contains(b));
         for run in runs.filter(|run| !numbers.contains(&run[0])) {
             let range = run[0].to_be_bytes()..(run[run.len() - 1] + 1).to_be_bytes();
             self.change_list(space, || Ok(keyspace.tree.drop_range(range)?))?;
         }
         // After a failed write, the engine's lists in memory and on disk may differ. A file stays if one of them names it.
-        let mut listed: BTreeSet<_> = self.tables(space).into_iter().map(|(_, path)| path).collect();
+        let mut listed: BTreeSet<_> = self.tables(space).values().flat_map(Tables::paths).collect();
         listed.extend(check::list_tables(keyspace.path())?.into_iter().map(|(path, _)| path));
-        sync_dir(keyspace.path())?;
         let dir = keyspace.path().join("tables");
-        for file in fs::read_dir(&dir).map_err(|e| access_error(&dir, e))?.flatten() {
-            // The engine may delete the file at the same time.
-            if !listed.contains(&file.path())
-                && let Err(e) = delete_slowly(&file.path(), || fs::remove_file(file.path()))
-                && e.kind() != io::ErrorKind::NotFound
-            {
-                return Err(access_error(&file.path(), e));
-            }
+        let files = fs::read_dir(&dir).map_err(|e| access_error(&dir, e))?.flatten();
+        let mut unused: Vec<_> = files.map(|file| file.path()).filter(|path| !listed.contains(path)).collect();
+        if !unused.is_empty() {
+            // A power loss must not bring back a list that names them.
+            sync_dir(keyspace.path())?;
         }
-        Ok(())
+        unused.sort();
+        Ok(unused)
     }
 
     fn cache(&self, rows: Vec<(Key, Bytes)>) {
-        let Some(values) = &self.values else { return };
-        rows.into_iter().for_each(|(key, value)| values.insert(key, value));
+        rows.into_iter().for_each(|(key, value)| self.reads.cache(key, value));
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.keyspaces.iter().map(Keyspace::disk_space).sum()
+        self.disk_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
 
     fn free_bytes(&self) -> u64 {
@@ -305,7 +279,6 @@ impl Files for FjallFiles {
     }
 
     fn save_index(&self, write: IndexWriter<'_>) -> io::Result<()> {
-        let _lock = self.index_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let path = self.dir.join(INDEX_FILE);
         let new = path.with_extension("new");
         let mut replacement = Replacement::begin(&RealDisk, &path, &new)?;
@@ -314,13 +287,15 @@ impl Files for FjallFiles {
         delete_slowly(&path, || replacement.finish_without_sync())
     }
 
-    fn take_saved_index(&self) -> Option<Box<dyn Read>> {
-        let (path, file) = (self.dir.join(INDEX_FILE), open_saved_index(&self.dir));
+    fn open_saved_index(&self) -> Option<Box<dyn Read>> {
+        Some(Box::new(open_saved_index(&self.dir)?))
+    }
+
+    fn delete_saved_index(&self) {
+        let path = self.dir.join(INDEX_FILE);
         // This also makes a running `save_index` fail.
         let _ = fs::remove_file(path.with_extension("new"));
-        // The file can still be read after it was deleted.
-        fs::remove_file(path).ok()?;
-        Some(Box::new(file?))
+        let _ = fs::remove_file(path);
     }
 }
 
@@ -344,32 +319,6 @@ pub(super) fn read_applied(dir: &Path) -> u64 {
 
 fn encode_applied(index: u64) -> [u8; 16] {
     (u128::from(crc32c::crc32c(&index.to_le_bytes())) << 64 | u128::from(index)).to_le_bytes()
-}
-
-/// Converts a value of the engine. Small values are copied, because a slice would keep its whole block in memory.
-fn to_bytes(value: UserValue) -> Bytes {
-    const LARGE_VALUE_BYTES: usize = 16 << 10;
-    if value.len() < LARGE_VALUE_BYTES { Bytes::copy_from_slice(&value) } else { Bytes::from_owner(value) }
-}
-
-#[derive(Clone)]
-struct ValueWeighter;
-
-impl Weighter<Key, Bytes> for ValueWeighter {
-    fn weight(&self, _: &Key, value: &Bytes) -> u64 {
-        /// Estimated memory of the key, the slot in the hash table and allocation headers.
-        const ENTRY_OVERHEAD_BYTES: u64 = 128;
-        value.len() as u64 + ENTRY_OVERHEAD_BYTES
-    }
-}
-
-fn value_cache(bytes: u64) -> Option<Cache<Key, Bytes, ValueWeighter>> {
-    let mut options = OptionsBuilder::new();
-    // A value that is larger than its shard is never cached, and a value can have up to 2 MiB. Half of the cache is for new
-    // entries, because most rows are read soon after they were written.
-    options.shards((bytes >> 22).clamp(1, 32) as usize).hot_allocation(0.5);
-    let options = options.estimated_items_capacity(bytes as usize / 512).weight_capacity(bytes).build().ok()?;
-    (bytes > 0).then(|| Cache::with_options(options, ValueWeighter, Default::default(), Default::default()))
 }
 
 fn open_engine(rows_dir: &Path, options: &Options) -> Result<(Database, [Keyspace; 2]), Error> {

@@ -4,13 +4,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Cursor, Read},
+    ops::RangeInclusive,
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard},
 };
 
 use bytes::Bytes;
 
 use super::{
-    Bucket, Error, Files, IndexWriter, Options, PieceStorage, RowVisitor, Space, Storage, fjall::Key, pieces::Rows,
+    Bucket, Error, Files, IndexWriter, Options, PieceStorage, RowVisitor, Space, Storage,
+    fjall::Key,
+    pieces::{RowFile, Rows},
 };
 
 /// A store in memory. Clones share the same rows.
@@ -19,7 +23,9 @@ pub type MemStorage = PieceStorage<MemFiles>;
 #[derive(Default)]
 pub struct MemFiles(Mutex<Content>);
 
-type File = Arc<[(Key, Bytes)]>;
+/// The rows of a file. Clones share them.
+#[derive(Clone)]
+struct File(Arc<[(Key, Bytes)]>);
 
 #[derive(Default)]
 struct Content {
@@ -57,21 +63,25 @@ impl Faults {
 impl Default for MemStorage {
     fn default() -> Self {
         // Small pieces, so that small tests have many of them.
-        let options = Options { piece_bytes: 2 << 10, ..Options::default() };
-        Self::load(Arc::default(), &options).expect("an empty store has no damage")
+        Self::with_piece_bytes(2 << 10)
     }
 }
 
 impl Clone for MemStorage {
     fn clone(&self) -> Self {
-        let Self { files, state, writer, options } = self;
-        Self { files: files.clone(), state: state.clone(), writer: writer.clone(), options: options.clone() }
+        let Self { files, state, manifests, options } = self;
+        Self { files: files.clone(), state: state.clone(), manifests: manifests.clone(), options: options.clone() }
     }
 }
 
 impl MemStorage {
     pub fn new() -> Self {
         Self::default()
+    }
+
+    pub(crate) fn with_piece_bytes(piece_bytes: u64) -> Self {
+        let options = Options { piece_bytes, ..Options::default() };
+        Self::load(Arc::default(), &options).expect("an empty store has no damage")
     }
 
     /// Returns all rows of a bucket, in ascending order.
@@ -97,7 +107,7 @@ impl MemStorage {
         drop(content);
         let opened = Self::load(self.files.clone(), &self.options).expect("a crash damages nothing");
         self.state.store(opened.state.load_full());
-        std::mem::swap(&mut *self.lock_writer().expect("no panic"), &mut opened.lock_writer().expect("no panic"));
+        std::mem::swap(&mut *self.manifests().expect("no panic"), &mut opened.manifests().expect("no panic"));
     }
 }
 
@@ -105,41 +115,49 @@ impl MemFiles {
     fn lock(&self) -> MutexGuard<'_, Content> {
         self.0.lock().expect("no holder of this lock panics")
     }
+}
 
-    fn rows(&self, space: Space, number: u64) -> File {
-        self.lock().files.get(&(space, number)).cloned().expect("a file must not be deleted while it has readers")
+impl RowFile for File {
+    fn keys(&self) -> RangeInclusive<&[u8]> {
+        &self.0[0].0..=&self.0[self.0.len() - 1].0
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        Ok(self.0.binary_search_by_key(&key, |(key, _)| key).ok().map(|at| self.0[at].1.clone()))
+    }
+
+    fn scan(&self, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
+        self.0.iter().filter(|(key, _)| **key >= *from).all(|(key, row)| visit(key, row.clone()));
+        Ok(())
     }
 }
 
 impl Files for MemFiles {
-    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error> {
+    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error> {
         let mut content = self.lock();
+        let file = File(rows.collect());
         let result = content.faults.count_write();
         if result.is_ok() || number.is_multiple_of(2) {
-            content.files.insert((space, number), rows.collect());
+            content.files.insert((space, number), file.clone());
         }
-        result
+        result.map(|()| Box::new(file) as _)
     }
 
-    fn get(&self, number: u64, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let rows = self.rows(Space::Pieces, number);
-        Ok(rows.binary_search_by_key(&key, |(key, _)| key).ok().map(|at| rows[at].1.clone()))
+    fn list(&self, space: Space) -> BTreeMap<u64, Box<dyn RowFile>> {
+        let content = self.lock();
+        let files = content.files.iter().filter(|((own_space, _), _)| *own_space == space);
+        files.map(|((_, number), file)| (*number, Box::new(file.clone()) as _)).collect()
     }
 
-    fn scan(&self, space: Space, number: u64, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
-        self.rows(space, number).iter().filter(|(key, _)| **key >= *from).all(|(key, row)| visit(key, row.clone()));
-        Ok(())
-    }
-
-    fn numbers(&self, space: Space) -> BTreeSet<u64> {
-        self.lock().files.keys().filter(|file| file.0 == space).map(|file| file.1).collect()
-    }
-
-    fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<(), Error> {
+    fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<Vec<PathBuf>, Error> {
         let mut content = self.lock();
         content.faults.count_write()?;
-        content.files.retain(|file, _| file.0 != space || numbers.contains(&file.1));
-        Ok(())
+        content.files.retain(|(own_space, number), file| {
+            let is_kept = *own_space != space || numbers.contains(number);
+            assert!(is_kept || Arc::strong_count(&file.0) == 1, "a file must not be dropped while it has readers");
+            is_kept
+        });
+        Ok(Vec::new())
     }
 
     fn check_readable(&self) -> Result<(), Error> {
@@ -147,7 +165,7 @@ impl Files for MemFiles {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.lock().files.values().flat_map(|rows| rows.iter()).map(super::state::row_bytes).sum()
+        self.lock().files.values().flat_map(|file| file.0.iter()).map(super::state::row_bytes).sum()
     }
 
     fn free_bytes(&self) -> u64 {
@@ -173,7 +191,11 @@ impl Files for MemFiles {
         write(&mut index).map(|()| self.lock().saved_index = Some(index))
     }
 
-    fn take_saved_index(&self) -> Option<Box<dyn Read>> {
-        self.lock().saved_index.take().map(|index| Box::new(Cursor::new(index)) as _)
+    fn open_saved_index(&self) -> Option<Box<dyn Read>> {
+        self.lock().saved_index.clone().map(|index| Box::new(Cursor::new(index)) as _)
+    }
+
+    fn delete_saved_index(&self) {
+        self.lock().saved_index = None;
     }
 }

@@ -14,8 +14,11 @@
 //!   These buckets are small, and stay in memory. Only entries that a checkpoint has stored may leave the log.
 //! - **A [rewrite]** copies the live rows of a few neighbouring pieces into a new one, so it needs room for one piece. It
 //!   drops only rows that a manifest lists as dead. The old pieces are deleted after a manifest has listed the new one, and
-//!   after their last reader. The actor [`defragmenter`] starts rewrites.
-//! - **A reader** keeps the state of its start, and nothing that is written later ([`Snapshot`]).
+//!   after their last reader.
+//! - **A reader** keeps the state of its start, and nothing that is written later ([`Snapshot`]). The state has a handle for
+//!   each piece, so a reader never waits for a write or a sync.
+//!
+//! This module never decides when to write. In a member, the actor [`store_writer`](crate::writer) does.
 //!
 //! [`Files`] hides where the files are: `fjall.rs` has them on disk, and `mem.rs` in memory. `layout.rs` manages the
 //! directories of stores.
@@ -28,6 +31,7 @@
 //! | a rewrite fails | Its files are deleted, it is tried again later, and the member reports a problem. |
 //! | a write fails, and the engine's file `current` has changed or cannot be read | The process ends, also in a rewrite. |
 //! | a file is missing, or older than `APPLIED` | The member does not start. The error names the file and the remedy. |
+//! | pieces overlap, are not sorted, or have wrong sums | At a start, the error names the piece. Otherwise the process ends before it writes the manifest. |
 //! | a piece is damaged | Reads of it fail, and so do the member's health checks. A leader hands over. |
 
 use std::{
@@ -41,7 +45,6 @@ use bytes::Bytes;
 
 mod checkpoint;
 mod current_store;
-mod defragmenter;
 mod fjall;
 pub mod layout;
 mod mem;
@@ -49,16 +52,15 @@ mod pieces;
 mod rewrite;
 mod state;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use self::{
     current_store::CurrentStore,
-    defragmenter::Defragmenter,
     fjall::{FORMAT_VERSION, FjallStorage},
     layout::StoreDir,
     mem::MemStorage,
     pieces::{Files, PieceStorage, Space},
-    rewrite::Threshold,
+    rewrite::{Rewrite, RewritePlan, Threshold},
     state::{CHANGE_OVERHEAD_BYTES, Snapshot},
 };
 
@@ -172,19 +174,19 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Large stores have larger pieces. The engine blocks reads while it changes its list of tables, for a time that grows
-    /// with the square of their number.
+    /// Large stores have larger pieces. The time that the engine needs to add a table grows with the square of their
+    /// number.
     fn piece_bytes_for(&self, stored: &state::Stored) -> u64 {
         (stored.bytes / 512).clamp(self.piece_bytes, 4 * self.piece_bytes)
     }
 }
 
-/// How much a checkpoint would have to write.
+/// How much a checkpoint would have to write, or would free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Backlog {
     None,
     Small,
-    /// Worth a checkpoint when writes pause.
+    /// A 32nd of a piece, or more.
     Large,
     /// Enough for a piece.
     Due,
@@ -235,7 +237,7 @@ pub trait Storage: Send + Sync + 'static {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error>;
 
     /// Calls `visit` for each row whose key is at least `from` and less than `to`, in ascending order. An empty `to`
-    /// means no upper bound. Later commits do not affect the scan. If `visit` may wait, use a snapshot.
+    /// means no upper bound. Later commits do not affect the scan, and `visit` may wait.
     fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
 
     /// Adds a batch to the changes in memory. Readers see all of it or nothing.
@@ -243,11 +245,8 @@ pub trait Storage: Send + Sync + 'static {
 
     fn backlog(&self) -> Backlog;
 
-    /// Writes a checkpoint, which makes all batches durable that were committed before this call.
+    /// Makes all batches durable that were committed before this call. Only one thread at a time may write files.
     fn checkpoint(&self) -> Result<(), Error>;
-
-    /// Makes only the applied index of the last batch durable, which is much cheaper than a checkpoint.
-    fn sync_applied(&self) -> Result<(), Error>;
 
     fn snapshot(&self) -> Snapshot;
 
@@ -256,19 +255,44 @@ pub trait Storage: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the saved key index, and removes it from the storage. Returns `None` if there is none.
-    fn take_saved_index(&self) -> Option<Box<dyn Read>> {
+    fn open_saved_index(&self) -> Option<Box<dyn Read>> {
         None
     }
+
+    fn delete_saved_index(&self) {}
 
     /// Called if the key index does not match the rows. Deletes the saved index. The store of a member also ends the
     /// process, because all its answers and writes depend on the index.
     fn reject_index(&self, difference: &str) -> Error {
-        drop(self.take_saved_index());
+        self.delete_saved_index();
         Error::Damaged(format!("the key index does not match the rows: {difference}"))
     }
+}
 
-    /// Returns the disk usage in bytes. This function may wait for a sync, so do not call it from a thread that serves
-    /// requests.
-    fn disk_bytes(&self) -> u64;
+impl dyn Storage {
+    /// Like [`Storage::scan`], but an error of `visit` ends the scan, and is returned.
+    pub fn try_scan<E: From<Error>>(
+        &self,
+        bucket: Bucket,
+        from: &[u8],
+        to: &[u8],
+        visit: impl FnMut(&[u8], Bytes) -> Result<bool, E>,
+    ) -> Result<(), E> {
+        scan_with_errors(|visit| self.scan(bucket, from, to, visit), visit)
+    }
+}
+
+/// Runs `scan` with a visitor that can fail. A trait object cannot have a method with the caller's type of error.
+fn scan_with_errors<E: From<Error>>(
+    scan: impl FnOnce(RowVisitor<'_>) -> Result<(), Error>,
+    mut visit: impl FnMut(&[u8], Bytes) -> Result<bool, E>,
+) -> Result<(), E> {
+    let mut failure = None;
+    scan(&mut |key, value| {
+        visit(key, value).unwrap_or_else(|error| {
+            failure = Some(error);
+            false
+        })
+    })?;
+    failure.map_or(Ok(()), Err)
 }

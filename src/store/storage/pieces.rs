@@ -1,9 +1,11 @@
 //! The store: rows in memory, and in pieces on disk. The design is in the head of the parent module.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Read},
-    sync::{Arc, Mutex, MutexGuard},
+    ops::RangeInclusive,
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, TryLockError},
 };
 
 use arc_swap::ArcSwap;
@@ -11,7 +13,7 @@ use bytes::Bytes;
 
 use super::{
     Backlog, Bucket, Error, IndexWriter, Options, RowVisitor, RowWriter, Snapshot, Storage, WriteBatch,
-    checkpoint::Writer,
+    checkpoint::Manifests,
     fjall::Key,
     state::{State, Stored, row_bytes},
 };
@@ -25,17 +27,23 @@ pub enum Space {
 
 pub(super) type Rows<'a> = &'a mut dyn Iterator<Item = (Key, Bytes)>;
 
-/// The files of a store. Only one thread at a time may call `write` and `retain`.
+/// The sorted rows of a piece or a manifest. Reading them never waits for a write or a sync.
+pub trait RowFile: Send + Sync {
+    /// Returns the first and the last key.
+    fn keys(&self) -> RangeInclusive<&[u8]>;
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
+    fn scan(&self, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
+}
+
+/// The files of a store. Only the thread that writes may call `write`, `list` and `retain`, which wait for syncs.
 pub trait Files: Send + Sync + 'static {
-    /// Writes and syncs sorted rows. `number` is higher than all earlier ones. After an error, the rows may exist.
-    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<(), Error>;
-    /// Reads a row of a piece.
-    fn get(&self, number: u64, key: &[u8]) -> Result<Option<Bytes>, Error>;
-    fn scan(&self, space: Space, number: u64, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
-    /// Returns the numbers of all pieces or manifests that exist, including unused ones.
-    fn numbers(&self, space: Space) -> BTreeSet<u64>;
-    /// Deletes everything except `numbers`, including the remains of failed writes.
-    fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<(), Error>;
+    /// Writes and syncs at least one row. `number` is higher than all earlier ones. After an error, the rows may exist.
+    fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error>;
+    /// Returns all pieces or manifests that exist, including unused ones, by their numbers.
+    fn list(&self, space: Space) -> BTreeMap<u64, Box<dyn RowFile>>;
+    /// Drops everything except `numbers`. No [`RowFile`] of the others may be left. Returns the files that the caller must
+    /// delete to free the space, including the remains of failed writes.
+    fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<Vec<PathBuf>, Error>;
     /// Offers rows that are likely to be read soon.
     fn cache(&self, _rows: Vec<(Key, Bytes)>) {}
     /// Lets tests fail a read, even of a row in memory.
@@ -51,23 +59,25 @@ pub trait Files: Send + Sync + 'static {
     fn sync_applied(&self) -> Result<(), Error>;
 
     fn save_index(&self, write: IndexWriter<'_>) -> io::Result<()>;
-    fn take_saved_index(&self) -> Option<Box<dyn Read>>;
+    fn open_saved_index(&self) -> Option<Box<dyn Read>>;
+    fn delete_saved_index(&self);
 }
 
 pub struct PieceStorage<F> {
     pub(super) files: Arc<F>,
-    /// Commits add to `new`. The holder of `writer` changes the rest. Both use compare-and-swap.
+    /// Commits add to `new`. The thread that writes changes the rest. Both use compare-and-swap.
     pub(super) state: Arc<ArcSwap<State>>,
-    pub(super) writer: Arc<Mutex<Writer>>,
+    /// Nobody waits for this lock, see [`Self::manifests`].
+    pub(super) manifests: Arc<Mutex<Manifests>>,
     pub(super) options: Options,
 }
 
 impl<F: Files> PieceStorage<F> {
     /// Reads the manifests. Changes no file.
     pub(super) fn load(files: Arc<F>, options: &Options) -> Result<Self, Error> {
-        let (writer, stored) = Writer::load(&*files)?;
+        let (manifests, stored) = Manifests::load(&*files)?;
         let state = Arc::new(ArcSwap::from_pointee(State { stored: Arc::new(stored), ..State::default() }));
-        Ok(Self { files, state, writer: Arc::new(Mutex::new(writer)), options: options.clone() })
+        Ok(Self { files, state, manifests: Arc::new(Mutex::new(manifests)), options: options.clone() })
     }
 
     /// Returns the index of the last entry that was applied to this store. After a crash, the rows may be older.
@@ -86,7 +96,17 @@ impl<F: Files> PieceStorage<F> {
         state.new.memory_bytes + state.writing.memory_bytes
     }
 
-    /// Returns whether a snapshot of this store exists.
+    /// Makes only the applied index of the last batch durable, which is much cheaper than a checkpoint.
+    pub fn sync_applied(&self) -> Result<(), Error> {
+        self.files.sync_applied()
+    }
+
+    /// Returns the size of the store's files.
+    pub fn disk_bytes(&self) -> u64 {
+        self.files.disk_bytes()
+    }
+
+    /// Returns whether a snapshot of this store exists, or a rewrite reads it.
     pub fn has_readers(&self) -> bool {
         Arc::strong_count(&self.files) > 1
     }
@@ -95,7 +115,7 @@ impl<F: Files> PieceStorage<F> {
     pub fn load_key_rows<T, E: From<Error>>(&self, fill: impl FnOnce(RowWriter<'_>) -> Result<T, E>) -> Result<T, E> {
         let (mut stored, mut rows, mut bytes) = (Stored::default(), Vec::new(), 0);
         let mut write = |rows: &mut Vec<_>| -> Result<u64, Error> {
-            let pieces = self.lock_writer()?.write_pieces(&*self.files, &std::mem::take(rows), u64::MAX)?;
+            let pieces = self.manifests()?.write_pieces(&*self.files, &std::mem::take(rows), u64::MAX)?;
             stored.bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
             stored.pieces.extend(pieces);
             // `fill` waits while a piece is synced. Larger pieces need fewer syncs.
@@ -112,7 +132,7 @@ impl<F: Files> PieceStorage<F> {
             Ok(())
         })?;
         write(&mut rows)?;
-        self.replace_pieces(&mut *self.lock_writer()?, stored.pieces)?;
+        self.replace_pieces(&mut *self.manifests()?, stored.pieces)?;
         Ok(result)
     }
 
@@ -120,19 +140,23 @@ impl<F: Files> PieceStorage<F> {
         self.state.load().stored.clone()
     }
 
-    pub(super) fn lock_writer(&self) -> Result<MutexGuard<'_, Writer>, Error> {
-        self.writer.lock().map_err(|_| Error::Fatal("an earlier checkpoint has panicked".into()))
+    /// Fails if another thread writes files. In a member, only the actor `store_writer` does, one step at a time.
+    pub(super) fn manifests(&self) -> Result<MutexGuard<'_, Manifests>, Error> {
+        self.manifests.try_lock().map_err(|e| match e {
+            TryLockError::WouldBlock => Error::Fatal("two threads write the files of the store".into()),
+            TryLockError::Poisoned(_) => Error::Fatal("an earlier checkpoint has panicked".into()),
+        })
     }
 }
 
 impl<F: Files> Storage for PieceStorage<F> {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.files.check_readable()?;
-        self.state.load().get(&*self.files, bucket, key)
+        self.state.load().get(bucket, key)
     }
 
     fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
-        self.state.load_full().scan(&*self.files, bucket, from, to, visit)
+        self.state.load_full().scan(bucket, from, to, visit)
     }
 
     fn commit(&self, batch: WriteBatch) -> Result<(), Error> {
@@ -169,23 +193,19 @@ impl<F: Files> Storage for PieceStorage<F> {
         self.write_checkpoint()
     }
 
-    fn sync_applied(&self) -> Result<(), Error> {
-        self.files.sync_applied()
-    }
-
     fn snapshot(&self) -> Snapshot {
-        Snapshot { state: self.state.load_full(), files: self.files.clone() }
+        Snapshot { state: self.state.load_full(), _files: self.files.clone() }
     }
 
     fn save_index(&self, write: IndexWriter<'_>) -> io::Result<()> {
         self.files.save_index(write)
     }
 
-    fn take_saved_index(&self) -> Option<Box<dyn Read>> {
-        self.files.take_saved_index()
+    fn open_saved_index(&self) -> Option<Box<dyn Read>> {
+        self.files.open_saved_index()
     }
 
-    fn disk_bytes(&self) -> u64 {
-        self.files.disk_bytes()
+    fn delete_saved_index(&self) {
+        self.files.delete_saved_index();
     }
 }

@@ -1,12 +1,26 @@
 //! Frees disk space: copies the live rows of a few neighbouring pieces into a new piece. This also joins small pieces.
+//!
+//! A rewrite has two halves. [`RewritePlan::read`] reads the old pieces on any thread, while checkpoints go on.
+//! [`PieceStorage::write_rewrite`] writes the new piece, on the thread that also writes the checkpoints.
 
-use std::{ops::Range, sync::Arc};
+use std::{
+    fs, io,
+    ops::Range,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+use actd_kit::{
+    disk::delete_slowly,
+    sim::{self, Bug},
+};
+use bytes::Bytes;
 
 use super::{
-    Error, Files, PieceStorage, Space,
-    checkpoint::{Writer, check_room},
+    Error, Files, PieceStorage, REMEDY, access_error,
+    checkpoint::{Manifests, check_room},
     fjall::Key,
-    state::{Piece, Stored, row_bytes, shared_prefix},
+    state::{Piece, PieceFile, Stored, row_bytes, shared_prefix},
 };
 
 /// One rewrite reads at most as much as this many full pieces have.
@@ -35,14 +49,14 @@ fn select(
     pieces: &[Arc<Piece>],
     piece_bytes: u64,
     threshold: Threshold,
-    is_allowed: impl Fn(u64) -> bool,
+    is_allowed: impl Fn(&PieceFile) -> bool,
 ) -> Option<Range<usize>> {
     let is_small = |bytes| bytes < piece_bytes / 2;
     let (mut best, mut start) = (None, 0);
     while start < pieces.len() {
         let (mut end, mut bytes, mut live) = (start, 0, 0);
         while let Some(piece) = pieces.get(end)
-            && is_allowed(*piece.number)
+            && is_allowed(&piece.file)
             && (is_small(piece.bytes) || threshold.is_reached(piece.dead_bytes, piece.bytes))
             && (end == start || live + piece.live_bytes() <= piece_bytes && bytes < INPUT_PIECES_MAX * piece_bytes)
             && shared_prefix(&piece.first_key) == shared_prefix(&pieces[start].first_key)
@@ -58,58 +72,126 @@ fn select(
     best.map(|(_, start, end)| start..end)
 }
 
-impl<F: Files> PieceStorage<F> {
-    /// Deletes unused files, and does one rewrite. Returns false if there was nothing to rewrite. Only one thread may call
-    /// this function. Checkpoints go on while it reads, so `after_row` may pause.
-    pub fn free_space(&self, threshold: Threshold, mut after_row: impl FnMut()) -> Result<bool, Error> {
-        let (old, selected) = {
-            let mut writer = self.lock_writer()?;
-            self.delete_unused_files(&mut writer)?;
-            let stored = self.stored();
-            let Some(selected) = self.select(&mut writer, &stored, threshold) else { return Ok(false) };
-            (stored.pieces[selected.clone()].to_vec(), selected)
-        };
+/// The files to delete, and the pieces to rewrite next.
+pub struct RewritePlan {
+    unused_files: Vec<PathBuf>,
+    pieces: Vec<Arc<Piece>>,
+    /// Keeps the directory of a replaced store, see [`PieceStorage::has_readers`].
+    _files: Arc<dyn Files>,
+}
+
+/// The live rows of neighbouring pieces.
+pub struct Rewrite {
+    old_files: Vec<Arc<PieceFile>>,
+    rows: Vec<(Key, Bytes)>,
+}
+
+impl RewritePlan {
+    /// Deletes the unused files, and reads the pieces. Returns `None` if there are no pieces to rewrite. `after_row` may
+    /// pause.
+    pub fn read(self, mut after_row: impl FnMut()) -> Result<Option<Rewrite>, Error> {
+        delete_files(&self.unused_files)?;
         let mut rows = Vec::new();
-        for piece in &old {
-            let read = self.files.scan(Space::Pieces, *piece.number, &[], &mut |key, value| {
-                rows.extend((!piece.is_dead(key)).then(|| (Key::from(key), value)));
-                after_row();
-                true
-            });
-            if let Err(e) = read {
-                self.lock_writer()?.unreadable.insert(*piece.number);
-                return Err(e);
-            }
+        for piece in &self.pieces {
+            let read = read_live_rows(piece, &mut rows, &mut after_row);
+            read.inspect_err(|_| piece.file.is_unreadable.store(true, Relaxed))?;
         }
-        let mut writer = self.lock_writer()?;
-        // Meanwhile, checkpoints may have added pieces at the end, and recorded more dead rows.
+        let old_files = self.pieces.iter().map(|piece| piece.file.clone()).collect();
+        Ok((!self.pieces.is_empty()).then_some(Rewrite { old_files, rows }))
+    }
+}
+
+fn delete_files(paths: &[PathBuf]) -> Result<(), Error> {
+    paths.iter().try_for_each(|path| match delete_slowly(path, || fs::remove_file(path)) {
+        // The engine may delete the file at the same time.
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(access_error(path, e)),
+        _ => Ok(()),
+    })
+}
+
+fn read_live_rows(piece: &Piece, rows: &mut Vec<(Key, Bytes)>, after_row: &mut impl FnMut()) -> Result<(), Error> {
+    let mut bytes = 0;
+    piece.file.rows.scan(&[], &mut |key, value| {
+        bytes += (key.len() + value.len()) as u64;
+        if !piece.is_dead(key) {
+            rows.push((Key::from(key), value));
+        }
+        after_row();
+        true
+    })?;
+    if bytes != piece.bytes {
+        let (number, expected) = (piece.file.number, piece.bytes);
+        return Err(Error::Damaged(format!(
+            "piece {number} of the store has {bytes} bytes instead of {expected}. {REMEDY}"
+        )));
+    }
+    Ok(())
+}
+
+impl<F: Files> PieceStorage<F> {
+    /// Drops the files that nobody needs, and selects the pieces for the next rewrite. Returns `None` if there is nothing to do.
+    pub fn plan_rewrite(&self, threshold: Threshold) -> Result<Option<RewritePlan>, Error> {
+        let mut manifests = self.manifests()?;
+        let unused_files = self.drop_unused_files(&mut manifests)?;
         let stored = self.stored();
-        rows.retain(|(key, _)| !stored.pieces[stored.position(key)].is_dead(key));
-        check_room(&*self.files, rows.iter().map(row_bytes).sum())?;
-        let written = writer.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&stored));
-        let replaced = written.and_then(|new| {
-            let pieces = [&stored.pieces[..selected.start], &new, &stored.pieces[selected.end..]].concat();
-            self.replace_pieces(&mut writer, pieces)
-        });
-        if replaced.is_ok() {
-            writer.replaced.extend(old.into_iter().map(|piece| piece.number.clone()));
-        }
-        drop(stored);
-        replaced.and(self.delete_unused_files(&mut writer)).map(|()| true)
+        let pieces = self.select(&manifests, &stored, threshold).map_or_else(Vec::new, |at| stored.pieces[at].to_vec());
+        let has_work = !unused_files.is_empty() || !pieces.is_empty();
+        Ok(has_work.then(|| RewritePlan { unused_files, pieces, _files: self.files.clone() }))
     }
 
-    fn select(&self, writer: &mut Writer, stored: &Stored, threshold: Threshold) -> Option<Range<usize>> {
-        // The readers of replaced pieces probably use all older pieces, too.
-        let used_by_readers = writer.replaced.iter().map(|number| **number).max();
-        let used_by_readers = used_by_readers.filter(|_| self.files.free_bytes() < FREE_BYTES_BESIDE_READERS);
-        let select = |writer: &Writer| {
-            let is_allowed = |number| Some(number) > used_by_readers && !writer.unreadable.contains(&number);
-            select(&stored.pieces, self.options.piece_bytes_for(stored), threshold, is_allowed)
+    /// Replaces the old pieces of `rewrite` by a new one. The next plan deletes them. Does nothing if they belong to another
+    /// store, which a snapshot has replaced meanwhile.
+    pub fn write_rewrite(&self, rewrite: Rewrite) -> Result<(), Error> {
+        let mut manifests = self.manifests()?;
+        let Err(error) = self.replace_by_rows(&mut manifests, rewrite) else { return Ok(()) };
+        // On a full disk, the log may need the space of the incomplete piece before the next try.
+        let _ = self.drop_unused_files(&mut manifests).and_then(|unused| delete_files(&unused));
+        Err(error)
+    }
+
+    fn replace_by_rows(&self, manifests: &mut Manifests, rewrite: Rewrite) -> Result<(), Error> {
+        let Rewrite { old_files, mut rows } = rewrite;
+        let stored = self.stored();
+        let Some(start) = stored.pieces.iter().position(|piece| Arc::ptr_eq(&piece.file, &old_files[0])) else {
+            return Ok(());
         };
+        let (before, rest) = stored.pieces.split_at(start);
+        let (old, after) = rest.split_at(old_files.len());
+        let is_unchanged = old.iter().zip(&old_files).all(|(piece, file)| Arc::ptr_eq(&piece.file, file));
+        assert!(is_unchanged, "only one rewrite may run at a time");
+        // Checkpoints may have recorded more dead rows since the pieces were read.
+        let count_before = rows.len();
+        rows.retain(|(key, _)| !stored.pieces[stored.position(key)].is_dead(key));
+        if rows.len() < count_before {
+            sim::count_branch("rows die between the halves of a rewrite");
+        }
+        check_room(&*self.files, rows.iter().map(row_bytes).sum())?;
+        let new = manifests.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&stored))?;
+        let pieces = if sim::has(Bug::RewrittenPieceComesLast) { [before, after, &new] } else { [before, &new, after] };
+        self.replace_pieces(manifests, pieces.concat())?;
+        manifests.replaced.extend(old_files);
+        Ok(())
+    }
+
+    /// Does all steps of one rewrite on this thread. Returns false if there was nothing to do.
+    pub fn free_space(&self, threshold: Threshold) -> Result<bool, Error> {
+        let Some(plan) = self.plan_rewrite(threshold)? else { return Ok(false) };
+        if let Some(rewrite) = plan.read(|| ())? {
+            self.write_rewrite(rewrite)?;
+        }
+        Ok(true)
+    }
+
+    fn select(&self, manifests: &Manifests, stored: &Stored, threshold: Threshold) -> Option<Range<usize>> {
+        // The readers of replaced pieces probably use all older pieces, too.
+        let used_by_readers = manifests.replaced.iter().map(|file| file.number).max();
+        let used_by_readers = used_by_readers.filter(|_| self.files.free_bytes() < FREE_BYTES_BESIDE_READERS);
+        let is_allowed = |file: &PieceFile| Some(file.number) > used_by_readers && !file.is_unreadable.load(Relaxed);
+        let select = || select(&stored.pieces, self.options.piece_bytes_for(stored), threshold, is_allowed);
         // Unreadable pieces are tried again when all other work is done.
-        select(writer).or_else(|| {
-            let had_unreadable = !std::mem::take(&mut writer.unreadable).is_empty();
-            had_unreadable.then(|| select(writer))?
+        select().or_else(|| {
+            stored.pieces.iter().for_each(|piece| piece.file.is_unreadable.store(false, Relaxed));
+            select()
         })
     }
 }

@@ -2,14 +2,14 @@
 
 use std::{
     ops::Bound::{Included, Unbounded},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
 };
 
 use bytes::Bytes;
 use imbl::OrdMap;
 use roaring::RoaringTreemap;
 
-use super::{Bucket, Error, Files, RowVisitor, Space, WriteBatch, fjall::Key};
+use super::{Bucket, Error, Files, RowVisitor, WriteBatch, fjall::Key, pieces::RowFile, scan_with_errors};
 
 /// Estimated memory of a change, in addition to its value. A checkpoint requires as much disk space.
 pub const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -55,7 +55,7 @@ pub(super) struct Stored {
 #[derive(Clone)]
 pub(super) struct Piece {
     /// The rows stay on disk while a piece refers to this allocation.
-    pub number: Arc<u64>,
+    pub file: Arc<PieceFile>,
     pub first_key: Key,
     pub last_key: Key,
     /// The size of all keys and values.
@@ -64,6 +64,19 @@ pub(super) struct Piece {
     pub dead_rows: RoaringTreemap,
     /// Their size. Too high if a row was deleted again after a rewrite had removed it.
     pub dead_bytes: u64,
+}
+
+pub(super) struct PieceFile {
+    pub number: u64,
+    pub rows: Box<dyn RowFile>,
+    /// Set if a rewrite could not read the rows.
+    pub is_unreadable: AtomicBool,
+}
+
+impl PieceFile {
+    pub(super) fn new(number: u64, rows: Box<dyn RowFile>) -> Arc<Self> {
+        Arc::new(Self { number, rows, is_unreadable: AtomicBool::new(false) })
+    }
 }
 
 /// Returns the part of a key that is the same for all rows of a piece: the upper half of the main revision.
@@ -100,6 +113,24 @@ impl Piece {
     pub(super) fn live_bytes(&self) -> u64 {
         self.bytes.saturating_sub(self.dead_bytes)
     }
+
+    /// Returns what is wrong with this piece. `previous` is the piece before it.
+    fn find_error(&self, previous: Option<&Piece>) -> Option<&'static str> {
+        let dead_count = self.dead_rows.len();
+        if self.file.rows.keys() != (&self.first_key[..]..=&self.last_key[..]) {
+            Some("its file begins or ends with another row")
+        } else if shared_prefix(&self.first_key) != shared_prefix(&self.last_key) {
+            Some("its first and last revision are too far apart")
+        } else if previous.is_some_and(|previous| previous.last_key >= self.first_key) {
+            Some("it does not begin after the piece before it")
+        } else if self.bytes < self.last_key.len() as u64 {
+            Some("its size is less than that of one row")
+        } else if self.dead_bytes < dead_count || self.dead_bytes > 0 && dead_count == 0 {
+            Some("the size of its deleted rows does not match their number")
+        } else {
+            None
+        }
+    }
 }
 
 impl Changes {
@@ -131,10 +162,30 @@ impl Changes {
     }
 }
 
+/// Returns the size that a row of [`Stored::others`] has in a manifest.
+pub(super) fn other_row_bytes(key: &[u8], value: &[u8]) -> u64 {
+    (key.len() + value.len() + 16) as u64
+}
+
 impl Stored {
+    /// Checks that the pieces match their files, are sorted and disjoint, and that their sums are right.
+    pub(super) fn check_pieces(&self) -> Result<(), String> {
+        let mut previous = None;
+        for piece in &self.pieces {
+            if let Some(error) = piece.find_error(previous.replace(&**piece)) {
+                return Err(format!("piece {} of the store is invalid: {error}", piece.file.number));
+            }
+        }
+        let sum: u64 = self.pieces.iter().map(|piece| piece.bytes).sum();
+        if sum != self.bytes {
+            return Err(format!("the pieces of the store have {sum} bytes instead of {}", self.bytes));
+        }
+        Ok(())
+    }
+
     /// Changes a row of `others`.
     pub(super) fn set_other(&mut self, key: &Key, value: Option<&Bytes>) {
-        let bytes = |value: Option<&Bytes>| value.map_or(0, |value| (key.len() + value.len() + 16) as u64);
+        let bytes = |value: Option<&Bytes>| value.map_or(0, |value| other_row_bytes(key, value));
         let old = match value {
             Some(value) => self.others.insert(key.clone(), value.clone()),
             None => self.others.remove(key),
@@ -158,7 +209,7 @@ impl State {
         self.new.deleted.contains_key(key) || self.writing.deleted.contains_key(key)
     }
 
-    pub(super) fn get(&self, files: &dyn Files, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
+    pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
         if bucket != Bucket::Key {
             let key = other_key(bucket, key);
             let changed = self.new.others.get(&key).or_else(|| self.writing.others.get(&key));
@@ -167,19 +218,12 @@ impl State {
         match self.stored.pieces.get(self.stored.position(key)) {
             _ if self.is_deleted(key) => Ok(None),
             Some(piece) if piece.is_dead(key) => Ok(None),
-            Some(piece) => files.get(*piece.number, key),
+            Some(piece) => piece.file.rows.get(key),
             None => Ok(self.new.rows.get(key).or_else(|| self.writing.rows.get(key)).cloned()),
         }
     }
 
-    pub(super) fn scan(
-        &self,
-        files: &dyn Files,
-        bucket: Bucket,
-        from: &[u8],
-        to: &[u8],
-        visit: RowVisitor<'_>,
-    ) -> Result<(), Error> {
+    pub(super) fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
         let is_before_end = |key: &[u8]| to.is_empty() || key < to;
         if bucket != Bucket::Key {
             let mut all = Stored { others: self.stored.others.clone(), pieces: Vec::new(), ..*self.stored };
@@ -192,7 +236,7 @@ impl State {
         let pieces = self.stored.pieces[self.stored.position(from)..].iter();
         for piece in pieces.take_while(|piece| is_before_end(&piece.first_key)) {
             let mut goes_on = true;
-            files.scan(Space::Pieces, *piece.number, from, &mut |key, value| {
+            piece.file.rows.scan(from, &mut |key, value| {
                 goes_on = is_before_end(key) && (piece.is_dead(key) || self.is_deleted(key) || visit(key, value));
                 goes_on
             })?;
@@ -211,12 +255,13 @@ impl State {
 /// nothing that is written later. So it may be read slowly.
 pub struct Snapshot {
     pub(super) state: Arc<State>,
-    pub(super) files: Arc<dyn Files>,
+    /// Keeps the directory of a replaced store, see [`PieceStorage::has_readers`](super::PieceStorage::has_readers).
+    pub(super) _files: Arc<dyn Files>,
 }
 
 impl Snapshot {
     pub fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.state.get(&*self.files, bucket, key)
+        self.state.get(bucket, key)
     }
 
     /// Returns the highest key of `Bucket::Key`. Its row may be deleted.
@@ -224,29 +269,19 @@ impl Snapshot {
         self.state.new.rows.get_max().map(|(key, _)| key).or(self.state.last_old_key()).map(|key| &key[..])
     }
 
-    /// Like [`Storage::scan`](super::Storage::scan), but `visit` may wait.
+    /// See [`Storage::scan`](super::Storage::scan).
     pub fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
-        if bucket != Bucket::Key {
-            return self.state.scan(&*self.files, bucket, from, to, visit);
-        }
-        // An open iterator keeps the engine from cleaning up. So the rows are read in chunks, and visited afterwards.
-        let chunk_bytes = actd_kit::limit!(256 << 10, in_tests: 500);
-        let (mut next, mut chunk) = (Some(Key::from(from)), Vec::new());
-        while let Some(from) = next.take() {
-            let mut bytes = 0;
-            self.state.scan(&*self.files, bucket, &from, to, &mut |key, value| {
-                if bytes >= chunk_bytes {
-                    next = Some(key.into());
-                    return false;
-                }
-                bytes += CHANGE_OVERHEAD_BYTES as usize + value.len();
-                chunk.push((Key::from(key), value));
-                true
-            })?;
-            if !chunk.drain(..).all(|(key, value)| visit(&key, value)) {
-                break;
-            }
-        }
-        Ok(())
+        self.state.scan(bucket, from, to, visit)
+    }
+
+    /// Like [`Self::scan`], but an error of `visit` ends the scan, and is returned.
+    pub fn try_scan<E: From<Error>>(
+        &self,
+        bucket: Bucket,
+        from: &[u8],
+        to: &[u8],
+        visit: impl FnMut(&[u8], Bytes) -> Result<bool, E>,
+    ) -> Result<(), E> {
+        scan_with_errors(|visit| self.scan(bucket, from, to, visit), visit)
     }
 }

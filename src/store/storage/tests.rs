@@ -1,7 +1,8 @@
 //! Compares both kinds of stores with a model, under random writes, checkpoints, rewrites, readers, errors and crashes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
@@ -21,20 +22,24 @@ pub(super) fn row_key(main: i64) -> Bytes {
 }
 
 /// Commits a row of `bytes` for each revision.
-pub(super) fn put_rows(store: &dyn Storage, revisions: impl Iterator<Item = i64>, bytes: usize) {
+pub(crate) fn put_rows(store: &dyn Storage, revisions: impl Iterator<Item = i64>, bytes: usize) {
     let mut batch = WriteBatch::default();
     revisions.for_each(|main| batch.put(Bucket::Key, row_key(main), vec![main as u8; bytes]));
     store.commit(batch).unwrap();
 }
 
-pub(super) fn delete_rows(store: &dyn Storage, revisions: impl Iterator<Item = i64>, bytes: u32) {
+pub(crate) fn delete_rows(store: &dyn Storage, revisions: impl Iterator<Item = i64>, bytes: u32) {
     let deleted_rows = revisions.map(|main| (row_key(main), 17 + bytes)).collect();
     store.commit(WriteBatch { deleted_rows, ..WriteBatch::default() }).unwrap();
 }
 
 pub(super) fn free_all<F: Files>(store: &PieceStorage<F>, threshold: Threshold) {
     store.checkpoint().unwrap();
-    assert!((0..10_000).any(|_| !store.free_space(threshold, || ()).unwrap()), "the rewrites do not end");
+    assert!((0..10_000).any(|_| !store.free_space(threshold).unwrap()), "the rewrites do not end");
+}
+
+fn numbers<F: Files>(store: &PieceStorage<F>, space: Space) -> BTreeSet<u64> {
+    store.files.list(space).into_keys().collect()
 }
 
 pub(super) fn read_all(snapshot: &Snapshot) -> Rows {
@@ -57,6 +62,8 @@ struct Model {
     /// Keys that were deleted or never existed.
     absent: Vec<(Bucket, Vec<u8>)>,
     readers: Vec<(Snapshot, Rows)>,
+    /// A rewrite between its two halves.
+    rewrite: Option<Rewrite>,
     main: i64,
     has_cache: bool,
 }
@@ -70,6 +77,7 @@ impl Model {
             stored: vec![Rows::new()],
             absent,
             readers,
+            rewrite: None,
             main: 1,
             has_cache: false,
         }
@@ -137,7 +145,13 @@ impl Model {
                 }
                 self.stored.push(self.rows.clone());
             }
-            2 | 3 => _ = store.free_space([Threshold::Any, Threshold::Normal][self.rng.random_range(0..2)], || ()),
+            2 | 3 | 8 | 9 => match self.rewrite.take() {
+                Some(rewrite) => _ = store.write_rewrite(rewrite),
+                None => {
+                    let plan = store.plan_rewrite([Threshold::Any, Threshold::Normal][self.rng.random_range(0..2)]);
+                    self.rewrite = plan.ok().flatten().and_then(|plan| plan.read(|| ()).unwrap());
+                }
+            },
             4 if self.readers.len() < 3 => self.readers.push((store.snapshot(), self.rows.clone())),
             4 => {
                 let (snapshot, rows) = self.readers.swap_remove(self.rng.random_range(0..3));
@@ -148,6 +162,11 @@ impl Model {
         }
     }
 
+    fn end_readers(&mut self) {
+        self.readers.clear();
+        self.rewrite = None;
+    }
+
     fn check_restart(&mut self, store: &dyn Storage) {
         self.rows = read_all(&store.snapshot());
         assert!(self.stored.contains(&self.rows), "the rows are not those of a checkpoint");
@@ -155,16 +174,16 @@ impl Model {
     }
 
     fn check_space<F: Files>(mut self, store: &PieceStorage<F>) {
-        self.readers.clear();
+        self.end_readers();
         free_all(store, Threshold::Normal);
         assert!(read_all(&store.snapshot()) == self.rows);
         let rows = self.rows.iter().filter(|((bucket, _), _)| *bucket == Bucket::Key);
         let (live, stored) =
             (rows.map(|((_, key), value)| (key.len() + value.len()) as u64).sum::<u64>(), store.stored());
         assert!(stored.bytes * 7 <= live * 8, "{} bytes for {live}", stored.bytes);
-        let listed = stored.pieces.iter().map(|piece| *piece.number).collect();
-        assert_eq!(store.files.numbers(Space::Pieces), listed);
-        assert!(store.files.numbers(Space::Manifests).len() <= 33);
+        let listed = stored.pieces.iter().map(|piece| piece.file.number).collect();
+        assert_eq!(numbers(store, Space::Pieces), listed);
+        assert!(numbers(store, Space::Manifests).len() <= 33);
         assert_eq!((store.unwritten_bytes(), store.backlog()), (0, Backlog::None));
     }
 }
@@ -179,7 +198,7 @@ fn a_store_in_memory_matches_the_model_despite_errors_and_crashes() {
             (0..60).for_each(|_| model.step(&store));
             store.with_faults(|faults| faults.writes_left = None);
             if model.rng.random() {
-                model.readers.clear();
+                model.end_readers();
                 store.crash(true);
                 model.check_restart(&store);
             }
@@ -195,7 +214,7 @@ fn a_store_on_disk_matches_the_model() {
         let mut store = FjallStorage::create(dir.path(), &small_options()).unwrap();
         for _ in 0..4 {
             (0..150).for_each(|_| model.step(&store));
-            model.readers.clear();
+            model.end_readers();
             drop(store);
             store = FjallStorage::open(dir.path(), &small_options()).unwrap();
             model.check_restart(&store);
@@ -216,9 +235,14 @@ fn commits_checkpoints_rewrites_and_readers_run_at_the_same_time() {
         }
     };
     std::thread::scope(|threads| {
-        threads.spawn(|| until_done(&|| store.checkpoint().unwrap()));
-        let rewriter =
-            threads.spawn(|| (0..50).for_each(|_| while !store.free_space(Threshold::Any, || ()).unwrap() {}));
+        let rewriter = threads.spawn(|| {
+            let mut rewrites = 0;
+            while rewrites < 50 {
+                let rewrite = store.plan_rewrite(Threshold::Any).unwrap().and_then(|plan| plan.read(|| ()).unwrap());
+                store.checkpoint().unwrap();
+                rewrites += rewrite.map(|rewrite| store.write_rewrite(rewrite).unwrap()).into_iter().count();
+            }
+        });
         threads.spawn(|| until_done(&|| assert_eq!(read_all(&store.snapshot()).len(), KEPT as usize)));
         for main in (KEPT..).take_while(|_| !rewriter.is_finished()) {
             let mut batch = WriteBatch { deleted_rows: vec![(row_key(main - KEPT), 67)], ..WriteBatch::default() };
@@ -244,11 +268,11 @@ fn a_reader_keeps_only_what_existed_at_its_start() {
         delete_rows(&store, (round - 1) * 100..round * 100, 83);
         free_all(&store, Threshold::Normal);
     }
-    assert_eq!(store.files.numbers(Space::Pieces).len(), 2 * store.stored().pieces.len());
+    assert_eq!(numbers(&store, Space::Pieces).len(), 2 * store.stored().pieces.len());
     assert_eq!(read_all(&reader).into_keys().next_back().unwrap().1, row_key(99));
     drop(reader);
     free_all(&store, Threshold::Normal);
-    assert_eq!(store.files.numbers(Space::Pieces).len(), store.stored().pieces.len());
+    assert_eq!(numbers(&store, Space::Pieces).len(), store.stored().pieces.len());
 }
 
 #[test]
@@ -256,12 +280,12 @@ fn small_pieces_are_joined_and_full_ones_stay() {
     let store = MemStorage::new();
     put_rows(&store, 0..100, 83);
     store.checkpoint().unwrap();
-    let full = store.files.numbers(Space::Pieces);
+    let full = numbers(&store, Space::Pieces);
     for main in 100..1_100 {
         put_rows(&store, main..=main, 3);
         free_all(&store, Threshold::Normal);
     }
-    let all = store.files.numbers(Space::Pieces);
+    let all = numbers(&store, Space::Pieces);
     assert!(all.is_superset(&full) && all.len() <= full.len() + 20 + 8, "{all:?}");
 }
 
@@ -334,4 +358,88 @@ fn a_row_on_disk_cannot_be_overwritten() {
     let mut batch = WriteBatch::default();
     batch.put(Bucket::Key, row_key(5), "other");
     assert!(matches!(store.commit(batch), Err(Error::Fatal(_))));
+}
+
+#[test]
+fn a_second_thread_cannot_write_files() {
+    let store = MemStorage::new();
+    let _first = store.manifests().unwrap();
+    assert!(store.checkpoint().unwrap_err().to_string().contains("two threads"));
+}
+
+#[test]
+fn an_error_of_the_visitor_ends_a_scan() {
+    let store = MemStorage::new();
+    put_rows(&store, 0..10, 83);
+    let mut visited = 0;
+    let result = store.snapshot().try_scan(Bucket::Key, &[], &[], |_, _| {
+        visited += 1;
+        anyhow::ensure!(visited < 3, "the third row");
+        Ok(true)
+    });
+    assert_eq!((result.unwrap_err().to_string().as_str(), visited), ("the third row", 3));
+}
+
+/// Returns a store with the pieces 1 to 4, and a copy of these.
+fn store_with_pieces() -> (MemStorage, Vec<state::Piece>) {
+    let store = MemStorage::new();
+    put_rows(&store, 0..100, 83);
+    store.checkpoint().unwrap();
+    let pieces = store.stored().pieces.iter().map(|piece| state::Piece::clone(piece)).collect();
+    (store, pieces)
+}
+
+#[test]
+fn invalid_pieces_are_named_and_never_reach_a_manifest() {
+    type Damage = fn(&mut Vec<state::Piece>);
+    let cases: [(Damage, &str); 6] = [
+        (|pieces| pieces.swap(1, 2), "piece 2 of the store is invalid: it does not begin after"),
+        (|pieces| pieces[2] = pieces[1].clone(), "piece 2 of the store is invalid: it does not begin after"),
+        (|pieces| pieces[2].last_key = pieces[2].first_key.clone(), "piece 3 of the store is invalid: its file"),
+        (|pieces| pieces[0].bytes = 0, "piece 1 of the store is invalid: its size"),
+        (|pieces| pieces[3].dead_bytes = 100, "piece 4 of the store is invalid: the size of its deleted rows"),
+        (|pieces| _ = pieces[3].dead_rows.insert(99), "piece 4 of the store is invalid: the size of its deleted rows"),
+    ];
+    for (damage, expected) in cases {
+        let (store, mut pieces) = store_with_pieces();
+        damage(&mut pieces);
+        let pieces = pieces.into_iter().map(Arc::new).collect();
+        let write = || store.replace_pieces(&mut store.manifests().unwrap(), pieces);
+        let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(write)).unwrap_err();
+        let text = panic.downcast_ref::<String>().unwrap();
+        assert!(text.contains(expected), "{text}");
+        assert_eq!(numbers(&store, Space::Manifests).len(), 1);
+    }
+    let (store, _) = store_with_pieces();
+    let wrong_sum = state::Stored { bytes: 1, ..state::Stored::clone(&store.stored()) };
+    assert_eq!(wrong_sum.check_pieces().unwrap_err(), "the pieces of the store have 10000 bytes instead of 1");
+}
+
+#[test]
+fn a_start_names_the_piece_that_does_not_match_its_manifest() {
+    let (store, _) = store_with_pieces();
+    store.files.write(Space::Pieces, 2, &mut [(row_key(30)[..].into(), "row".into())].into_iter()).unwrap();
+    let text = MemStorage::load(store.files.clone(), &small_options()).map(drop).unwrap_err().to_string();
+    assert!(text.contains("piece 2 of the store is invalid") && text.ends_with(REMEDY), "{text}");
+}
+
+#[test]
+fn a_rewrite_refuses_a_piece_whose_size_is_wrong() {
+    let (store, mut pieces) = store_with_pieces();
+    pieces[0].bytes += 1;
+    store.replace_pieces(&mut store.manifests().unwrap(), pieces.into_iter().map(Arc::new).collect()).unwrap();
+    delete_rows(&store, 0..10, 83);
+    store.checkpoint().unwrap();
+    let text = store.free_space(Threshold::Any).unwrap_err().to_string();
+    assert!(text.contains("piece 1 of the store has 2500 bytes instead of 2501"), "{text}");
+}
+
+#[test]
+fn a_rewrite_of_a_replaced_store_changes_nothing() {
+    let [(old, _), (new, _)] = [(); 2].map(|()| store_with_pieces());
+    delete_rows(&old, 0..10, 83);
+    old.checkpoint().unwrap();
+    let rewrite = old.plan_rewrite(Threshold::Any).unwrap().unwrap().read(|| ()).unwrap().unwrap();
+    new.write_rewrite(rewrite).unwrap();
+    assert_eq!(read_all(&new.snapshot()).len(), 100);
 }

@@ -119,14 +119,11 @@ impl Counts {
 
 impl Store {
     pub fn load(storage: &dyn Storage) -> Result<Self, storage::Error> {
-        let (mut store, mut damaged) = (Self::default(), false);
-        storage.scan(Bucket::V2, &[], &[], &mut |key, value| {
-            damaged = store.add_row(key, value).is_none();
-            !damaged
+        let mut store = Self::default();
+        let damaged = || storage::Error::Fatal("a row of the bucket v2 is damaged".to_owned());
+        storage.try_scan(Bucket::V2, &[], &[], |key, value| {
+            store.add_row(key, value).map(|()| true).ok_or_else(damaged)
         })?;
-        if damaged {
-            return Err(storage::Error::Fatal("a row of the bucket v2 is damaged".to_owned()));
-        }
         Ok(store)
     }
 

@@ -244,14 +244,6 @@ mod tests {
         fn backlog(&self) -> storage::Backlog {
             self.inner.backlog()
         }
-
-        fn sync_applied(&self) -> Result<(), storage::Error> {
-            self.inner.sync_applied()
-        }
-
-        fn disk_bytes(&self) -> u64 {
-            self.inner.disk_bytes()
-        }
     }
 
     /// Creates a store with `keys` keys, and changes each of them `rounds` times.

@@ -49,6 +49,7 @@ impl Model {
             rows: BTreeMap::new(),
             view: View {
                 is_cleaning: false,
+                cleaned_revision: Some(-1),
                 revision: 1,
                 compact_revision: -1,
                 index: Index::default(),

@@ -1,11 +1,6 @@
 //! Reads what is left of damaged pieces.
-//!
-//! This uses the iterators of single tables, which go on with the next block after an error. That of a keyspace reads ahead,
-//! so it would also lose intact rows before the damage.
 
-use ::fjall::AbstractTree;
-
-use super::{FjallStorage, NUMBER_BYTES};
+use super::{FjallStorage, tables::row_key};
 use crate::storage::{Error, RowWriter, Space};
 
 /// Rows that cannot be read. Each bound is the key of the nearest intact row, or else the first or last key of the piece.
@@ -18,19 +13,15 @@ impl FjallStorage {
     /// Passes the intact rows of `Bucket::Key` on disk to `write`, in ascending order. Fails if the disk reports an error,
     /// because another try may then succeed.
     pub fn read_intact_rows(&self, write: RowWriter<'_>) -> Result<Vec<Gap>, Error> {
-        let version = self.files.keyspace(Space::Pieces).tree.current_version();
-        let mut tables: Vec<_> = version.iter_tables().collect();
-        tables.sort_by_key(|table| table.metadata.key_range.min().clone());
+        let tables = self.files.tables(Space::Pieces);
         let mut gaps = Vec::new();
         for piece in &self.stored().pieces {
-            let prefix = piece.number.to_be_bytes();
-            let own_tables = tables.iter().filter(|table| table.metadata.key_range.min().starts_with(&prefix));
             let mut previous_key = piece.first_key.clone();
             let mut gap_start = None;
-            for row in own_tables.flat_map(|table| table.iter()) {
-                match row.map_err(|e| self.files.read_error(Space::Pieces, *piece.number, &e.into())) {
+            for row in tables[&piece.file.number].rows(&[]) {
+                match row {
                     Ok(row) => {
-                        let key = &row.key.user_key[NUMBER_BYTES..];
+                        let key = row_key(&row.key.user_key);
                         gaps.extend(gap_start.take().map(|from| Gap { from, to: key.to_vec() }));
                         if !piece.is_dead(key) {
                             write(key, &row.value)?;

@@ -1,3 +1,9 @@
+use std::{
+    sync::mpsc,
+    thread,
+    time::{Duration, Instant},
+};
+
 use super::*;
 use crate::storage::{
     Bucket, Storage, Threshold, WriteBatch,
@@ -21,17 +27,24 @@ fn filled_store(dir: &Path) -> (FjallStorage, PathBuf) {
     (store, dir.join("rows/keyspaces/1/tables"))
 }
 
+fn first_table(store: &FjallStorage) -> PathBuf {
+    store.files.tables(Space::Pieces).values().flat_map(Tables::paths).next().unwrap()
+}
+
 /// Fails after an upgrade of fjall if this folder has to be adapted.
 #[test]
 fn the_format_of_the_files_is_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let (store, tables) = filled_store(dir.path());
-    let in_memory: BTreeSet<_> = store.files.tables(Space::Pieces).into_iter().map(|(_, path)| path).collect();
+    let in_memory: BTreeSet<_> = store.files.tables(Space::Pieces).values().flat_map(Tables::paths).collect();
     drop(store);
     let listed = check::list_tables(tables.parent().unwrap()).unwrap();
     assert_eq!(BTreeSet::from_iter(listed.into_iter().map(|(path, _)| path)), in_memory);
     assert_eq!(BTreeSet::from_iter(list(&tables).into_iter().map(|(path, _)| path)), in_memory);
     assert_eq!((in_memory.len(), check::find_damaged_table(&dir.path().join("rows"))), (4, None));
+    let keyspaces = list(&dir.path().join("rows/keyspaces")).into_iter().map(|(path, _)| path);
+    assert!(keyspaces.eq(["0", "1", "2"].map(|name| dir.path().join("rows/keyspaces").join(name))));
+    assert_eq!(list(&dir.path().join("rows/keyspaces/2/tables")).len(), 1, "the manifest");
     assert_eq!(fs::read(dir.path().join("rows/version")).unwrap(), b"FJL\x03");
 }
 
@@ -57,11 +70,11 @@ fn the_engine_never_rewrites_a_piece_and_leaves_nothing_behind() {
 fn a_damaged_piece_is_reported_and_does_not_stop_other_rewrites() {
     let dir = tempfile::tempdir().unwrap();
     let (store, tables) = filled_store(dir.path());
-    let (_, damaged) = store.files.tables(Space::Pieces).into_iter().min().unwrap();
+    let damaged = first_table(&store);
     File::options().write(true).open(&damaged).unwrap().write_all_at(b"damage", 500).unwrap();
     delete_rows(&store, 0..99, 83);
     store.checkpoint().unwrap();
-    let errors: Vec<_> = (0..10).filter_map(|_| store.free_space(Threshold::Normal, || ()).err()).collect();
+    let errors: Vec<_> = (0..10).filter_map(|_| store.free_space(Threshold::Normal).err()).collect();
     assert!(
         errors.len() >= 7 && matches!(&errors[0], Error::Damaged(text) if text.contains(damaged.to_str().unwrap()))
     );
@@ -133,14 +146,15 @@ fn store_cannot_be_opened_twice() {
 }
 
 #[test]
-fn only_the_own_index_is_read_and_only_once() {
+fn only_the_own_index_is_read() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [(store, _), (other, _)] = dirs.each_ref().map(|dir| filled_store(dir.path()));
     store.save_index(&mut |output| output.write_all(b"index")).unwrap();
     fs::copy(dirs[0].path().join(INDEX_FILE), dirs[1].path().join(INDEX_FILE)).unwrap();
-    assert!(other.take_saved_index().is_none());
-    assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "index");
-    assert!(store.take_saved_index().is_none());
+    assert!(other.open_saved_index().is_none());
+    assert_eq!(io::read_to_string(store.open_saved_index().unwrap()).unwrap(), "index");
+    store.delete_saved_index();
+    assert!(store.open_saved_index().is_none());
 }
 
 #[test]
@@ -173,7 +187,7 @@ fn replaced_index_is_truncated() {
     assert_ne!(old.metadata().unwrap().len(), 0, "it was not replaced");
     store.save_index(&mut |output| output.write_all(b"new")).unwrap();
     assert_eq!(old.metadata().unwrap().len(), 0);
-    assert_eq!(io::read_to_string(store.take_saved_index().unwrap()).unwrap(), "new");
+    assert_eq!(io::read_to_string(store.open_saved_index().unwrap()).unwrap(), "new");
 }
 
 #[test]
@@ -186,6 +200,138 @@ fn partly_written_index_is_deleted() {
         Err(io::ErrorKind::StorageFull.into())
     });
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::StorageFull);
-    assert!(store.take_saved_index().is_none());
+    assert!(store.open_saved_index().is_none());
     assert!(!path.join("index.new").exists());
+}
+
+#[test]
+fn reads_go_on_while_the_engine_is_locked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = filled_store(dir.path());
+    File::options().write(true).open(first_table(&store)).unwrap().write_all_at(b"damage", 500).unwrap();
+    let read = || {
+        assert!(store.get(Bucket::Key, &row_key(99)).unwrap().is_some());
+        let mut rows = 0;
+        let mut count = |_: &[u8], _| {
+            rows += 1;
+            true
+        };
+        store.snapshot().scan(Bucket::Key, &row_key(50), &[], &mut count).unwrap();
+        assert_eq!(rows, 50);
+        assert!(matches!(store.get(Bucket::Key, &row_key(0)), Err(Error::Damaged(_))));
+        assert!(store.disk_bytes() > 8_300 && store.memory_bytes() > 0);
+        put_rows(&store, 100..101, 83);
+    };
+    thread::scope(|threads| {
+        let locked = store.lock_engine();
+        let (done_tx, done_rx) = mpsc::channel();
+        threads.spawn(move || {
+            read();
+            done_tx.send(())
+        });
+        let result = done_rx.recv_timeout(Duration::from_secs(10));
+        drop(locked);
+        assert_eq!(result, Ok(()), "a read has waited for the engine");
+    });
+}
+
+#[test]
+fn a_large_piece_has_several_tables() {
+    const ROWS: i64 = 70;
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { piece_bytes: 100 << 20, value_cache_bytes: 0, ..small_options() };
+    let store = FjallStorage::create(dir.path(), &options).unwrap();
+    put_rows(&store, (0..ROWS).map(|row| 2 * row), 1 << 20);
+    store.checkpoint().unwrap();
+    let check = |store: &FjallStorage| {
+        assert_eq!((store.stored().pieces.len(), store.files.tables(Space::Pieces)[&1].paths().count()), (1, 2));
+        for main in 0..2 * ROWS {
+            let found = store.get(Bucket::Key, &row_key(main)).unwrap();
+            assert_eq!(found.map(|value| value[0]), (main % 2 == 0).then_some(main as u8));
+        }
+        for first in [0, 60, 68] {
+            let mut found = Vec::new();
+            let mut collect = |_: &[u8], value: Bytes| {
+                found.push(i64::from(value[0]) / 2);
+                true
+            };
+            store.scan(Bucket::Key, &row_key(2 * first), &[], &mut collect).unwrap();
+            assert_eq!(found, Vec::from_iter(first..ROWS));
+        }
+    };
+    check(&store);
+    drop(store);
+    check(&FjallStorage::open(dir.path(), &options).unwrap());
+}
+
+#[test]
+fn a_reader_never_deletes_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = filled_store(dir.path());
+    let (reader, path) = (store.snapshot(), first_table(&store));
+    let table = store.files.keyspace(Space::Pieces).tree.current_version().iter_tables().next().unwrap().clone();
+    delete_rows(&store, 0..100, 83);
+    free_all(&store, Threshold::Normal);
+    assert_eq!(read_all(&reader).len(), 100);
+    drop(reader);
+    assert!(path.exists() && !table.is_deleted.load(Relaxed));
+    free_all(&store, Threshold::Normal);
+    assert!(!path.exists() && table.is_deleted.load(Relaxed));
+}
+
+#[test]
+fn a_deleted_lock_file_is_created_again() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(filled_store(dir.path()));
+    fs::remove_file(dir.path().join("rows/lock")).unwrap();
+    assert!(open_engine(&dir.path().join("rows"), &small_options()).is_err());
+    assert_eq!(read_all(&FjallStorage::open(dir.path(), &small_options()).unwrap().snapshot()).len(), 100);
+}
+
+#[test]
+fn no_damaged_table_makes_the_start_panic() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = first_table(&filled_store(dir.path()).0);
+    let intact = fs::read(&path).unwrap();
+    let mut refusals = 0;
+    // The engine reads only the end of a table when it opens.
+    for offset in (intact.len() - 1_000..intact.len()).step_by(23) {
+        let mut damaged = intact.clone();
+        damaged[offset] ^= 0xff;
+        fs::write(&path, damaged).unwrap();
+        if let Err(error) = FjallStorage::open(dir.path(), &small_options()) {
+            assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+            refusals += 1;
+        }
+    }
+    assert!(refusals > 10, "{refusals}");
+}
+
+#[test]
+fn a_failure_of_the_engines_worker_is_reported_by_the_next_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStorage::create(dir.path(), &small_options()).unwrap();
+    // The write creates the next list of tables. The worker then moves the table, and cannot create the list after that.
+    let keyspace = store.files.keyspace(Space::Pieces);
+    fs::create_dir(keyspace.path().join(format!("v{}", keyspace.tree.current_version().id() + 2))).unwrap();
+    store.files.write(Space::Pieces, 1, &mut [(row_key(1)[..].into(), "row".into())].into_iter()).unwrap();
+    wait_until("the failure is reported", || store.files.change_list(Space::Manifests, || Ok(())).is_err());
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn the_engines_thread_has_a_known_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let _store = filled_store(dir.path());
+    let is_engine =
+        |task: fs::DirEntry| fs::read(task.path().join("comm")).is_ok_and(|name| name.starts_with(b"fjall"));
+    wait_until("the thread has its name", || fs::read_dir("/proc/self/task").unwrap().flatten().any(is_engine));
+}
+
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        thread::yield_now();
+    }
 }
