@@ -233,7 +233,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdactorstuck
           summary: "{{ $labels.instance }}: The disk does not respond"
-          description: "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+          description: "This member stores nothing, so the cluster has one disk less to spare. Its clients are served for a while if the others have a quorum; then they wait. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - alert: actdStoreDamaged
         expr: actd_problem{problem="store_damaged"} == 1
         for: 1m
@@ -257,7 +257,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdwritespaused
           summary: "{{ $labels.instance }}: An operator has paused an actor that all writes need"
-          description: "Writes wait, and fail after their timeout. Resume it with `actdctl limit actor NAME state=running`."
+          description: "Writes wait, and fail after their timeout. A paused `wal` acts like a disk that hangs, which others can make up for. Resume it with `actdctl limit actor NAME state=running`."
       - alert: actdCertificateExpired
         expr: actd_problem{problem="certificate_expired"} == 1
         for: 1m
@@ -273,7 +273,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcdhighfsyncdurations
           summary: "{{ $labels.instance }}: The disk is slow"
-          description: "Every write through this member waits for it. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
+          description: "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
       - alert: actdSlowRequests
         expr: max without (cause) (actd_problem{problem="slow_requests"}) == 1
         for: 5m

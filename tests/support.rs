@@ -1,11 +1,14 @@
 //! Helpers for the tests of several folders. Those that the benches need, too, are in the crate `common`.
 
 use std::{
+    fs,
     net::Ipv4Addr,
+    path::Path,
     process::{Command, Output},
 };
 
-use common::{Server, eventually_async};
+use actd_client::pb::etcdserverpb::StatusRequest;
+use common::{Client, Server, eventually_async};
 use serde_json::Value;
 
 pub const OTHER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -64,6 +67,15 @@ pub fn authors(server: &Server, prefix: &str) -> Vec<String> {
     let blame = get_json(server, &format!("/blame?key={prefix}&prefix=true"));
     let changes = blame["changes"].as_array().expect("a list");
     changes.iter().map(|change| change["by"].as_str().unwrap_or("?").to_owned()).collect()
+}
+
+/// Waits until the file `applied` in `data_dir` has the index that the member of `client` has applied. That takes a moment.
+pub async fn wait_until_applied_is_recorded(client: &mut Client, data_dir: &Path) {
+    let applied = client.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().raft_applied_index;
+    let recorded =
+        |store: fs::DirEntry| Some(u64::from_le_bytes(*fs::read(store.path().join("applied")).ok()?.first_chunk()?));
+    let stores = || fs::read_dir(data_dir.join("member/store")).expect("list the stores").flatten();
+    eventually_async(async || stores().filter_map(recorded).any(|index| index >= applied)).await;
 }
 
 /// Runs `actdctl doctor` and returns its output.

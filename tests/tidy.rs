@@ -130,6 +130,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
     ("kit/actor/threads.rs", 1, "an empty task measures how long a thread lets new work wait"),
+    ("kit/logs/file_writer.rs", 1, "writes the log to a file, whose disk may hang; the log starts before the actors"),
     ("kit/logs/rotation.rs", 1, "compresses and deletes old log files; the log starts before the actors"),
     ("kit/sim.rs", 1, "declares how the simulation starts a thread"),
     ("main.rs", 2, "the main runtime, and the thread that returns free memory while the server is idle"),

@@ -1,13 +1,13 @@
-//! The leader crashes, falls silent or has a slow disk, while clients use the other members.
+//! The leader crashes or falls silent, while clients use the other members.
 
-use common::{calls::block_on, disk::SlowSyncs};
+use common::calls::block_on;
 use rustix::process::Signal;
 
-use crate::harness::{Latencies, find_leader, format_number, sleep};
+use crate::harness::{Latencies, find_leader};
 use crate::{
     Run,
     cluster::{Cluster, Setup},
-    load::{Clients, Load, Report, Request, latencies, now},
+    load::{Clients, Load, Report, Request, now},
     print_distributions,
 };
 
@@ -15,9 +15,6 @@ use crate::{
 const RATE: usize = 200;
 /// A follower trusts its measurements after three seconds under one leader.
 pub const SETTLE_SECONDS: f64 = 3.5;
-const SYNC_DELAY_MICROS: u64 = 300_000;
-/// Writes are normal again when their p99 is at most twice that before the fault, for this many seconds in a row.
-const NORMAL_SECONDS: usize = 3;
 
 pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String> {
     let mut cluster = Cluster::start(run, setup, &[])?;
@@ -68,38 +65,4 @@ fn first_success(requests: &[Request], fault: f64, old_term: u64) -> f64 {
 
 fn longest(requests: &[Request], fault: f64) -> f64 {
     requests.iter().filter(|request| request.end >= fault).map(Request::seconds).fold(0.0, f64::max)
-}
-
-pub fn slow_disk(run: &Run) -> Result<(), String> {
-    let strace = common::find_tool("strace").ok_or("needs `strace`")?;
-    let cluster = Cluster::start(run, Setup::Three, &[])?;
-    let leader = cluster.leader();
-    let load = Load::start(run.options, &cluster, Clients::OnePerMemberExcept(Some(leader.position)), RATE / 2);
-    run.wait(5.0);
-    let (fault, duration) = (now(), run.options.duration(20.0));
-    let slow = SlowSyncs::start(&strace, &cluster.members[leader.position], SYNC_DELAY_MICROS);
-    sleep(duration);
-    let report = load.finish();
-    drop(slow);
-
-    let before = latencies(report.writes.iter().filter(|write| write.end < fault)).percentile_ms(99);
-    let p99_in_second = |second| {
-        let start = fault + second as f64;
-        let pending = report.writes.iter().filter(|write| write.end >= start && write.start < start + 1.0);
-        let seconds = pending.map(|write| if write.term == 0 { f64::INFINITY } else { write.seconds() });
-        Latencies::from_seconds(seconds).percentile_ms(99)
-    };
-    let after: Vec<f64> = (0..duration.as_secs()).map(p99_in_second).collect();
-    let texts: Vec<_> = after.iter().copied().map(format_number).collect();
-    println!("  p99 of writes: {} ms before, then in each second {}", format_number(before), texts.join(" "));
-    match after.windows(NORMAL_SECONDS).position(|window| window.iter().all(|p99| *p99 <= 2.0 * before)) {
-        Some(seconds) => println!("  normal after {seconds} s"),
-        None => println!("  not back to normal"),
-    }
-    match first_success(&report.writes, fault, leader.term) {
-        f64::INFINITY => println!("  no new leader"),
-        seconds => println!("  new leader after {seconds:.1} s"),
-    }
-    report.print();
-    Ok(())
 }

@@ -25,14 +25,13 @@ const LOSSY: Setup = Setup::ThreeWith(Link { delay_ms: 30, jitter_ms: 20, loss: 
 /// Prints its results. The error says why the row cannot run on this machine.
 type Row = fn(&Run) -> Result<(), String>;
 
-const ROWS: [(&str, Row); 11] = [
+const ROWS: [(&str, Row); 10] = [
     ("crash-plain", |run| faults::lose_leader(run, Setup::Three, Signal::KILL)),
     ("silence-plain", |run| faults::lose_leader(run, Setup::Three, Signal::STOP)),
     ("crash-tls", |run| faults::lose_leader(run, Setup::FiveWithTls, Signal::KILL)),
     ("silence-tls", |run| faults::lose_leader(run, Setup::FiveWithTls, Signal::STOP)),
     ("crash-distant", |run| faults::lose_leader(run, DISTANT, Signal::KILL)),
     ("silence-distant", |run| faults::lose_leader(run, DISTANT, Signal::STOP)),
-    ("slow-disk", faults::slow_disk),
     ("storms", stability::storms),
     ("lossy", |run| stability::light_load(run, LOSSY)),
     ("idle", stability::idle),

@@ -1,4 +1,4 @@
-//! The code that the five benchmark programs share. See `benches/README.md`.
+//! The code that the benchmark programs share. See `benches/README.md`.
 //!
 //! Most benchmarks read their [`options`], start a [`cluster`], put a [`load`] or a [`storm`] on it, and run a
 //! [`probe`] beside it. They print the [`latencies`], and what the server's [`process`] has used, as a [`table`].

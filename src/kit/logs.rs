@@ -1,9 +1,10 @@
 //! Writes `tracing` events as log lines. Owns the log outputs. The formats are in `line`, rotated files in `rotation`.
 //!
-//! Each line is written under a lock, so lines of several threads do not mix. A reader of the log that hangs does not stop
-//! the server (`stream`). An error in a hot path cannot fill the disk: if a message is repeated within a second, the first
+//! Each line is written under a lock, so lines of several threads do not mix. Neither a reader of the log that hangs (`stream`)
+//! nor a disk (`file_writer`) stops the server. An error in a hot path cannot fill the disk: if a message is repeated within a second, the first
 //! 100 are written, and then only every 100th.
 
+mod file_writer;
 mod line;
 mod notice;
 mod rotation;
@@ -14,7 +15,7 @@ use std::{
     collections::HashMap,
     fmt,
     fs::{File, OpenOptions},
-    io,
+    io::{self, Write},
     os::fd::AsFd,
     panic::Location,
     path::Path,
@@ -22,6 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use file_writer::FileWriter;
 use line::Line;
 pub use line::{Format, local_time, timestamp};
 pub use notice::{Level, Notice};
@@ -64,10 +66,19 @@ pub fn init(settings: &Settings) -> Result<ProcessLog, Error> {
     let subscriber = tracing_subscriber::registry().with(logs.layer());
     tracing::subscriber::set_global_default(subscriber).map_err(|_| Error::AlreadyStarted)?;
     let _ = PROCESS_LOGS.set(logs.clone());
+    // SAFETY: the function takes no arguments, does not unwind, and uses only a static value.
+    unsafe { libc::atexit(finish_at_exit) };
     Ok(ProcessLog { logs })
 }
 
 static PROCESS_LOGS: OnceLock<Logs> = OnceLock::new();
+
+/// The last lines say why the process ends, so the exit waits for them.
+extern "C" fn finish_at_exit() {
+    if let Some(logs) = PROCESS_LOGS.get() {
+        logs.finish();
+    }
+}
 
 /// Writes as much of each output's backlog as possible without waiting. Reports lines that were dropped.
 pub(crate) fn flush() {
@@ -84,6 +95,7 @@ pub fn print(notices: &[Notice], format: Format) {
     for notice in notices {
         logs.notice(notice);
     }
+    logs.finish();
 }
 
 /// Writes to the log of the process.
@@ -138,31 +150,58 @@ impl ProcessLog {
 #[derive(Debug)]
 enum Output {
     Stream(Stream),
-    Rotating(RotatingFile),
+    File(FileWriter),
     #[cfg(test)]
     Memory(Arc<Mutex<Vec<u8>>>),
 }
 
 impl Output {
     fn open(name: &str, rotation: Option<&Rotation>) -> Result<Output, Error> {
-        let stream = |file: File| Output::Stream(Stream::new(file));
+        let rotating =
+            |mut file: RotatingFile| FileWriter::start(move |line, now| file.write(line, now)).map(Output::File);
         match (name, rotation) {
             // systemd writes the stderr of a service to its journal.
             ("default" | "stderr" | "systemd/journal", _) => {
-                io::stderr().as_fd().try_clone_to_owned().map(File::from).map(stream)
+                io::stderr().as_fd().try_clone_to_owned().map(File::from).and_then(Self::of_file)
             }
-            ("stdout", _) => io::stdout().as_fd().try_clone_to_owned().map(File::from).map(stream),
-            (path, Some(rotation)) => RotatingFile::open(Path::new(path), rotation.clone()).map(Output::Rotating),
-            (path, None) => OpenOptions::new().create(true).append(true).open(path).map(stream),
+            ("stdout", _) => io::stdout().as_fd().try_clone_to_owned().map(File::from).and_then(Self::of_file),
+            (path, Some(rotation)) => RotatingFile::open(Path::new(path), rotation.clone()).and_then(rotating),
+            (path, None) => OpenOptions::new().create(true).append(true).open(path).and_then(Self::of_file),
         }
         .map_err(|source| Error::Open { path: name.to_owned(), source })
+    }
+
+    fn of_file(mut file: File) -> io::Result<Output> {
+        match file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+            true => FileWriter::start(move |line, _| file.write_all(line)).map(Output::File),
+            false => Ok(Output::Stream(Stream::new(file))),
+        }
+    }
+
+    /// Writes what can be written without waiting. Returns the number of dropped lines, once the output has caught up.
+    fn flush(&mut self) -> u64 {
+        match self {
+            Output::Stream(stream) => {
+                let _ = stream.flush(Duration::ZERO);
+                stream.take_dropped_lines()
+            }
+            Output::File(file) => {
+                file.flush(Duration::ZERO);
+                file.take_dropped_lines()
+            }
+            #[cfg(test)]
+            Output::Memory(_) => 0,
+        }
     }
 
     /// Writes a line. `now` is the time since 1970. It becomes part of the name of a rotated file.
     fn write(&mut self, line: &[u8], now: Duration) -> io::Result<()> {
         match self {
             Output::Stream(stream) => stream.write(line),
-            Output::Rotating(file) => file.write(line, now),
+            Output::File(file) => {
+                file.write(line, now);
+                Ok(())
+            }
             #[cfg(test)]
             Output::Memory(buffer) => io::Write::write_all(&mut *buffer.lock().expect("no holder panics"), line),
         }
@@ -277,20 +316,30 @@ impl Logs {
         sink.write(&line.render(self.format, now), now);
     }
 
+    /// Waits until the files have all lines, unless their disk hangs.
+    fn finish(&self) {
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        for output in &mut self.sink.lock().unwrap_or_else(PoisonError::into_inner).outputs {
+            if let Output::File(file) = output {
+                file.flush(TIMEOUT);
+            }
+        }
+    }
+
     fn flush(&self, sink: &mut Sink) {
         for output in &mut sink.outputs {
-            let Output::Stream(stream) = output else { continue };
-            let _ = stream.flush(Duration::ZERO);
-            let count = stream.take_dropped_lines();
+            let count = output.flush();
             if count > 0 {
                 let line = Line {
                     level: Level::Warn,
                     logger: None,
                     caller: caller(file!(), line!()),
-                    message: "dropped log lines, because the program that reads the log was too slow".to_owned(),
+                    message: "dropped log lines, because the disk or the program that reads the log was too slow"
+                        .to_owned(),
                     fields: vec![("count".to_owned(), count.into())],
                 };
-                let _ = stream.write(line.render(self.format, unix_time()).as_bytes());
+                let now = unix_time();
+                let _ = output.write(line.render(self.format, now).as_bytes(), now);
             }
         }
     }

@@ -189,6 +189,14 @@ pub enum Bug {
     RewrittenPieceComesLast,
     /// A start uses a saved index although a newer revision was compacted.
     OutdatedIndexIsUsed,
+    /// A checkpoint does not wait until the log has its entries.
+    ManifestBeforeLog,
+    /// The file `applied` names an entry that is not durable in the log.
+    AppliedBeforeLog,
+    /// A follower sends its acknowledgements at once, like its proposals.
+    AckLeavesWithProposals,
+    /// An entry counts as durable if the disk has any entry at its index, even one that is being replaced.
+    DurableByIndexAlone,
 }
 
 static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();

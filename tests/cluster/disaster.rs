@@ -6,7 +6,10 @@ use std::collections::BTreeSet;
 use actd_client::pb::etcdserverpb::{HashKvRequest, LeaseGrantRequest, MemberListRequest, PutRequest, RangeRequest};
 use common::eventually_async;
 
-use crate::cluster::{SHORT_LOG_FLAGS, members::Cluster, run};
+use crate::{
+    cluster::{SHORT_LOG_FLAGS, members::Cluster, run},
+    support::wait_until_applied_is_recorded,
+};
 
 const KEYS: i64 = 200;
 
@@ -56,6 +59,7 @@ fn a_cluster_can_be_rebuilt_from_one_member() {
         assert_eq!(initial_ids.len(), 3);
 
         // All members are killed, and two of them are lost with their data.
+        wait_until_applied_is_recorded(&mut cluster.members[0].client(), &cluster.members[0].data_dir()).await;
         for member in &mut cluster.members {
             member.kill();
         }

@@ -1,5 +1,5 @@
 //! Tests that clients keep their leases when the process or the disk of the leader stands still for a while, and that they are
-//! served while the reader of the log does.
+//! served while the reader of the log or the disk of their member does.
 
 use std::time::{Duration, Instant};
 
@@ -80,6 +80,66 @@ fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
     });
     eventually("a write", || run(other, "put a 1").status.success().then_some(()));
     assert!(!leads(&members[stalled]));
+}
+
+#[test]
+fn a_member_whose_log_stalls_serves_its_clients_and_says_that_it_is_not_ready() {
+    let mut members = common::start_cluster(&common::server_under_test(), 3);
+    let status = |member: &Server, path| common::http_response(member.client_port, path).map(|(status, _)| status);
+    for is_leader in [true, false] {
+        let has_role = |member: &Server| member.metric("etcd_server_is_leader") == Some(f64::from(is_leader));
+        let position = eventually("a leader", || members.iter().position(has_role));
+        let (stalled, other) = (&members[position], &members[(position + 1) % 3]);
+        run_successfully(stalled, "limit actor wal state=paused");
+        let revision = block_on(async {
+            let mut client = Client::connect(stalled).await;
+            let id = client.grant(600).await;
+            for key in 0..600 {
+                client.set(format!("{is_leader}{key}"), "").await;
+            }
+            assert_eq!(renew(&mut client, id).await, Some(600));
+            let revision = Client::connect(other).await.set("last", "").await;
+            assert_eq!(client.record("last").await.expect("the key exists").mod_revision, revision);
+            revision
+        });
+        let [synced, applied] =
+            ["actd_log_synced_index", "etcd_server_proposals_applied_total"].map(|name| stalled.metric(name));
+        assert!(synced.expect("a metric") + 600.0 < applied.expect("a metric"));
+        eventually("the member is not ready", || status(stalled, "/readyz") == Some(503));
+        assert_eq!((status(stalled, "/livez"), status(other, "/readyz")), (Some(200), Some(200)));
+        assert!(has_role(stalled), "there was an election");
+        assert!(!run(other, "cluster restart-plan --dry-run --health-timeout=1s").status.success());
+
+        // The queue of the log writer is lost.
+        members[position].restart();
+        assert_eq!(block_on(async { Client::connect(&members[position]).await.revision().await }), revision);
+    }
+}
+
+#[test]
+fn no_change_of_the_members_counts_on_a_stalled_log() {
+    let members = common::start_cluster(&common::server_under_test(), 3);
+    let id = |n: usize| get_json(&members[n], "/actors")["member"]["id"].as_str().expect("an id").to_owned();
+    let refusal = |via: usize, args: &str| String::from_utf8(run(&members[via], args).stderr).expect("a text");
+    // Members count as healthy only after some seconds. Learners are added without a look at the disks.
+    for member in &members {
+        let add = || run(member, "member add learner --learner --peer-urls=http://127.0.0.1:1 -w json");
+        let added = eventually("a learner", || serde_json::from_slice::<serde_json::Value>(&add().stdout).ok());
+        run_successfully(member, &format!("member remove {:x}", added["member"]["ID"].as_u64().expect("an id")));
+    }
+    let follower =
+        eventually("a follower", || members.iter().position(|m| m.metric("etcd_server_is_leader") == Some(0.0)));
+    let [other, third] = [1, 2].map(|n| (follower + n) % 3);
+    run_successfully(&members[follower], "limit actor wal state=paused");
+    let remove_third = format!("member remove {}", id(third));
+    for (via, args) in
+        [(other, &*remove_third), (follower, &remove_third), (other, "member add new --peer-urls=http://127.0.0.1:1")]
+    {
+        let refusal = refusal(via, args);
+        assert!(refusal.contains("unhealthy cluster"), "{args}: {refusal}");
+    }
+    run_successfully(&members[other], &format!("member remove {}", id(follower)));
+    run_successfully(&members[other], "put a 1");
 }
 
 #[test]

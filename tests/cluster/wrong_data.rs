@@ -10,7 +10,10 @@ use actd_client::pb::etcdserverpb::LeaseGrantRequest;
 use common::{calls::put, eventually_async};
 use tokio::task::JoinSet;
 
-use crate::cluster::{members::Member, run, site::Site};
+use crate::{
+    cluster::{members::Member, run, site::Site},
+    support::wait_until_applied_is_recorded,
+};
 
 fn copy_dir(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().expect("run cp").success());
@@ -140,6 +143,7 @@ fn an_old_leader_says_that_its_cluster_has_lost_entries() {
             member.resume();
         }
         site.write(leader, 10).await;
+        wait_until_applied_is_recorded(&mut site.members[leader].client(), &site.members[leader].data_dir()).await;
         site.members[leader].kill();
         for i in followers {
             site.wipe(i);

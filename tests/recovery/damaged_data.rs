@@ -21,10 +21,18 @@ use common::{
 };
 use rustix::process::Signal;
 
+use crate::support::wait_until_applied_is_recorded;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create the runtime")
+}
+
+fn wait_for_applied_file(server: &Server) {
+    runtime().block_on(async {
+        wait_until_applied_is_recorded(&mut Client::connect(server).await, &server.data_dir()).await
+    });
 }
 
 /// Starts a member with the data directory `data` and waits until the process ends by itself. Stops it if that takes
@@ -124,6 +132,7 @@ fn a_member_without_its_log_or_store_does_not_start() {
 fn a_zeroed_page_of_the_log_is_reported_and_nothing_is_truncated() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(put_keys(&server, 0, 300));
+    wait_for_applied_file(&server);
     server.kill();
     let data = server.data_dir();
     let path = wal_files(&data).pop().expect("there is a segment");
@@ -267,7 +276,7 @@ fn changes_without_a_checkpoint_are_restored_from_the_log() {
     }
 }
 
-/// The last write is in no checkpoint, and the log does not say that it is committed.
+/// The last write is in no checkpoint. Only the file `applied` says that it is committed, a moment after its answer.
 #[test]
 #[ignore = "slow"]
 fn a_killed_member_keeps_its_revision_and_its_writes_without_the_others() {
@@ -277,6 +286,7 @@ fn a_killed_member_keeps_its_revision_and_its_writes_without_the_others() {
             put_keys(&servers[0], 0, 100).await;
             Client::connect(&servers[0]).await.set("last", "").await
         });
+        wait_for_applied_file(&servers[0]);
         servers.iter_mut().for_each(Server::kill);
         let server = &mut servers[0];
         server.spawn();
@@ -296,6 +306,17 @@ fn a_killed_member_keeps_its_revision_and_its_writes_without_the_others() {
         }
         let found = runtime().block_on(eventually_async(async || Client::connect(server).await.range(get_all()).await));
         assert_eq!((found.count, found.header.expect("a header").revision), (101, revision));
+    }
+}
+
+#[test]
+fn a_sole_voter_keeps_its_last_write_after_a_kill_and_a_forced_start() {
+    let mut server = Server::start(&common::server_under_test(), &[]);
+    server.add_flags(&["--force-new-cluster"]);
+    for key in ["a", "b", "c"] {
+        runtime().block_on(async { Client::connect(&server).await.set(key, "").await });
+        server.restart();
+        assert!(runtime().block_on(async { Client::connect(&server).await.record(key).await }).is_some(), "{key}");
     }
 }
 

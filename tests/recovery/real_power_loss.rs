@@ -24,7 +24,7 @@ use common::{
 use rand::{random_range, seq::IndexedRandom};
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::recovery::space::files_below;
+use crate::{recovery::space::files_below, support::run_successfully};
 
 const KEYS: u32 = 1_000;
 
@@ -162,6 +162,8 @@ enum Moment {
     Checkpoint,
     Rewrite,
     Transfer,
+    /// The member has applied many entries that its log does not have.
+    AheadOfLog,
     Any,
 }
 
@@ -175,7 +177,8 @@ async fn lose_power(flags: &[&str], rounds: usize) {
     }
     common::start_all(&mut servers);
     let (model, mut hits, mut compacted, mut checked) = (Arc::<Mutex<Model>>::default(), BTreeMap::new(), 1, 1);
-    let moments = [Moment::Checkpoint, Moment::Rewrite, Moment::Transfer, Moment::Any].into_iter().cycle();
+    let moments =
+        [Moment::AheadOfLog, Moment::Checkpoint, Moment::Rewrite, Moment::Transfer, Moment::Any].into_iter().cycle();
     for (round, moment) in moments.take(rounds).enumerate() {
         let target = random_range(0..3);
         if moment == Moment::Transfer {
@@ -203,7 +206,7 @@ async fn lose_power(flags: &[&str], rounds: usize) {
                 let (old, mut client) = (disk.files(pieces), Client::connect(&servers[target]).await);
                 client.maintenance.defragment(DefragmentRequest {}).await.expect("the defragmentation begins");
                 // The first new piece may be that of a checkpoint.
-                wait_for(|| disk.files(pieces).iter().filter(|piece| !old.contains(piece)).count() > round / 4 % 2)
+                wait_for(|| disk.files(pieces).iter().filter(|piece| !old.contains(piece)).count() > round / 5 % 2)
                     .await
             }
             Moment::Transfer => {
@@ -211,6 +214,17 @@ async fn lose_power(flags: &[&str], rounds: usize) {
                 sleep(Duration::from_secs(1)).await;
                 servers[target].spawn();
                 wait_for(|| !disk.files(".new/").is_empty()).await
+            }
+            Moment::AheadOfLog => {
+                let server = &servers[target];
+                run_successfully(server, "limit actor wal state=paused");
+                let mut client = Client::connect(server).await;
+                writers.spawn(write(client.clone(), model.clone()));
+                let index = |name| server.metric(name).expect("a metric");
+                let lead = || index("etcd_server_proposals_applied_total") - index("actd_log_synced_index");
+                let is_ahead = wait_for(|| lead() >= 500.0).await;
+                client.maintenance.defragment(DefragmentRequest {}).await.expect("a checkpoint is requested");
+                is_ahead && wait_for(|| lead() >= 1_000.0).await
             }
             Moment::Any => true,
         };

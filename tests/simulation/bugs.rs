@@ -17,6 +17,7 @@ const WRONG_STATE: &[&str] = &[
 ];
 const LOST_ENTRIES: &[&str] =
     &["differs from the applied entry", "entries were lost", "the log ends at", "log is damaged", "write is lost"];
+const AHEAD_OF_LOG: &[&str] = &["but the log ends at", "which this member has applied, is lost"];
 const SECOND_CLUSTER: &[&str] = &["a second cluster", "differs from the applied entry"];
 const WRONG_EVENTS: &[&str] = &["a watch of"];
 const WRONG_BACKUP: &[&str] = &["the backup has wrong data"];
@@ -27,6 +28,14 @@ const TWICE: &[&str] = &["is in the log twice"];
 pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (AppliedIndexBeforeData, Disks, WRONG_STATE),
     (AckBeforeSync, Disks, LOST_ENTRIES),
+    (AckLeavesWithProposals, Disks, LOST_ENTRIES),
+    (ManifestBeforeLog, Disks, AHEAD_OF_LOG),
+    (AppliedBeforeLog, Disks, AHEAD_OF_LOG),
+    (
+        DurableByIndexAlone,
+        Reads,
+        &["differs from the applied entry", "has wrong", "the log ends at", "found data inconsistency"],
+    ),
     (NoSync, Disks, LOST_ENTRIES),
     (FailedReadRefusesWrite, Disks, WRONG_STATE),
     (LogDroppedTooEarly, Compaction, &["the log begins after"]),
@@ -35,9 +44,9 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (ResumedCompactionLosesRows, Compaction, &["has wrong keys", "was not compacted", "cannot read its keys"]),
     (CompactionRemovesTombstone, Compaction, WRONG_EVENTS),
     (UncheckedTxnRevisions, Compaction, WRONG_STATE),
-    (ManifestLacksDeadRows, Compaction, &["rows instead of", "has wrong keys", "differ in their hash", "a size of"]),
+    (ManifestLacksDeadRows, Compaction, &["the key index does not match", "found data inconsistency"]),
     (RewrittenPieceComesLast, Compaction, &["refusing to write a manifest"]),
-    (OutdatedIndexIsUsed, Compaction, &["has wrong keys", "cannot read its keys", "the key index does not match"]),
+    (OutdatedIndexIsUsed, Compaction, &["has wrong keys", "cannot read its keys", "found data inconsistency"]),
     (SnapshotKeepsOldUsers, Snapshots, &["has wrong users"]),
     (EntriesAppliedTwice, Snapshots, &["out of range", "gap in the committed log"]),
     (InstallKeepsOldStore, Snapshots, &["cannot read its keys"]),

@@ -37,16 +37,34 @@ pub struct State {
     pub settings: Delays,
     /// The longest delay of a turn, by machine and actor.
     pub slow_actors: BTreeMap<(usize, &'static str), Duration>,
+    pub stalled_logs: BTreeMap<usize, Stall>,
+    /// When the last delayed turn of a log writer is due. That can be long after its fault has ended.
+    pub log_delayed_until: Duration,
     /// When each follower has last responded to each leader, by their site and ids. A twin has the same ids.
     pub responded_at: BTreeMap<(usize, u64, u64), Duration>,
     /// The last pause of more than a second between these responses.
     pub silence: BTreeMap<(usize, u64, u64), std::ops::Range<Duration>>,
 }
 
+/// The log writer of a machine does nothing until the end.
+pub struct Stall {
+    /// Whether the stall begins only when a new leader replaces the end of this log.
+    pub waits_for_conflict: bool,
+    pub end: Duration,
+}
+
 pub fn delays() -> MutexGuard<'static, State> {
     static STATE: LazyLock<Mutex<State>> = LazyLock::new(|| {
-        let (settings, slow_actors, responded_at, silence) = Default::default();
-        Mutex::new(State { rng: StdRng::seed_from_u64(0), settings, slow_actors, responded_at, silence })
+        let (settings, slow_actors, stalled_logs, log_delayed_until, responded_at, silence) = Default::default();
+        Mutex::new(State {
+            rng: StdRng::seed_from_u64(0),
+            settings,
+            slow_actors,
+            stalled_logs,
+            log_delayed_until,
+            responded_at,
+            silence,
+        })
     });
     lock(&STATE)
 }
@@ -62,6 +80,18 @@ impl State {
     }
 
     pub fn turn_delay(&mut self, machine: usize, actor: &str) -> Option<Duration> {
+        let delay = self.draw_turn_delay(machine, actor)?;
+        if actor == "wal" {
+            self.log_delayed_until = self.log_delayed_until.max(now() + delay);
+        }
+        Some(delay)
+    }
+
+    fn draw_turn_delay(&mut self, machine: usize, actor: &str) -> Option<Duration> {
+        let stall = self.stalled_logs.get(&machine).filter(|stall| !stall.waits_for_conflict && now() < stall.end);
+        if let Some(stall) = stall.filter(|_| actor == "wal") {
+            return Some(stall.end - now());
+        }
         let slow = self.slow_actors.iter().find(|(key, _)| **key == (machine, actor)).map(|(_, max)| *max);
         match slow.or((actor == "wal").then_some(self.settings.sync_time_max)).filter(|max| !max.is_zero()) {
             Some(max) => Some(self.up_to(max)),

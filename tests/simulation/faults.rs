@@ -13,7 +13,7 @@ use crate::{
     admin,
     bucket::{self, bucket},
     clients::clients,
-    delays::delays,
+    delays::{Stall, delays},
     log::note,
     machine::Machine,
     mix::Focus,
@@ -77,6 +77,10 @@ faults! {
     LossyNetwork,
     /// A slow log writer or applier stands for a slow disk.
     SlowActor,
+    /// The log stores nothing, while the store's files can still be written. Mostly, the power fails at the end.
+    StalledLog,
+    /// A leader is cut off until it has a successor. When it returns, its log stalls while the old end is being replaced.
+    StalledLogOfOldLeader,
     /// An applier is slow. When entries wait for it, its member is cut off for long enough to need a snapshot.
     SlowAndCutOff,
     PausedHub,
@@ -165,7 +169,8 @@ impl World {
             Focus::Reads | Focus::Resets | Focus::Balanced => 30,
             _ => 0,
         };
-        let hits_leader = fault == Fault::Transfer || rng.random_ratio(leader_percent, 100);
+        let hits_leader =
+            matches!(fault, Fault::Transfer | Fault::StalledLogOfOldLeader) || rng.random_ratio(leader_percent, 100);
         let machine = self.leader().filter(|leader| hits_leader && running.contains(leader)).unwrap_or(any);
         note(format!("FAULT {} at m{machine} until {:.2}: {fault:?}", self.faults.count, end.as_secs_f64()));
         count_branch(fault.name());
@@ -254,6 +259,13 @@ impl World {
                 own.disturbed_until = own.disturbed_until.max(end + delay_max);
                 clients().slow_until = end + delay_max;
             }
+            Fault::StalledLog => return self.stall_log(machine, false, end + secs(1)),
+            Fault::StalledLogOfOldLeader => {
+                own.disturbed_until = own.disturbed_until.max(now() + secs(8));
+                clients().slow_until = now() + secs(8);
+                self.set_links(machine, Some(Link::Cut));
+                return now() + rng.random_range(ms(1000)..ms(3000));
+            }
             Fault::SlowAndCutOff => {
                 delays().slow_actors.insert((machine, "apply"), secs(3));
                 (own.disturbed_until, clients().slow_until) =
@@ -295,6 +307,16 @@ impl World {
         end
     }
 
+    /// Returns `end`.
+    fn stall_log(&mut self, machine: usize, waits_for_conflict: bool, end: Duration) -> Duration {
+        // The stall outlasts the power loss, so that the queue is never written.
+        delays().stalled_logs.insert(machine, Stall { waits_for_conflict, end: end + ms(100) });
+        let own = &mut self.machines[machine];
+        own.disturbed_until = own.disturbed_until.max(end + secs(1));
+        clients().slow_until = end + secs(1);
+        end
+    }
+
     fn end_fault(&mut self, machine: usize, fault: Fault) {
         let own = &self.machines[machine];
         match fault {
@@ -307,6 +329,19 @@ impl World {
             Fault::Resets => network().refused.clear(),
             Fault::LossyNetwork => delays().settings.lost_percent = self.mix.delays.lost_percent,
             Fault::SlowActor => delays().slow_actors.retain(|(slow, _), _| *slow != machine),
+            Fault::StalledLog if self.faults.interval_max.is_some() => {
+                let is_running = own.process.is_some() && own.is_enabled;
+                if is_running && self.rng.random_bool(0.7) {
+                    self.crash(machine, true, now() + ms(200));
+                }
+            }
+            Fault::StalledLogOfOldLeader => {
+                self.set_links(machine, None);
+                if self.faults.interval_max.is_some() {
+                    let end = self.stall_log(machine, true, now() + secs(4));
+                    self.faults.active.push((end, machine, Fault::StalledLog));
+                }
+            }
             Fault::SlowAndCutOff if self.faults.interval_max.is_some() => {
                 self.set_links(machine, Some(Link::Cut));
                 self.faults.active.push((now() + ms(1500), machine, Fault::Isolation));

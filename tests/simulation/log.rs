@@ -10,6 +10,7 @@ use tracing::{Event, Level, Subscriber, field::Field, level_filters::LevelFilter
 use tracing_subscriber::{Layer, layer::Context, prelude::*};
 
 use crate::{
+    delays::delays,
     process::{self, lock},
     system_calls::now,
 };
@@ -76,6 +77,9 @@ impl<S: Subscriber> Layer<S> for Collector {
             "message" => write!(text, "{value:?}").unwrap(),
             name => write!(text, " {name}={value:?}").unwrap(),
         });
+        if let Some(process) = process::current().filter(|_| text.starts_with("found conflict at index")) {
+            delays().stalled_logs.entry(process.machine).and_modify(|stall| stall.waits_for_conflict = false);
+        }
         add(*event.metadata().level(), text);
     }
 }

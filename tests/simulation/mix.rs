@@ -117,6 +117,7 @@ impl Mix {
             SlowLinks,
             SlowActor,
             SlowActor,
+            StalledLog,
             Bucket,
         ];
         Self {
@@ -280,7 +281,7 @@ impl Mix {
             Focus::Reads => {
                 (self.requests, self.think_time) = (vec![(Put, 30), (Get, 60)], ms(30));
                 (self.delays.late_percent, self.delays.lost_percent, self.lock_clients, self.watchers) = (20, 2, 0, 0);
-                &[Freeze, Isolation, Partition, SlowActor]
+                &[Freeze, Isolation, Partition, SlowActor, StalledLogOfOldLeader]
             }
             Focus::Snapshots => {
                 self.set_flags(many_snapshots);
@@ -288,7 +289,7 @@ impl Mix {
                 // Otherwise a leader keeps its log for the rest of the run after its first snapshot.
                 self.constants.insert("keep_entries_ticks", 5);
                 self.requests.extend([(Compact, 3), (Users, one_of(rng, &[0, 8]))]);
-                &[Isolation, Isolation, SlowActor, SlowAndCutOff, Crash, CrashInCall, CrashInSnapshot]
+                &[Isolation, Isolation, SlowActor, SlowAndCutOff, StalledLog, Crash, CrashInCall, CrashInSnapshot]
             }
             Focus::Leases => {
                 (self.requests, self.think_time) = (vec![(Put, 20), (Get, 5), (Lease, 75)], ms(400));
@@ -308,7 +309,7 @@ impl Mix {
                 self.set_flags([("snapshot-count", "1"), ("snapshot-catchup-entries", one_of(rng, &["1", "5000"]))]);
                 (self.keys, self.lock_clients, self.watchers) = (one_of(rng, &[4, 30]), 0, one_of(rng, &[0, 4]));
                 self.delays.sync_time_max = ms(40);
-                &[Crash, PowerLoss, CrashOfAll, CrashInCall, Restart, Defragment]
+                &[Crash, PowerLoss, CrashOfAll, CrashInCall, Restart, Defragment, StalledLog]
             }
             Focus::Watches => {
                 self.set_flags(many_snapshots);
@@ -324,12 +325,23 @@ impl Mix {
             }
             Focus::Learners => {
                 (self.voters, self.delays.late_turn_percent) = (one_of(rng, &[1, 1, 3]), 30);
-                &[Learner, Learner, SlowActor, Crash]
+                &[Learner, Learner, SlowActor, StalledLog, Crash]
             }
             Focus::Disks => {
                 self.constants.extend([("cache_bytes", 0), ("piece_bytes", 2000)]);
                 self.requests.push((Delete, 10));
-                &[PowerLoss, CrashOfAll, CrashInCall, DiskError, ReadError, FullDisk, SlowActor]
+                &[
+                    PowerLoss,
+                    CrashOfAll,
+                    CrashInCall,
+                    DiskError,
+                    ReadError,
+                    FullDisk,
+                    SlowActor,
+                    StalledLog,
+                    StalledLog,
+                    StalledLogOfOldLeader,
+                ]
             }
             Focus::Failover => {
                 // A lost message would cause errors even without a change of the leader.

@@ -19,6 +19,7 @@ use crate::{
     bucket::{self, bucket},
     checks::{SHORT_KEEP_RULE, list_backup},
     clients::clients,
+    delays::delays,
     disk::Disk,
     log::{LINES, Line, last_error, note},
     machine::Machine,
@@ -189,6 +190,9 @@ impl World {
     /// Ends the faults for an action that is safe only in a healthy cluster.
     fn without_faults(&mut self, action: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
         let interval_max = self.end_faults();
+        // A member serves its clients while its log stalls, so it looks healthy.
+        let delayed_until = delays().log_delayed_until;
+        self.run_for(delayed_until.saturating_sub(now()));
         self.expect_health();
         let outcome = action(self);
         self.faults.interval_max = interval_max;

@@ -34,6 +34,7 @@ func (f *faults) until(end time.Time) {
 		{"rolling restarts", f.restartAll}, {"members that lost their disk", f.loseDisk}, {"voters that a standby replaced", f.stayAway},
 		{"renewals of all certificates", f.renewCertificates}, {"restores beside the cluster", f.restore},
 		{"moves of the leadership", f.moveLeader}, {"defragmentations and downloads", f.maintain},
+		{"frozen disks", f.freezeDisk}, {"slow disks", f.slowDisk},
 	}
 	for {
 		f.random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
@@ -90,6 +91,29 @@ func (f *faults) powerLoss() {
 	cutPower(victim)
 	f.last()
 	f.start(victim)
+}
+
+// freezeDisk lets all writes of a member hang. Half of the time it is killed before they end.
+func (f *faults) freezeDisk() {
+	victim := f.victim(f.members[1:])
+	shell("fsfreeze --freeze %s", victim.name)
+	f.last()
+	if f.random.Intn(2) == 0 {
+		shell("fsfreeze --unfreeze %s", victim.name)
+		return
+	}
+	// The process cannot end while its writes hang.
+	victim.shouldRun.Store(false)
+	must(victim.process.Process.Kill())
+	shell("fsfreeze --unfreeze %s", victim.name)
+	victim.stop(syscall.SIGKILL)
+	f.start(victim)
+}
+
+// slowDisk lets the disk of a member work only for a moment every 400 ms.
+func (f *faults) slowDisk() {
+	victim := f.victim(f.members)
+	shell("m=%s; for i in $(seq %d); do fsfreeze --freeze $m; sleep 0.4; fsfreeze --unfreeze $m; done", victim.name, 1+f.random.Intn(20))
 }
 
 func (f *faults) cutAllPower() {

@@ -1,4 +1,5 @@
 //! One row for each knob of an actor: a load in which the knob matters, at its default and at other values.
+//! Only `unsynced_bytes` has none: `slow_disks` shows what it does.
 //!
 //! Each value gets a new cluster, in which nothing else is changed. `--out DIR` draws the plots of the tuning guide.
 

@@ -48,7 +48,7 @@ pub struct MemberStatus {
     pub cost: f64,
     pub owners: Vec<OwnerLoad>,
     pub prefixes: Vec<PrefixLoad>,
-    /// The last index of this member's log.
+    /// The last log entry that this member has synced. It may have applied later ones.
     pub last_index: u64,
     /// The term of the entry at `last_index`.
     pub last_term: u64,

@@ -158,7 +158,7 @@ problems! {
         "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         "The disk does not respond",
-        "Requests through this member wait. If it leads, those through other members and leases can be late until it hands over.",
+        "This member stores nothing, so the cluster has one disk less to spare. Its clients are served for a while if the others have a quorum; then they wait.",
         "Check the disk and the kernel's log. If the other members are healthy, stop this one.";
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
         "A file of the store is damaged",
@@ -170,7 +170,7 @@ problems! {
         "Free space on its disk, or enlarge it. If its own data fills the disk and all other voters work, stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         "An operator has paused an actor that all writes need",
-        "Writes wait, and fail after their timeout.",
+        "Writes wait, and fail after their timeout. A paused `wal` acts like a disk that hangs, which others can make up for.",
         "Resume it with `actdctl limit actor NAME state=running`.";
     CERTIFICATE_EXPIRED, Critical, "certificate_expired", "actdCertificateExpired",
         "A TLS certificate has expired",
@@ -178,7 +178,7 @@ problems! {
         "Replace the file. New connections use the new certificate without a restart.";
     DISK_SLOW, Warning, "disk_slow", "etcdHighFsyncDurations",
         "The disk is slow",
-        "Every write through this member waits for it.",
+        "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow.",
         "Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one.";
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
         "Requests are slow",

@@ -175,11 +175,14 @@ impl Core {
     fn check_recovery_request(&self, turn: &mut Turn<Self>) {
         let raft = self.wiring.raft_status.read();
         // A learner never forgets its last leader, because it starts no elections.
-        if raft.leader == 0 || raft.is_learner && self.wiring.connections.connected_since(raft.leader).is_none() {
+        let is_cut_off =
+            raft.leader == 0 || raft.is_learner && self.wiring.connections.connected_since(raft.leader).is_none();
+        // The request names the end of the durable log. The stop would write the other entries, and so make it invalid.
+        if is_cut_off && raft.durable_index == raft.last_index {
             // No timeout: an accepted request that went unnoticed would take effect at some later start.
-            let accept = Effect::AcceptRecoveryRequest { last_index: raft.last_index };
+            let accept = Effect::AcceptRecoveryRequest { last_index: raft.durable_index };
             turn.run(accept, NO_TIMEOUT, Message::RecoveryRequestChecked(Ok(false)));
-        } else if raft.is_learner {
+        } else if is_cut_off || raft.is_learner {
             turn.at_next_tick(RECOVERY_CHECK_INTERVAL, Message::CheckRecoveryRequest);
         } else {
             let status = self.wiring.raft_status.clone();

@@ -174,7 +174,9 @@ fn a_request_to_recover_is_accepted_only_without_a_leader() {
     let mut f = Fixture::new(false);
     f.elect(2, 2);
     assert!(f.send(Message::CheckRecoveryRequest).is_empty());
-    f.change_raft(|raft| (raft.leader, raft.last_index) = (0, 12));
+    f.change_raft(|raft| (raft.leader, raft.last_index, raft.durable_index) = (0, 12, 9));
+    assert!(f.send(Message::CheckRecoveryRequest).is_empty(), "the log is not synced");
+    f.change_raft(|raft| raft.durable_index = 12);
     assert!(matches!(f.send(Message::CheckRecoveryRequest)[..], [Effect::AcceptRecoveryRequest { last_index: 12 }]));
     f.send(Message::RecoveryRequestChecked(Ok(true)));
     f.core.wiring.removed.set(()).unwrap();

@@ -359,7 +359,7 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
     while path.exists() {
         if Instant::now() > deadline && fs::remove_file(&path).is_ok() {
             return Err(Exit::failed(format!(
-                "nothing was changed, because {} has not taken the request; check that {} is its data directory, and that it runs the release of this program",
+                "nothing was changed, because {} has not taken the request; check that {} is its data directory, that its disk works, and that it runs the release of this program",
                 successor.name,
                 data_dir.display()
             )));

@@ -43,6 +43,7 @@ struct State {
     start_time: f64,
     is_leader: bool,
     committed: f64,
+    /// The last entry that the member has both applied and synced.
     applied: f64,
 }
 
@@ -55,7 +56,9 @@ impl State {
             start_time: value("process_start_time_seconds")?,
             is_leader: value("etcd_server_is_leader")? > 0.0,
             committed: value("etcd_server_proposals_committed_total")?,
-            applied: value("etcd_server_proposals_applied_total")?,
+            // etcd applies only what it has synced.
+            applied: value("etcd_server_proposals_applied_total")?
+                .min(value("actd_log_synced_index").unwrap_or(f64::MAX)),
         })
     }
 }
@@ -89,7 +92,7 @@ impl Cluster {
             .ok_or_else(|| format!("{}: metrics are missing", printable(&member.name)))
     }
 
-    /// Returns the id of the leader if all members are healthy and have applied what was committed before this call.
+    /// Returns the id of the leader if all members are healthy and have synced and applied what was committed before this call.
     async fn check_health(&self) -> Result<u64, String> {
         let states = async || try_join_all(self.members.iter().map(|member| self.state(member))).await;
         let before = states().await?;

@@ -61,6 +61,14 @@ pub const KNOBS: &[KnobInfo] = &[
                waits longer, up to a fifth of the election timeout.",
     },
     KnobInfo {
+        name: "wal",
+        key: "unsynced_bytes",
+        range: (0, 1 << 30),
+        default: Some(64 << 20),
+        help: "Entries that this member has received, but not synced yet. Up to this size, its clients do not notice a slow \
+               disk. Lower: a stall needs less memory. With 0, the member applies only what it has synced.",
+    },
+    KnobInfo {
         name: "apply",
         key: "compaction_percent",
         range: (1, UNLIMITED),
@@ -236,9 +244,9 @@ impl Knob {
         self.sleep();
     }
 
-    /// Sets the current use of a knob that limits a time, such as `queue_delay`.
-    pub fn set_used(&self, time: Duration) {
-        self.0.used.store((time.as_micros() as f64).to_bits(), Relaxed);
+    /// Sets the current use of a knob that is no rate. Times are in microseconds.
+    pub fn set_used(&self, used: f64) {
+        self.0.used.store(used.to_bits(), Relaxed);
     }
 
     pub fn add_wait(&self, time: Duration) {

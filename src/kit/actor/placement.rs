@@ -265,7 +265,7 @@ where
     if !has_stopped {
         tracing::warn!(
             actor = actor.stats.name,
-            "actor did not stop in time; exiting anyway: all acknowledged writes are in the write-ahead log"
+            "actor did not stop in time; exiting anyway: all acknowledged writes are in the logs of a quorum"
         );
     }
     has_stopped

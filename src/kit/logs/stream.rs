@@ -20,22 +20,16 @@ const BACKLOG_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct Stream {
     file: File,
-    /// Regular files have no reader to wait for.
-    is_regular_file: bool,
     backlog: VecDeque<u8>,
     dropped_lines: u64,
 }
 
 impl Stream {
     pub(super) fn new(file: File) -> Self {
-        let is_regular_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
-        Self { file, is_regular_file, backlog: VecDeque::new(), dropped_lines: 0 }
+        Self { file, backlog: VecDeque::new(), dropped_lines: 0 }
     }
 
     pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.is_regular_file {
-            return self.file.write_all(line);
-        }
         self.flush(Duration::ZERO)?;
         let timeout = if self.backlog.is_empty() { WRITE_TIMEOUT } else { Duration::ZERO };
         if self.backlog.len() >= BACKLOG_BYTES_MAX {

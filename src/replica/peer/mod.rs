@@ -145,6 +145,8 @@ pub struct MemberReport {
     pub is_disk_full: bool,
     /// `None` if the member cannot read its disk, or runs release 0.1.0.
     pub disk_room: Option<DiskRoom>,
+    /// The last log entry that the member has synced. `None` if it runs etcd or release 0.1.0.
+    pub synced_index: Option<u64>,
     /// Whether the member stops or leaves the cluster, so that it should not become the leader.
     pub is_stopping: bool,
     /// The member's problems that clients of other members may notice, as ids of `admin::problems`.

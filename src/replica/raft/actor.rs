@@ -11,7 +11,7 @@ use std::{
 use actd_client::pb::raftpb;
 use actd_kit::{
     actor::{
-        Actor, NoEffect, Sender, Turn,
+        Actor, Knob, NoEffect, Sender, Turn,
         placement::{ActorThreads, StopSignal},
         shell::Flow,
         timers::QUIET_INTERVAL,
@@ -74,6 +74,9 @@ pub struct RaftActor {
     /// The time until which this leader collects proposals at most.
     collect_until: Option<Instant>,
     clock: Clock,
+    unsynced_bytes: Knob,
+    /// The time of the last turn, if the log writer's queue had reached its limit then.
+    log_full_at: Option<Instant>,
 }
 
 impl RaftActor {
@@ -81,6 +84,8 @@ impl RaftActor {
         Self {
             core,
             clock: Clock::new(wiring.clock),
+            unsynced_bytes: wiring.wal.stats.knob("unsynced_bytes"),
+            log_full_at: None,
             wiring,
             output: Output::default(),
             write_times: WriteTimes::default(),
@@ -194,6 +199,13 @@ impl RaftActor {
         is_due
     }
 
+    fn report_unsynced_bytes(&mut self, now: Instant) {
+        self.unsynced_bytes.set_used(self.core.unsynced_bytes() as f64);
+        if let Some(at) = std::mem::replace(&mut self.log_full_at, (!self.core.has_log_room()).then_some(now)) {
+            self.unsynced_bytes.add_wait(now - at);
+        }
+    }
+
     /// Begins to remove the entries up to `synced` from the log, unless other members may need them.
     fn truncate_log(&mut self, synced: u64) {
         if let Some(record) = self.core.on_store_synced(synced) {
@@ -265,6 +277,7 @@ impl Actor for RaftActor {
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        self.core.unsynced_bytes_max = self.unsynced_bytes.value() as usize;
         let has_ticked = self.stopped_tx.is_none() && self.tick_if_due(turn.now);
         self.core.check_leader(turn.now);
         let room = InboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
@@ -300,6 +313,7 @@ impl Actor for RaftActor {
         self.wiring.status.update(&state, turn.now);
         self.wiring.status.set_leads_until(self.core.leads_until());
         self.carry_out_effects(turn.now);
+        self.report_unsynced_bytes(turn.now);
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
         self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);
         // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.

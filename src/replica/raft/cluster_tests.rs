@@ -5,6 +5,7 @@ mod failover;
 mod invalid_messages;
 mod overload;
 mod random_faults;
+mod slow_disks;
 mod snapshots;
 mod transfers;
 
@@ -743,75 +744,6 @@ fn leadership_transfer_loses_no_proposal() {
     for id in ids {
         assert_eq!(cluster.outcome(id), Some(Ok(DONE)));
     }
-}
-
-#[test]
-fn leader_with_a_stuck_disk_steps_down() {
-    let (mut cluster, leader) = Cluster::with_leader(3);
-    cluster.node(leader).is_disk_stuck = true;
-    let id = cluster.propose(leader, "a");
-    cluster.run_ticks(22);
-    assert!(!cluster.nodes[&leader].core.current_state().is_leader);
-    let next = (0..40).find_map(|_| {
-        cluster.run_ticks(1);
-        cluster.leader()
-    });
-    assert!(next.is_some_and(|next| next != leader));
-    assert_ne!(cluster.outcome(id), Some(Err(Error::ProposalDropped)));
-    // When its disk works again, the old leader becomes a follower.
-    cluster.node(leader).is_disk_stuck = false;
-    cluster.run_ticks(5);
-    let id = cluster.propose(leader, "b");
-    cluster.run_ticks(3);
-    assert_eq!(cluster.outcome(id), Some(Ok(DONE)));
-    cluster.assert_agreement();
-}
-
-#[test]
-fn leader_whose_disk_stands_still_hands_over_once_a_minute() {
-    let (mut cluster, first) = Cluster::with_leader(3);
-    let mut hand_over = |leader| {
-        cluster.node(leader).is_disk_stuck = true;
-        let id = cluster.propose(leader, "a");
-        cluster.run_ticks(13);
-        let next = cluster.leader().expect("a leader, without waiting for an election timeout");
-        cluster.node(leader).is_disk_stuck = false;
-        cluster.run_ticks(3);
-        (next, cluster.outcome(id))
-    };
-    let (second, outcome) = hand_over(first);
-    assert!(second != first && outcome == Some(Ok(DONE)), "{outcome:?}");
-    let (third, _) = hand_over(second);
-    assert_ne!(third, second, "this member has not handed over before");
-    // The first leader must not hand over again so soon.
-    cluster.node(third).core.transfer_leadership(first);
-    cluster.run_ticks(3);
-    assert_eq!(cluster.leader(), Some(first));
-    cluster.node(first).is_disk_stuck = true;
-    cluster.propose(first, "b");
-    cluster.run_ticks(13);
-    assert_eq!(cluster.leader(), Some(first));
-}
-
-#[test]
-fn leader_with_a_slow_disk_keeps_leading() {
-    let (mut cluster, leader) = Cluster::with_leader(3);
-    let before = cluster.nodes[&leader].core.current_state();
-    cluster.node(leader).is_disk_stuck = true;
-    for tick in 0..100 {
-        // The test proposes more entries than the disk can write.
-        cluster.propose(leader, "a");
-        cluster.run_until_idle();
-        let node = cluster.node(leader);
-        if tick % 3 == 0
-            && let Some(number) = node.pending_writes.pop_front()
-        {
-            node.core.on_persisted(number, &mut node.output);
-        }
-        cluster.run_ticks(1);
-    }
-    let now = cluster.nodes[&leader].core.current_state();
-    assert_eq!((now.is_leader, now.term), (true, before.term));
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! The logic of the raft actor, without I/O. It receives messages, ticks and completed log writes, and returns log
 //! writes, committed entries, messages and answers to requests.
 
+mod slow_disk;
+
 use std::time::{Duration, Instant};
 
 use actd_client::pb::{raftpb, walpb};
@@ -11,6 +13,7 @@ use raft::{
     eraftpb::{self as rs, MessageType},
 };
 
+use self::slow_disk::{SlowDisk, UNSYNCED_BYTES_DEFAULT};
 use super::{
     Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Options, Proposal, Recovered, convert,
     dispatch::{DispatchQueue, UNSENT_MESSAGES_MAX},
@@ -26,7 +29,8 @@ use super::{
     silence::Silence,
     snapshots::{self, OutgoingSnapshots, SnapshotRequest},
     transfer::{self, Transfer},
-    writes::LogWrites,
+    windows::{WINDOW_MESSAGES, Windows},
+    writes::{LogWrites, add_messages},
 };
 
 /// The result of a [`ReadRequest`], and the handle that passes it to the caller. The result is the index that must be
@@ -68,6 +72,8 @@ pub struct Core {
     group_commit: GroupCommit,
     reads: PendingReads,
     writes: LogWrites,
+    slow_disk: SlowDisk,
+    windows: Windows,
     dispatch: DispatchQueue,
     membership: Membership,
     snapshots: OutgoingSnapshots,
@@ -86,28 +92,21 @@ pub struct Core {
     index_awaited_by_others: u64,
     transfer: Transfer,
     ticks: u64,
-    /// When this member last handed over the leadership because of its disk.
-    handed_over_at: Option<Instant>,
     is_stopping: bool,
     /// See [`CurrentState::lost_by_cluster`].
     lost_by_cluster: Option<u64>,
     /// If set, this member accepts only so many more bytes of log entries from the leader. It still votes.
     pub entry_bytes_left: Option<usize>,
+    /// The knob `unsynced_bytes` of the log writer.
+    pub unsynced_bytes_max: usize,
 }
 
-/// Limits for the bytes of one append message and for the number of append messages in flight to one follower. etcd has
-/// the same limits.
+/// Limit for the bytes of one append message. etcd has the same limit.
 const APPEND_BYTES_MAX: u64 = 1 << 20;
-const INFLIGHT_APPENDS_MAX: usize = 512;
 /// Limit for the bytes of committed entries in one batch (`Ready`) of raft-rs.
 const COMMITTED_BYTES_MAX: u64 = 4 << 20;
 /// Approximate maximum size of a message that forwards proposals to the leader.
 const FORWARD_BYTES_MAX: usize = 1 << 20;
-/// A leader steps down if no log write completes for this many election timeouts. After one timeout, it only tries to hand
-/// over the leadership, which causes no election.
-const DISK_STUCK_ELECTION_TIMEOUTS: u64 = 2;
-/// Minimum time between two changes of the leader because of a slow disk.
-const HAND_OVER_PAUSE: Duration = Duration::from_secs(60);
 
 impl Core {
     pub fn new(options: Options, recovered: Recovered) -> Result<Self, String> {
@@ -130,7 +129,7 @@ impl Core {
             heartbeat_tick: 1,
             applied: recovered.applied,
             max_size_per_msg: APPEND_BYTES_MAX,
-            max_inflight_msgs: INFLIGHT_APPENDS_MAX,
+            max_inflight_msgs: WINDOW_MESSAGES,
             max_committed_size_per_ready: COMMITTED_BYTES_MAX,
             check_quorum: true,
             pre_vote: options.pre_vote,
@@ -147,6 +146,8 @@ impl Core {
             group_commit: GroupCommit::default(),
             reads: PendingReads::new(options.seed),
             writes: LogWrites::new(last_index),
+            slow_disk: SlowDisk::new(recovered.applied),
+            windows: Windows::default(),
             dispatch: DispatchQueue::new(recovered.applied),
             membership: Membership::default(),
             snapshots: OutgoingSnapshots::default(),
@@ -159,10 +160,10 @@ impl Core {
             index_awaited_by_others: 0,
             transfer: Transfer::default(),
             ticks: 0,
-            handed_over_at: None,
             is_stopping: false,
             lost_by_cluster: None,
             entry_bytes_left: None,
+            unsynced_bytes_max: UNSYNCED_BYTES_DEFAULT,
             options,
         })
     }
@@ -179,11 +180,6 @@ impl Core {
     /// Until this time, a leader may assume that it still leads. See [`PendingReads::confirmed_at`].
     pub(crate) fn leads_until(&self) -> Option<Instant> {
         self.reads.confirmed_at.map(|at| at + self.options.election_timeout)
-    }
-
-    /// Whether a write of the log has taken an election timeout so far.
-    pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.writes.is_disk_stuck(self.ticks, self.options.election_ticks as u64)
     }
 
     pub fn propose(&mut self, proposal: Proposal) {
@@ -290,7 +286,9 @@ impl Core {
     /// Whether too many bytes of entries wait for the log writer or for the applier. If so, this member accepts no
     /// further entries.
     fn has_backlog(&self) -> bool {
-        self.node.raft.raft_log.unstable.entries_size + self.dispatch.queue_bytes() >= self.options.backlog_bytes_max
+        let unwritten_bytes = self.node.raft.raft_log.unstable.entries_size;
+        unwritten_bytes + self.dispatch.queue_bytes() >= self.options.backlog_bytes_max
+            || !self.has_log_room() && unwritten_bytes >= self.queued_bytes_max()
     }
 
     /// The membership that raft currently uses to count quorums.
@@ -344,27 +342,20 @@ impl Core {
             self.election.tick();
         }
         let (election_ticks, was_leader) = (self.options.election_ticks as u64, self.is_leader());
-        let is_disk_stuck = self.writes.is_disk_stuck(self.ticks, DISK_STUCK_ELECTION_TIMEOUTS * election_ticks);
-        if self.is_leader() && self.is_disk_stalled() {
-            self.hand_over_from_slow_disk(now);
-        }
-        if is_disk_stuck && !membership::is_sole_voter(&self.node.raft) {
-            // While the disk is stuck, raft-rs gets no ticks. So this member sends no heartbeats and starts no
-            // elections, and a member with a working disk can lead.
-            if self.is_leader() {
-                tracing::error!(
-                    "stepping down as leader: writes to the write-ahead log do not complete; check its disk"
-                );
-                let term = self.node.raft.term;
-                self.node.raft.become_follower(term, raft::INVALID_ID);
-            }
-        } else if self.can_campaign() && !waits_for_own_vote {
+        self.check_disk_of_leader(now);
+        // A member whose disk is stuck starts no election, so that a member with a working disk can lead.
+        let must_not_lead = !self.is_leader() && self.is_disk_stuck() && !membership::is_sole_voter(&self.node.raft);
+        if self.can_campaign() && !waits_for_own_vote && !must_not_lead {
             // The tick starts an election if the election timeout has passed, so set the timeout first.
             election::set_random_timeout(&mut self.node.raft, self.options.seed);
             self.node.tick();
         }
         if was_leader && !self.is_leader() {
             self.election.begin(&self.node.raft);
+        }
+        // After a kill, `--force-new-cluster` keeps only the entries that the files call committed, or all of a sole voter.
+        if !membership::is_sole_voter(&self.node.raft) {
+            self.writes.request_commit_write();
         }
         self.campaign_if_sole_voter();
         self.membership.send_commit_if_removed(&mut self.node.raft);
@@ -376,23 +367,6 @@ impl Core {
         self.proposals.expire(now, self.ticks, &mut self.answers);
         let expired = self.reads.take_expired(now);
         self.read_answers.extend(expired.into_iter().map(|read| (read.reply, Err(Error::Timeout))));
-    }
-
-    /// Hands over the leadership, because this member's disk is stalled. The successor must have stored an entry that
-    /// this member is still writing. That proves that the successor's disk works, even on shared storage.
-    fn hand_over_from_slow_disk(&mut self, now: Instant) {
-        let has_handed_over = self.handed_over_at.is_some_and(|time| now < time + HAND_OVER_PAUSE);
-        let Some(index) = self.writes.oldest_index_in_flight().filter(|_| !has_handed_over) else {
-            return;
-        };
-        if let Some((to, _)) = transfer::best_successor(&self.node.raft).filter(|(_, matched)| *matched >= index) {
-            tracing::warn!(
-                to = format!("{to:x}"),
-                "handing over the leadership, because this member's disk stands still"
-            );
-            self.handed_over_at = Some(now);
-            self.node.transfer_leader(to);
-        }
     }
 
     /// Starts an early election if the leader seems to be gone. Must be called before each [`Core::poll`], and at
@@ -449,10 +423,13 @@ impl Core {
     /// which raft-rs requested it.
     pub fn on_persisted(&mut self, number: u64, output: &mut Output) {
         self.node.on_persist_ready(number);
+        let mut messages = Vec::new();
         while let Some(write) = self.writes.finish_next(number) {
             output.install = write.install.or(output.install.take());
-            self.send(write.messages, output);
+            add_messages(&mut messages, write.messages);
         }
+        self.send(messages, output);
+        self.update_durable_commit();
         self.writes.restart_timeout(self.ticks);
     }
 
@@ -482,12 +459,6 @@ impl Core {
     pub(crate) fn on_installed(&mut self, index: u64) {
         self.dispatch.finish_install(index);
         self.mark_applied(index);
-    }
-
-    /// Tells raft-rs and the log in memory that all entries up to `index` are applied.
-    fn mark_applied(&mut self, index: u64) {
-        self.node.advance_apply_to(index);
-        self.node.mut_store().applied = index;
     }
 
     /// Called when a message to the member `id` was lost.
@@ -555,7 +526,7 @@ impl Core {
         self.read_answers.extend(self.reads.take_all().into_iter().map(|read| (read.reply, Err(Error::Stopped))));
     }
 
-    /// If the log writer has room, proposes queued requests and processes the work that raft-rs returns. Then, if the
+    /// Proposes queued requests and, if the log writer has room, processes the work that raft-rs returns. Then, if the
     /// applier has room, dispatches committed entries to it. While the applier is slow, proposals wait, but heartbeats,
     /// votes and commits continue. `applied` is the index of the last entry whose effects are visible to readers. If
     /// `applied` is too far behind the commit index, proposals are rejected.
@@ -564,26 +535,22 @@ impl Core {
             self.transfer.campaign_if_due(&mut self.node.raft, self.ticks);
         }
         self.dispatch.record_applied(applied, self.ticks);
-        self.send_heartbeats(output);
-        if room.log {
-            if !self.has_backlog() && !self.group_commit.is_collecting() {
-                self.repeat_lost_proposals();
-                if room.apply > 0 {
-                    self.propose_queued(applied);
-                }
-                self.propose_forwarded();
-                if !self.proposals.has_waiting() {
-                    self.group_commit.end_batch();
-                }
-            }
-            self.step_forwarded_reads();
-            self.start_read_round();
+        let has_log_room = room.log && self.has_log_room();
+        if self.can_start_requests(has_log_room) {
+            self.start_requests(applied, room);
+        }
+        self.send_without_sync(output);
+        if has_log_room {
+            let term = self.node.raft.term;
+            let is_responsive = |id| self.silence.ticks_of(id, term).silent < self.options.election_ticks as u64;
+            self.windows.adjust(&mut self.node.raft, self.unsynced_bytes_max, is_responsive);
             if self.index_awaited_by_others > self.sent_commit {
                 self.send_commit();
             }
             while self.node.has_ready() {
                 self.take_ready(output);
             }
+            self.queue_committed();
             if let Some(number) = self.writes.take_requested_commit_write() {
                 let hard_state = Some(convert::hard_state_to_pb(&self.node.store().hard_state));
                 output.appends.push(Append {
@@ -619,23 +586,25 @@ impl Core {
         output.read_answers.append(&mut self.read_answers);
     }
 
-    /// Sends heartbeats and heartbeat responses directly, not with the other work of raft-rs. So they do not wait until
-    /// entries are durable, until a full inbox has room, or until a membership change takes effect. This is safe,
-    /// because heartbeats acknowledge no entries. But while a new term or vote is not durable, heartbeats must wait,
-    /// too.
-    fn send_heartbeats(&mut self, output: &mut Output) {
-        let stored = &self.node.store().hard_state;
-        let is_vote_stored = (stored.term, stored.vote) == (self.node.raft.term, self.node.raft.vote);
-        if !is_vote_stored || self.writes.is_vote_in_flight() {
-            return;
+    /// Passes waiting proposals and reads to raft-rs.
+    fn start_requests(&mut self, applied: u64, room: InboxRoom) {
+        if !self.has_backlog() && !self.group_commit.is_collecting() {
+            self.repeat_lost_proposals();
+            if room.apply > 0 {
+                self.propose_queued(applied);
+            }
+            self.propose_forwarded();
+            if !self.proposals.has_waiting() {
+                self.group_commit.end_batch();
+            }
         }
-        let is_heartbeat = |message: &mut rs::Message| {
-            use MessageType::{MsgHeartbeat, MsgHeartbeatResponse, MsgTimeoutNow};
-            // A leader whose disk stands still asks another member to take over.
-            matches!(message.msg_type, MsgHeartbeat | MsgHeartbeatResponse | MsgTimeoutNow)
-        };
-        let heartbeats = self.node.raft.msgs.extract_if(.., is_heartbeat).collect();
-        output.messages.extend(self.outgoing_messages(heartbeats));
+        self.step_forwarded_reads();
+        self.start_read_round();
+    }
+
+    /// A follower only passes requests on, so it needs no room in its log.
+    fn can_start_requests(&self, has_log_room: bool) -> bool {
+        if self.is_leader() { has_log_room } else { self.is_vote_durable() }
     }
 
     /// Whether there is a reachable leader that accepts proposals.
@@ -648,7 +617,11 @@ impl Core {
 
     /// Whether there are queued proposals that raft can propose now.
     pub(crate) fn can_propose(&self) -> bool {
-        self.proposals.has_queued() && self.has_leader() && !self.has_backlog() && !self.group_commit.is_collecting()
+        self.proposals.has_queued()
+            && self.has_leader()
+            && self.can_start_requests(self.has_log_room())
+            && !self.has_backlog()
+            && !self.group_commit.is_collecting()
     }
 
     /// Decides whether the next [`Core::poll`] delays proposals for a group commit. When a delay begins, returns its
@@ -787,7 +760,6 @@ impl Core {
         let number = ready.number();
         let mut messages = ready.take_messages();
         let mut persisted_messages = ready.take_persisted_messages();
-        let committed = ready.take_committed_entries();
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
         let must_sync = ready.must_sync();
@@ -839,12 +811,11 @@ impl Core {
             // This batch of work (`Ready`) contains nothing to write, but its messages must wait until the newest write
             // in flight is durable. When the next write is durable, its higher number tells raft-rs that this batch is
             // complete, too.
-            newest.messages.extend(persisted_messages);
+            add_messages(&mut newest.messages, persisted_messages);
         } else {
             self.send(persisted_messages, output);
             self.node.on_persist_ready(number);
         }
-        self.queue_committed(committed);
     }
 
     /// If the leader has sent a snapshot, makes the log in memory start after that snapshot. Returns the snapshot
@@ -858,6 +829,7 @@ impl Core {
             conf_state: Some(convert::conf_state_to_pb(&conf_state)),
         };
         self.dispatch.start_install(meta.index, &mut self.answers);
+        self.slow_disk.on_snapshot(meta.index);
         self.proposals.on_snapshot();
         self.on_committed_term(meta.term);
         self.node.mut_store().install(meta.index, meta.term, conf_state);
@@ -880,21 +852,6 @@ impl Core {
         self.proposals.on_committed_term(term, self.ticks + self.options.election_ticks as u64, &mut self.answers);
     }
 
-    fn queue_committed(&mut self, entries: Vec<rs::Entry>) {
-        for entry in entries {
-            self.on_committed_term(entry.term);
-            let ticket = self.proposals.take_ticket(&entry);
-            let entry = CommittedEntry {
-                index: entry.index,
-                term: entry.term,
-                is_conf_change: entry.entry_type != rs::EntryType::EntryNormal,
-                data: entry.data,
-                ticket,
-            };
-            self.dispatch.queue(entry, self.writes.durable_index());
-        }
-    }
-
     /// Converts messages for other members to etcd's type, and registers snapshots that are being sent. In responses to
     /// read requests, restores the id (context) that the requesting member has chosen.
     fn outgoing_messages(&mut self, messages: Vec<rs::Message>) -> Vec<raftpb::Message> {
@@ -908,6 +865,7 @@ impl Core {
                     None => continue, // this read round was already answered
                 }
             }
+            self.windows.on_sent(&message);
             self.election.announce(&mut message);
             outgoing_messages.extend(convert::message_to_pb(message));
         }
@@ -921,6 +879,7 @@ impl Core {
 
     pub fn current_state(&self) -> CurrentState {
         let raft = &self.node.raft;
+        let durable_index = self.durable_index().max(self.durable_commit());
         CurrentState {
             term: raft.term,
             leader: self.election.visible_leader(raft),
@@ -928,6 +887,10 @@ impl Core {
             commit: raft.raft_log.committed,
             last_index: raft.raft_log.last_index(),
             last_term: raft.raft_log.last_term(),
+            durable_index,
+            durable_term: raft.raft_log.term(durable_index).unwrap_or(0),
+            durable_commit: self.durable_commit(),
+            is_disk_stalled: self.is_disk_stalled(),
             is_leader: self.is_leader(),
             is_learner: raft.prs().conf().learners().contains(&self.options.id),
             is_only_member: membership::is_only_member(raft),
@@ -969,6 +932,6 @@ impl Core {
     }
 
     pub fn inspect(&self) -> Inspection {
-        Inspection::new(&self.node.raft, &self.silence)
+        Inspection { is_disk_stalled: self.is_disk_stalled(), ..Inspection::new(&self.node.raft, &self.silence) }
     }
 }

@@ -82,9 +82,7 @@ impl DispatchQueue {
         self.pending_conf_change.is_some() || self.queue.iter().any(|entry| entry.is_conf_change)
     }
 
-    /// Queues a committed entry. `durable_index` is the last index of this member's durable log.
-    pub(crate) fn queue(&mut self, entry: CommittedEntry, durable_index: u64) {
-        assert!(entry.index <= durable_index, "entry {} is committed but not durable here", entry.index);
+    pub(crate) fn queue(&mut self, entry: CommittedEntry) {
         self.queue_bytes += entry.bytes();
         self.queue.push_back(entry);
     }
@@ -173,7 +171,7 @@ mod tests {
     /// change. If that index is 0, there is none.
     fn queue_with(indexes: std::ops::RangeInclusive<u64>, conf_change_index: u64) -> DispatchQueue {
         let mut dispatch = DispatchQueue::new(indexes.start() - 1);
-        indexes.for_each(|index| dispatch.queue(entry(index, index == conf_change_index), u64::MAX));
+        indexes.for_each(|index| dispatch.queue(entry(index, index == conf_change_index)));
         dispatch
     }
 
@@ -217,7 +215,7 @@ mod tests {
         dispatch.start_install(20, &mut Vec::new());
         assert_eq!(dispatch.queue_bytes(), 0);
         dispatch.finish_conf_change(5);
-        dispatch.queue(entry(21, false), 21);
+        dispatch.queue(entry(21, false));
         assert_eq!(dispatch_indexes(&mut dispatch, usize::MAX), (vec![], None));
         dispatch.finish_install(20);
         assert_eq!(dispatch_indexes(&mut dispatch, usize::MAX), (vec![21], Some(21)));
@@ -229,11 +227,5 @@ mod tests {
         let mut dispatch = queue_with(5..=6, 0);
         dispatch.dispatched_index = 3;
         dispatch_indexes(&mut dispatch, usize::MAX);
-    }
-
-    #[test]
-    #[should_panic(expected = "not durable here")]
-    fn committed_entry_must_be_durable() {
-        DispatchQueue::new(4).queue(entry(5, false), 4);
     }
 }

@@ -23,6 +23,8 @@ pub struct Inspection {
     pub progress: Vec<Progress>,
     /// Whether the log of this leader may contain a membership change that has not taken effect yet.
     pub has_pending_change: bool,
+    /// Whether a write of the log has taken an election timeout so far.
+    pub is_disk_stalled: bool,
 }
 
 impl Inspection {
@@ -55,13 +57,15 @@ impl Inspection {
             log_bytes: raft.store().bytes(),
             progress: raft.prs().iter().filter(|_| raft.state == StateRole::Leader).map(progress).collect(),
             has_pending_change: raft.has_pending_conf(),
+            is_disk_stalled: false,
         }
     }
 
     /// Returns the state from which replacements are decided. `None` unless this member leads and can change the members
     /// now.
     pub fn idle_leader(&self) -> Option<repair::Leader> {
-        let is_idle = self.leader == self.id && self.transferee == 0 && !self.has_pending_change;
+        let is_idle =
+            self.leader == self.id && self.transferee == 0 && !self.has_pending_change && !self.is_disk_stalled;
         let others = self.progress.iter().filter(|progress| progress.id != self.id);
         let followers = others.map(|p| repair::Follower {
             id: p.id,

@@ -52,6 +52,11 @@ impl MemLog {
         self.last_compacted.0 + self.entries.len() as u64
     }
 
+    /// Panics if the log does not have this entry.
+    pub(crate) fn entry(&self, index: u64) -> &Entry {
+        &self.entries[(index - self.first()) as usize]
+    }
+
     /// Appends entries. If the log already has an entry at the first new index, that entry and all later ones are
     /// replaced.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {

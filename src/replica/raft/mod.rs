@@ -12,6 +12,8 @@
 //! |---|---|
 //! | `actor` | the shell: passes messages to the core and carries out the core's effects |
 //! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
+//! | `core::slow_disk` | serves clients while this member's disk is slow, and says why that is safe |
+//! | `windows` | limits the appends in flight to each follower |
 //! | `options` | what the core starts with |
 //! | `proposals` | proposals that are not committed yet; repeats those that were lost with a leader or a connection |
 //! | `group_commit` | lets a busy leader collect proposals |
@@ -43,7 +45,7 @@
 //!
 //! **Backpressure.** Raft never waits for the log writer or the applier. Both wake raft when their inbox has room
 //! again.
-//! - While the inbox of the log writer is full, raft takes no `Ready` from raft-rs. The next `Ready` then contains more
+//! - While the writes in flight exceed the knob `unsynced_bytes`, raft takes no `Ready` from raft-rs. The next `Ready` then contains more
 //!   entries.
 //! - While the inbox of the applier is full, committed entries wait in `dispatch` and new proposals wait in
 //!   `proposals`.
@@ -54,7 +56,7 @@
 //!
 //! # Invariants
 //!
-//! 1. The applier receives only entries that are committed and durable on this member, in order and without gaps.
+//! 1. The applier receives only entries that are committed, in order and without gaps. A membership change is also durable here.
 //! 2. After a membership change, the applier receives no further entries until raft uses the new membership.
 //! 3. A message that acknowledges a log write is sent only after the log writer has reported the write as durable.
 //!    While a new term or vote is not durable, this member sends no messages.
@@ -62,9 +64,10 @@
 //!
 //! # Failures
 //!
-//! - **The disk of the leader's log stands still.** After one election timeout, the leader hands over to a voter that
-//!   has stored an entry which this disk still writes, at most once a minute. If that fails, it steps down after
-//!   another election timeout. The new leader gives all leases their full time again, or the time that was left at
+//! - **The disk of the leader's log stands still.** The leader commits with the others. It hands over to a voter that has stored
+//!   an entry which this disk still writes if something has waited an election timeout for the disk, if half of `unsynced_bytes`
+//!   is used, or after a minute; but at most once a minute. If that fails, it steps down after another election timeout.
+//!   The new leader gives all leases their full time again, or the time that was left at
 //!   their last checkpoint.
 //! - **Lost or old disk.** If a member's log lacks entries that the member has acknowledged, its process ends, because
 //!   its vote could elect a leader without these entries. If a quorum has lost entries, a member that has committed
@@ -100,6 +103,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod windows;
 mod write_times;
 mod writes;
 

@@ -31,6 +31,10 @@ pub struct Status {
     commit: AtomicU64,
     last_index: AtomicU64,
     last_term: AtomicU64,
+    durable_index: AtomicU64,
+    durable_term: AtomicU64,
+    durable_commit: AtomicU64,
+    is_disk_stalled: AtomicBool,
     is_leader: AtomicBool,
     is_learner: AtomicBool,
     is_only_member: AtomicBool,
@@ -77,6 +81,13 @@ pub struct CurrentState {
     pub last_index: u64,
     /// The term of the last entry in the log.
     pub last_term: u64,
+    /// The index and the term of the last entry that this member has synced. It may have applied later ones.
+    pub durable_index: u64,
+    pub durable_term: u64,
+    /// The entries up to this index are both committed and synced here. The store's files must not contain later ones.
+    pub durable_commit: u64,
+    /// Whether a write of the log has taken an election timeout so far.
+    pub is_disk_stalled: bool,
     pub is_leader: bool,
     pub is_learner: bool,
     /// Whether the cluster has no other members, not even learners.
@@ -138,6 +149,10 @@ impl Status {
         self.commit.store(state.commit, Relaxed);
         self.last_index.store(state.last_index, Relaxed);
         self.last_term.store(state.last_term, Relaxed);
+        self.durable_index.store(state.durable_index, Relaxed);
+        self.durable_term.store(state.durable_term, Relaxed);
+        self.durable_commit.store(state.durable_commit, Release);
+        self.is_disk_stalled.store(state.is_disk_stalled, Relaxed);
         self.is_learner.store(state.is_learner, Relaxed);
         // Set `is_electing` before clearing the leader, and clear it after setting the new leader. See `read`.
         if state.is_electing {
@@ -168,6 +183,10 @@ impl Status {
             commit: self.commit.load(Relaxed),
             last_index: self.last_index.load(Relaxed),
             last_term: self.last_term.load(Relaxed),
+            durable_index: self.durable_index.load(Relaxed),
+            durable_term: self.durable_term.load(Relaxed),
+            durable_commit: self.durable_commit.load(Acquire),
+            is_disk_stalled: self.is_disk_stalled.load(Relaxed),
             is_leader: self.is_leader.load(Relaxed),
             is_learner: self.is_learner.load(Relaxed),
             is_only_member: self.is_only_member.load(Acquire),

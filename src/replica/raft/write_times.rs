@@ -47,7 +47,10 @@ impl WriteTimes {
             // On a follower, the time before the log write also contains the proposal's way to the leader and back, so
             // it counts as replication.
             reply.end_stage(if is_leader { Stage::Raft } else { Stage::Replicate }, write.appended_at);
-            reply.end_stage(Stage::Wal, write.persisted_at.unwrap_or(now));
+            // An entry that the others have committed first has not waited for this disk.
+            if let Some(persisted_at) = write.persisted_at {
+                reply.end_stage(Stage::Wal, persisted_at);
+            }
         }
         reply.end_stage(Stage::Replicate, now);
     }
@@ -87,7 +90,7 @@ mod tests {
         };
         assert_eq!(committed(5, true, 14), [0, 1, 9, 4, 0, 0]);
         assert_eq!(committed(7, false, 14), [0, 0, 8, 6, 0, 0], "the entry came from the leader");
-        assert_eq!(committed(9, true, 20), [0, 3, 17, 0, 0, 0], "a quorum stored the entry before this member did");
+        assert_eq!(committed(9, true, 20), [0, 3, 0, 17, 0, 0], "a quorum stored the entry before this member did");
         times.forget_below(10);
         assert!(times.0.is_empty());
     }

@@ -2,9 +2,36 @@
 
 use std::collections::VecDeque;
 
-use actd_client::pb::raftpb;
+use actd_client::pb::raftpb::{self, MessageType};
+use actd_kit::sim::{self, Bug};
 
 use super::{Append, InstallSnapshot};
+
+/// Returns the approximate memory use of a write whose entries have these sizes.
+pub(super) fn write_bytes(entry_sizes: impl Iterator<Item = usize>) -> usize {
+    const WRITE_OVERHEAD_BYTES: usize = 256;
+    const ENTRY_OVERHEAD_BYTES: usize = 128;
+    WRITE_OVERHEAD_BYTES + entry_sizes.map(|bytes| bytes + ENTRY_OVERHEAD_BYTES).sum::<usize>()
+}
+
+/// Adds `new` messages to those that wait for the same sync. Of the acknowledgements for one leader, only the highest is kept,
+/// and of the rejections the newest.
+pub(super) fn add_messages(waiting: &mut Vec<raftpb::Message>, new: Vec<raftpb::Message>) {
+    if waiting.is_empty() && new.len() <= 1 {
+        *waiting = new;
+        return;
+    }
+    let kind = |message: &raftpb::Message| (message.r#type(), message.to(), message.term(), message.reject());
+    for message in new {
+        let is_response = message.r#type() == MessageType::MsgAppResp;
+        match waiting.iter().rposition(|old| is_response && kind(old) == kind(&message)) {
+            Some(old) if !message.reject() && waiting[old].index() > message.index() => continue,
+            Some(old) => drop(waiting.remove(old)),
+            None => {}
+        }
+        waiting.push(message);
+    }
+}
 
 /// A log write that is not durable yet.
 pub(crate) struct LogWrite {
@@ -15,8 +42,9 @@ pub(crate) struct LogWrite {
     /// A snapshot that the applier must install. This write contains the snapshot's record, so the applier gets the
     /// snapshot only when the write is durable.
     pub install: Option<InstallSnapshot>,
-    /// Last index of the log after this write. `None` if the write contains neither entries nor a snapshot.
+    /// The last entry of this write that no later write replaces. `None` if the write contains neither entries nor a snapshot.
     last_index: Option<u64>,
+    bytes: usize,
     /// Tick at which the disk could start this write. This is the later of two ticks: when the write was queued, and
     /// when the previous write was done.
     start_tick: u64,
@@ -24,6 +52,8 @@ pub(crate) struct LogWrite {
 
 pub(crate) struct LogWrites {
     in_flight: VecDeque<LogWrite>,
+    /// The sum of [`write_bytes`] over `in_flight`.
+    bytes: usize,
     /// Number of the newest batch (`Ready`) that raft-rs has returned.
     ready_number: u64,
     /// Number of the newest batch (`Ready`) of raft-rs that changed the term or the vote.
@@ -36,8 +66,7 @@ pub(crate) struct LogWrites {
     is_commit_requested: bool,
     /// Last index that the log will have when all writes in flight are done.
     last_index: u64,
-    /// Index of the last log entry that is durable on this member. Later entries are not sent to the applier, even if
-    /// they are committed.
+    /// The last entry whose write is synced, and that no write in flight replaces.
     durable_index: u64,
 }
 
@@ -46,6 +75,7 @@ impl LogWrites {
     pub(crate) fn new(last_index: u64) -> Self {
         Self {
             in_flight: VecDeque::new(),
+            bytes: 0,
             ready_number: 0,
             vote_change_number: 0,
             is_commit_unwritten: false,
@@ -57,6 +87,15 @@ impl LogWrites {
 
     pub(crate) fn durable_index(&self) -> u64 {
         self.durable_index
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the bytes of the writes in flight that end at or below `index`.
+    pub(crate) fn bytes_up_to(&self, index: u64) -> usize {
+        self.in_flight.iter().take_while(|write| write.last_index <= Some(index)).map(|write| write.bytes).sum()
     }
 
     /// Called for each new batch (`Ready`) of raft-rs. `changes_vote` is true if the batch changes the term or vote.
@@ -102,10 +141,32 @@ impl LogWrites {
         tick: u64,
     ) {
         self.assert_no_gap(append);
+        // A snapshot replaces all entries.
+        let first_index = if install.is_some() { Some(1) } else { append.entries.first().map(raftpb::Entry::index) };
+        if let Some(first_index) = first_index.filter(|first_index| *first_index <= self.last_index) {
+            self.forget_entries_from(first_index);
+        }
         let last_entry = append.entries.last().map(raftpb::Entry::index);
         let last_index = last_entry.or(install.map(|install| install.index));
         self.last_index = last_index.unwrap_or(self.last_index);
-        self.in_flight.push_back(LogWrite { number: append.number, messages, install, last_index, start_tick: tick });
+        let bytes = write_bytes(append.entries.iter().map(|entry| entry.data().len()));
+        self.bytes += bytes;
+        let mut write =
+            LogWrite { number: append.number, messages: Vec::new(), install, last_index, bytes, start_tick: tick };
+        add_messages(&mut write.messages, messages);
+        self.in_flight.push_back(write);
+    }
+
+    /// Called when a new write replaces the entries from `index` on. The old ones then no longer count as durable, whether
+    /// they are on the disk or on their way there.
+    fn forget_entries_from(&mut self, index: u64) {
+        if sim::has(Bug::DurableByIndexAlone) {
+            return;
+        }
+        self.durable_index = self.durable_index.min(index - 1);
+        for write in &mut self.in_flight {
+            write.last_index = write.last_index.map(|last_index| last_index.min(index - 1));
+        }
     }
 
     /// Panics if there is a gap between the log and the new write. The log writer checks for gaps, too.
@@ -139,7 +200,7 @@ impl LogWrites {
             return None;
         }
         let write = self.in_flight.pop_front()?;
-        // The durable index can decrease, because a write may replace the end of the log with fewer entries.
+        self.bytes -= write.bytes;
         self.durable_index = write.last_index.unwrap_or(self.durable_index);
         Some(write)
     }
@@ -173,19 +234,40 @@ mod tests {
     }
 
     #[test]
-    fn durable_index_follows_completed_writes() {
+    fn entries_are_not_durable_while_another_write_replaces_them() {
         let mut writes = LogWrites::new(4);
-        for (number, indexes) in [(1, 5..=8), (2, 9..=9), (4, 7..=7)] {
-            writes.start(&append(number, indexes), Vec::new(), None, 0);
-        }
-        assert_eq!(writes.durable_index(), 4);
-        assert!(writes.finish_next(0).is_none());
-        assert_eq!(writes.finish_next(3).map(|write| write.number), Some(1));
-        assert_eq!(writes.finish_next(3).map(|write| write.number), Some(2));
-        assert_eq!(writes.durable_index(), 9);
-        assert!(writes.finish_next(3).is_none());
-        assert!(writes.finish_next(4).is_some());
-        assert_eq!(writes.durable_index(), 7, "the last write replaced entries 7 to 9");
+        let mut durable_after = |number, indexes: Option<_>| {
+            match indexes {
+                Some(indexes) => writes.start(&append(number, indexes), Vec::new(), None, 0),
+                None => assert!(writes.finish_next(number).is_some() && writes.finish_next(number).is_none()),
+            }
+            writes.durable_index()
+        };
+        assert_eq!([durable_after(1, Some(5..=8)), durable_after(1, None)], [4, 8]);
+        assert_eq!([durable_after(2, Some(9..=9)), durable_after(4, Some(7..=7))], [8, 6]);
+        assert_eq!(durable_after(5, Some(7..=9)), 6);
+        assert_eq!([durable_after(3, None), durable_after(4, None), durable_after(5, None)], [6, 6, 9]);
+        assert_eq!(writes.bytes(), 0);
+    }
+
+    #[test]
+    fn only_the_highest_acknowledgement_of_a_term_waits() {
+        let message = |kind: MessageType, term, index, reject| raftpb::Message {
+            r#type: Some(kind.into()),
+            term: Some(term),
+            index: Some(index),
+            reject: Some(reject),
+            ..Default::default()
+        };
+        let ack = |term, index| message(MessageType::MsgAppResp, term, index, false);
+        let rejection = |index| message(MessageType::MsgAppResp, 2, index, true);
+        let vote = || message(MessageType::MsgVoteResp, 2, 0, false);
+        let mut waiting = vec![ack(1, 5), vote()];
+        add_messages(
+            &mut waiting,
+            vec![ack(1, 6), ack(2, 4), rejection(9), vote(), ack(2, 7), rejection(8), ack(2, 5)],
+        );
+        assert_eq!(waiting, [vote(), ack(1, 6), vote(), ack(2, 7), rejection(8)]);
     }
 
     #[test]

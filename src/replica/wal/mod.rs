@@ -14,6 +14,9 @@
 //! 3. The indexes of appended entries have no gaps.
 //! 4. Segments that are needed for a restart are never purged.
 //!
+//! While its writes are small, the log keeps some zeros written ahead of its last record. A file system with a journal then
+//! needs one flush of the device for a sync instead of two, because it need not record that a block is now in use.
+//!
 //! A torn end is truncated as in etcd, with one exception. A damaged length field can look like the end of the log. But
 //! if valid records follow it, [`Wal::open`] reports damage, because truncating the log there would silently drop
 //! synced records.
@@ -56,6 +59,12 @@ const BUFFERED_BYTES_MAX: usize = 128 << 10;
 
 /// After a large write, the capacity of the write buffer is reduced to this size.
 const BUFFER_CAPACITY_MAX: usize = 4 << 20;
+
+/// Zeros are written ahead only after writes up to this size. With larger ones, writing everything twice costs more than it saves.
+const SMALL_WRITE_BYTES: u64 = 16 << 10;
+/// Zeros are written in steps of this size, when less than [`SMALL_WRITE_BYTES`] of them are left.
+const ZEROS_STEP_BYTES: u64 = 256 << 10;
+const PAGE_BYTES: u64 = 4 << 10;
 
 /// A sync that takes longer than this is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
@@ -187,6 +196,8 @@ pub struct Wal {
     has_tried_preallocation: bool,
     /// Offset in the last segment at which the next write begins.
     offset: u64,
+    /// The end of the zeros that were written to the last segment, or 0.
+    zeros_end: u64,
     encoder: Encoder,
     /// Whether the last segment contains data that is not synced.
     is_dirty: bool,
@@ -248,6 +259,7 @@ impl Wal {
             next_file: None,
             has_tried_preallocation: false,
             offset: 0,
+            zeros_end: 0,
             encoder: Encoder::default(),
             is_dirty: false,
             metadata: metadata.encode_to_vec().into(),
@@ -323,6 +335,7 @@ impl Wal {
         let last_index = recovered.entries.last().map_or(recovered.snapshot.index(), raftpb::Entry::index);
         let mut wal = Wal {
             offset: log.end,
+            zeros_end: 0,
             encoder: Encoder::with_crc(log.crc),
             next_file: None,
             has_tried_preallocation: false,
@@ -389,6 +402,14 @@ impl Wal {
         self.check_not_poisoned()?;
         self.encode_snapshot(snapshot);
         self.append(&[], Some(hard_state), true)
+    }
+
+    /// Writes all appended records without a sync. They then survive a kill, but not a power loss.
+    pub fn write_buffered(&mut self) -> Result<AppendStats> {
+        self.check_not_poisoned()?;
+        let mut stats = AppendStats::default();
+        let result = self.flush(&mut stats).map(|()| stats);
+        self.poison_on_error(result)
     }
 
     /// Writes and syncs all appended records.
@@ -518,6 +539,9 @@ impl Wal {
             self.flush(&mut stats)?;
         }
         if sync {
+            if (1..=SMALL_WRITE_BYTES).contains(&stats.bytes) && !self.options.unsafe_no_fsync {
+                self.write_zeros_ahead()?;
+            }
             self.sync(&mut stats)?;
         }
         self.shrink_deleted_segment();
@@ -535,6 +559,23 @@ impl Wal {
             }
         }
         Ok(stats)
+    }
+
+    /// Writes zeros beyond the last record, if few are left. The next sync makes them durable.
+    fn write_zeros_ahead(&mut self) -> Result<()> {
+        let start = self.zeros_end.max(self.offset.next_multiple_of(PAGE_BYTES));
+        if start > self.offset + SMALL_WRITE_BYTES {
+            return Ok(());
+        }
+        let file = &mut self.segments.back_mut().expect("there is a last segment").file;
+        // A segment that could not be preallocated must leave the rest of the disk to records.
+        let end = file.size().unwrap_or(0).min(start + ZEROS_STEP_BYTES) / PAGE_BYTES * PAGE_BYTES;
+        // One page at a time. After a larger write, the kernel would cache these pages as one unit, and write all of
+        // them at each sync.
+        let mut pages = (start..end).step_by(PAGE_BYTES as usize);
+        let written = pages.try_for_each(|offset| file.write_at(offset, &[0; PAGE_BYTES as usize]).map(drop));
+        self.zeros_end = start + ZEROS_STEP_BYTES;
+        written.map_err(|source| self.segment_error("write to", source))
     }
 
     /// Writes all buffered records to the last segment, but does not sync them.
@@ -598,6 +639,7 @@ impl Wal {
         let name = SegmentName { sequence: self.last_segment_name().sequence + 1, index: self.highest_index + 1 };
         self.segments.push_back(Segment { name, file });
         self.offset = 0;
+        self.zeros_end = 0;
         self.put_segment_header();
         self.flush(stats)?;
         self.sync(stats)?;

@@ -1,8 +1,7 @@
 //! The log writer. This actor combines queued appends into one write and one sync.
 //!
-//! The log writer owns the open log. Its inbox holds up to 64 appends or 64 MiB from raft. While the inbox is full,
-//! raft prepares no new appends, so the next append becomes larger. The server sends [`Control::Stop`] after raft has
-//! stopped.
+//! The log writer owns the open log. Raft limits the bytes in its inbox to the knob `unsynced_bytes`. At this limit, raft
+//! prepares no new appends, so the next append becomes larger. The server sends [`Control::Stop`] after raft has stopped.
 //!
 //! With the knob `syncs_per_second`, a batch waits for its turn and grows meanwhile. Full batches and snapshots do not wait, nor
 //! do the appends for which raft sends [`Control::Hurry`].
@@ -19,9 +18,10 @@ use std::{
 
 use actd_client::pb::{raftpb, walpb};
 use actd_kit::actor::{
-    Actor, Inbox, Knob, Message, NoEffect, Sender, Turn,
+    Actor, Inbox, Knob, Message, NoEffect, Sender, Stats, Turn,
     placement::{ActorThreads, StopSignal},
     shell::Flow,
+    tuning::ActorState,
 };
 
 use super::{AppendStats, Error, Wal};
@@ -41,11 +41,13 @@ pub struct Append {
     pub must_sync: bool,
 }
 
+const APPEND_OVERHEAD_BYTES: usize = 64;
+
 impl Message for Append {
     const KINDS: &'static [&'static str] = &["append"];
 
     fn bytes(&self) -> usize {
-        self.entries.iter().map(|e| e.data.as_ref().map_or(0, |d| d.len()) + 64).sum::<usize>() + 64
+        self.entries.iter().map(|e| e.data.as_ref().map_or(0, |d| d.len()) + 64).sum::<usize>() + APPEND_OVERHEAD_BYTES
     }
 }
 
@@ -69,9 +71,8 @@ pub enum Control {
     Hurry(u64),
     /// Writes have paused, so the space of deleted segments can be freed at once.
     Idle,
-    /// Syncs buffered records and stops the actor. Appends that are still queued are lost. This is safe, because raft
-    /// has stopped, and it never acknowledges an append before the append is durable. The actor drops the channel when
-    /// it has stopped.
+    /// Writes and syncs all queued appends, and then drops the channel. The applier may have applied their entries, so the
+    /// store's last checkpoint must wait for this.
     Stop(StopSignal),
 }
 
@@ -144,6 +145,10 @@ impl Writer {
         let batch = std::mem::take(&mut self.batch);
         if batch.number.is_some() {
             (self.on_write)(&self.wal.append(&batch.entries, batch.hard_state.as_ref(), batch.must_sync)?);
+            if !batch.must_sync {
+                // A commit index needs no sync, but should survive a kill.
+                (self.on_write)(&self.wal.write_buffered()?);
+            }
         }
         Ok(batch.number)
     }
@@ -167,10 +172,10 @@ impl Writer {
 
 pub type WalSender = Sender<Append, Control>;
 
-/// Maximum number and bytes of appends in the log writer's inbox. While the inbox is full, raft prepares no new
-/// appends. A few appends are enough to keep the disk busy.
-const APPENDS_MAX: usize = 64;
-const APPEND_BYTES_MAX: usize = 64 << 20;
+/// The highest value of the knob `unsynced_bytes`, by which raft limits the inbox.
+const INBOX_BYTES_MAX: usize = 1 << 30;
+/// A turn ends after a millisecond. If so many appends are still queued then, they join the batch before it is synced.
+const QUEUED_APPENDS_MAX: usize = 64;
 
 /// Starts the log writer. After its inbox was full, it wakes `raft` as soon as half of the inbox is free. No append
 /// waits longer than `wait_max` for the rate of syncs.
@@ -181,15 +186,16 @@ pub fn start<M, C>(
     wait_max: Duration,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
 ) -> WalSender {
-    let (sender, mut inbox) = Inbox::new("wal", APPENDS_MAX, APPEND_BYTES_MAX);
+    let (sender, mut inbox) = Inbox::new("wal", INBOX_BYTES_MAX / APPEND_OVERHEAD_BYTES, INBOX_BYTES_MAX);
     inbox.wake_when_free(raft);
-    let syncs = sender.stats.knob("syncs_per_second");
-    actor_threads.start(inbox, (), move || WalActor::new(writer, syncs, wait_max, notify_raft));
+    let inbox_stats = sender.stats.clone();
+    actor_threads.start(inbox, (), move || WalActor::new(writer, inbox_stats, wait_max, notify_raft));
     sender
 }
 
 pub struct WalActor {
     writer: Writer,
+    inbox_stats: Arc<Stats>,
     syncs: Knob,
     wait_max: Duration,
     /// The time at which the batch is written, if it waits.
@@ -198,15 +204,39 @@ pub struct WalActor {
     written_number: u64,
     urgent_number: u64,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
-    /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that the actor has
-    /// stopped.
+    /// Set from [`Control::Stop`] until the inbox is empty and the log is synced.
     stopped_tx: Option<StopSignal>,
 }
 
 impl WalActor {
-    pub fn new(writer: Writer, syncs: Knob, wait_max: Duration, notify_raft: Box<dyn Fn(WalNotice) + Send>) -> Self {
-        let (write_at, stopped_tx) = (None, None);
-        Self { writer, syncs, wait_max, write_at, written_number: 0, urgent_number: 0, notify_raft, stopped_tx }
+    pub fn new(
+        writer: Writer,
+        inbox_stats: Arc<Stats>,
+        wait_max: Duration,
+        notify_raft: Box<dyn Fn(WalNotice) + Send>,
+    ) -> Self {
+        Self {
+            writer,
+            syncs: inbox_stats.knob("syncs_per_second"),
+            inbox_stats,
+            wait_max,
+            write_at: None,
+            written_number: 0,
+            urgent_number: 0,
+            notify_raft,
+            stopped_tx: None,
+        }
+    }
+
+    /// Syncs everything, as soon as the last append has left the inbox.
+    fn finish_stop(&mut self) {
+        if self.inbox_stats.depth() > 0 {
+            return;
+        }
+        if let Err(e) = self.writer.finish() {
+            self.exit_on_error(e);
+        }
+        self.stopped_tx = None;
     }
 
     fn exit_on_error(&self, error: Error) -> ! {
@@ -255,16 +285,22 @@ impl Actor for WalActor {
                 Flow::Continue
             }
             Control::Stop(stopped_tx) => {
-                if let Err(e) = self.writer.finish() {
-                    self.exit_on_error(e);
-                }
+                self.inbox_stats.set_state(ActorState::Running);
                 self.stopped_tx = Some(stopped_tx);
-                Flow::Stop
+                self.write_at = None;
+                Flow::Continue
             }
         }
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        if self.stopped_tx.is_some() {
+            return self.finish_stop();
+        }
+        let has_next_turn = self.inbox_stats.controls.next_batch_max() > 0;
+        if has_next_turn && self.inbox_stats.depth() >= QUEUED_APPENDS_MAX {
+            return;
+        }
         let (must_sync, latest) =
             (self.writer.batch.must_sync, self.write_at.take().unwrap_or(turn.now + self.wait_max));
         if must_sync && self.written_number >= self.urgent_number && turn.now < latest {
@@ -287,7 +323,7 @@ impl Actor for WalActor {
 #[cfg(test)]
 mod tests {
     use actd_kit::{
-        actor::{Inbox, shell},
+        actor::{Inbox, stepped::SteppedActor},
         disk::sim::SimDisk,
     };
 
@@ -307,15 +343,18 @@ mod tests {
         batch.entries.iter().map(|entry| (entry.index(), entry.term())).collect()
     }
 
-    fn new_actor(wal: Wal, notify_raft: Box<dyn Fn(WalNotice) + Send>) -> WalActor {
-        let (writer, syncs) = (Writer::new(wal, 1, Arc::new(|_| ())), Knob::all_of("wal").remove(0));
-        WalActor::new(writer, syncs, Duration::from_millis(80), notify_raft)
+    fn new_actor(wal: Wal, inbox_stats: Arc<Stats>) -> WalActor {
+        WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), inbox_stats, Duration::from_millis(80), Box::new(|_| ()))
+    }
+
+    fn empty_inbox() -> Arc<Stats> {
+        Arc::new(Stats::new("wal", Append::KINDS, 1, 1))
     }
 
     #[test]
     fn appends_wait_for_the_rate_of_syncs_but_votes_do_not() {
         let options = Options { disk: Arc::new(SimDisk::default()), ..Options::new(log_tests::dir()) };
-        let mut actor = new_actor(Wal::create(options, &log_tests::metadata(), &[], None).unwrap(), Box::new(|_| ()));
+        let mut actor = new_actor(Wal::create(options, &log_tests::metadata(), &[], None).unwrap(), empty_inbox());
         let (syncs, start) = (actor.syncs.clone(), Instant::now() + Duration::from_secs(1));
         let mut durable_after = |ms, number: Option<u64>, urgent: Option<u64>| {
             let turn = &mut Turn::new(start + Duration::from_millis(ms));
@@ -370,7 +409,7 @@ mod tests {
         for index in 1..=3 {
             wal.append(&[log_tests::entry(1, index, &[1; 600])], Some(&log_tests::state(1, 7, index)), true).unwrap();
         }
-        let mut actor = new_actor(wal, Box::new(|_| ()));
+        let mut actor = new_actor(wal, empty_inbox());
         let mut is_open_after = |message| {
             let _ = actor.on_control(message, &mut Turn::new(std::time::Instant::now()));
             actor.writer.wal.deleted_segment.is_some()
@@ -380,55 +419,39 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_appends_survive_a_stop() {
-        const TIMEOUT: Duration = Duration::from_secs(10);
-        for written in [0, 1, 3] {
-            let disk = SimDisk::default();
-            let options = Options { disk: Arc::new(disk.clone()), ..Options::new(log_tests::dir()) };
-            let wal = Wal::create(options.clone(), &log_tests::metadata(), &[], None).unwrap();
-            let (notices, received_notices) = std::sync::mpsc::channel();
-            let (sender, inbox) = Inbox::new("wal", 64, 1 << 20);
-            let system = actix_rt::System::new();
-            let arbiter = system.block_on(async { actix_rt::Arbiter::new() });
-            shell::spawn(&arbiter.handle(), inbox, move || {
-                new_actor(wal, Box::new(move |notice| _ = notices.send(notice)))
-            });
+    fn a_stop_writes_all_queued_appends() {
+        let disk = SimDisk::default();
+        let options = Options { disk: Arc::new(disk.clone()), ..Options::new(log_tests::dir()) };
+        let wal = Wal::create(options.clone(), &log_tests::metadata(), &[], None).unwrap();
+        let (sender, inbox) = Inbox::new("wal", 64, 1 << 20);
+        let mut actor = SteppedActor::new(inbox, new_actor(wal, sender.stats.clone()));
+        sender.stats.set_state(ActorState::Paused);
+        sender.stats.controls.batch_max.store(1, std::sync::atomic::Ordering::Relaxed);
+        (1..=3).for_each(|number| sender.try_send(append(number, 1, number..=number)).unwrap());
+        let (stopped_tx, stopped_rx) = flume::bounded(0);
+        sender.control(Control::Stop(stopped_tx));
+        let has_stopped = [(); 3].map(|()| {
+            actor.turn(Instant::now());
+            stopped_rx.is_disconnected()
+        });
+        assert_eq!(has_stopped, [false, false, true]);
+        drop(actor);
+        disk.crash(0);
+        assert_eq!(Wal::open(options).unwrap().1.entries.len(), 3);
+    }
 
-            let mut durable_number = 0;
-            let mut acknowledged = || {
-                while let Ok(notice) = received_notices.try_recv() {
-                    let WalNotice::Persisted(number) = notice else { panic!("{notice:?}") };
-                    durable_number = number;
-                }
-                durable_number
-            };
-            for number in 1..=written {
-                sender.try_send(append(number, 1, number..=number)).unwrap();
-            }
-            let deadline = std::time::Instant::now() + TIMEOUT;
-            while acknowledged() < written {
-                assert!(std::time::Instant::now() < deadline, "timed out waiting for the writer");
-                std::thread::yield_now();
-            }
-            // Queue more appends while the actor is paused, so that they are still in its inbox when it stops.
-            sender.stats.set_state(actd_kit::actor::tuning::ActorState::Paused);
-            for number in written + 1..=written + 3 {
-                sender.try_send(append(number, 1, number..=number)).unwrap();
-            }
-            let (stopped_tx, stopped_rx) = flume::bounded(0);
-            sender.control(Control::Stop(stopped_tx));
-            assert_eq!(stopped_rx.recv_timeout(TIMEOUT), Err(flume::RecvTimeoutError::Disconnected));
-            arbiter.stop();
-            arbiter.join().unwrap();
-
-            disk.crash(written);
-            let (_, recovered) = Wal::open(options).unwrap();
-            let last = recovered.entries.last().map_or(0, raftpb::Entry::index);
-            assert!(
-                acknowledged() >= written && last >= acknowledged(),
-                "acknowledged {}, but the log ends at {last}",
-                acknowledged()
-            );
-        }
+    #[test]
+    fn a_long_queue_shares_few_syncs() {
+        let options = Options { disk: Arc::new(SimDisk::default()), ..Options::new(log_tests::dir()) };
+        let wal = Wal::create(options, &log_tests::metadata(), &[], None).unwrap();
+        let (sender, inbox) = Inbox::new("wal", 1_000, 1 << 20);
+        let mut actor = SteppedActor::new(inbox, new_actor(wal, sender.stats.clone()));
+        sender.stats.controls.batch_max.store(100, std::sync::atomic::Ordering::Relaxed);
+        (1..=300).for_each(|number| sender.try_send(append(number, 1, number..=number)).unwrap());
+        let written = [(); 3].map(|()| {
+            actor.turn(Instant::now());
+            actor.core().written_number
+        });
+        assert_eq!(written, [0, 0, 300]);
     }
 }

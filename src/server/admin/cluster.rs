@@ -48,8 +48,8 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         cost,
         owners,
         prefixes: node.prefix_reports(false).into_iter().take(PREFIXES_MAX).map(|report| report.load).collect(),
-        last_index: raft.last_index,
-        last_term: raft.last_term,
+        last_index: raft.durable_index,
+        last_term: raft.durable_term,
         cluster_id: hex(settings.cluster_id),
         identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
         ..listed_status(node, own.unwrap_or(&unlisted))

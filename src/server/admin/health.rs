@@ -1,4 +1,8 @@
 //! The health checks `/health`, `/livez` and `/readyz`.
+//!
+//! A member whose disk stalls while the others commit still serves its clients, but is not ready. Rolling restarts and
+//! disruption budgets take "ready" to mean that a member counts for the quorum, and would stop a healthy one. etcd fails the
+//! same check then. `/livez` stays good, because a restart would only cut off the clients.
 
 use std::{fmt::Write, time::Duration};
 
@@ -16,6 +20,7 @@ use http_body_util::Full;
 use crate::{admin::query_values, api::Handler};
 
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
+const DISK_STALLED: &str = "the disk does not store the entries that the other members commit";
 const STORE_DAMAGED: &str = "a file of the store is damaged";
 
 /// Handles `/health`: checks the alarms and the store, then the leader, then a linearizable read (M-14).
@@ -58,9 +63,14 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
         return Some(NOT_JOINED.to_owned());
     }
     match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
-        Ok(_) => None,
+        Ok(_) => is_behind_with_stalled_disk(handler).then(|| DISK_STALLED.to_owned()),
         Err(e) => Some(format!("RANGE ERROR:etcdserver: {e}")),
     }
+}
+
+fn is_behind_with_stalled_disk(handler: &Handler) -> bool {
+    let raft = handler.node.replica.raft_status().read();
+    raft.is_disk_stalled && raft.durable_index < raft.commit
 }
 
 const LIVE_CHECKS: &[&str] = &["serializable_read"];
@@ -160,6 +170,7 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
         "data_corruption" if node.replica.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
         "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
             Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
+            Ok(_) if is_behind_with_stalled_disk(handler) => Err(DISK_STALLED.to_owned()),
             Ok(_) => Ok(()),
             Err(e) => Err(format!("etcdserver: {e}")),
         },

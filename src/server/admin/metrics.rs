@@ -114,6 +114,7 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     readings.leader_changes.absolute(status.leader_changes.load(Relaxed));
     readings.heartbeat_failures.absolute(status.heartbeat_send_failures.load(Relaxed));
     readings.proposals_applied.set(view.applied_index as f64);
+    readings.synced_index.set(raft.durable_index as f64);
     readings.proposals_committed.set(raft.commit as f64);
     readings.proposals_pending.set(status.proposals_pending.load(Relaxed) as f64);
     readings.proposals_failed.absolute(status.proposals_failed.load(Relaxed));

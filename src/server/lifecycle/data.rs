@@ -371,19 +371,24 @@ fn force_new_cluster(
     learners_max: usize,
 ) -> anyhow::Result<(usize, Vec<String>)> {
     let (mut members, applied) = (apply_core.members().clone(), apply_core.applied_index());
-    let commit = recovered_log.hard_state.commit.unwrap_or(0).max(applied);
-    let count_before = recovered_log.entries.len();
-    recovered_log.entries.retain(|entry| entry.index.unwrap_or(0) <= commit);
-    let dropped_count = count_before - recovered_log.entries.len();
-    // Committed entries that are not applied yet may change the members, too.
-    for entry in &recovered_log.entries {
-        if entry.index.unwrap_or(0) > applied && entry.r#type() == EntryType::EntryConfChange {
+    let member_id = recovered_log.metadata.node_id();
+    let mut commit = recovered_log.hard_state.commit.unwrap_or(0).max(applied);
+    for entry in recovered_log.entries.iter().filter(|entry| entry.index() > applied) {
+        // A sole voter has committed each entry that it has synced, although its files may not say so yet.
+        if members.conf_state().voters == [member_id] {
+            commit = commit.max(entry.index());
+        }
+        // Committed entries that are not applied yet may change the members, too.
+        if entry.index() <= commit && entry.r#type() == EntryType::EntryConfChange {
             let change = Change::decode(&ConfChange::decode(entry.data.clone().unwrap_or_default())?)?;
             // Ignore errors, because a rejected change has no effect. The batch is not written, because the applier
             // will handle this entry and update the store.
             let _ = members.apply(change, learners_max, &mut WriteBatch::default());
         }
     }
+    let count_before = recovered_log.entries.len();
+    recovered_log.entries.retain(|entry| entry.index() <= commit);
+    let dropped_count = count_before - recovered_log.entries.len();
     let changes = changes(&members)?;
     // Some installations always start their only member with `--force-new-cluster`. It stays the same cluster.
     if !changes.is_empty() {

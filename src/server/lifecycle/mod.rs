@@ -451,7 +451,7 @@ impl RunningMember {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
             // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
             // writer or the applier stops first. If one does not stop in time, the next ones keep running until the
-            // process exits.
+            // process exits. The store may then be ahead of the log, so it gets no checkpoint.
             let stopped = node.replica.stop_raft(deadline).await
                 && stop_actor(&wal, wal::Control::Stop, deadline).await
                 && stop_actor(&node.maintenance.apply, apply::Control::Stop, deadline).await;
@@ -480,7 +480,7 @@ impl RunningMember {
         };
         if tokio::time::timeout(3 * STOP_TIMEOUT, finish).await.is_err() {
             tracing::warn!(
-                "the stop takes too long; exiting anyway: all acknowledged writes are in the write-ahead log"
+                "the stop takes too long; exiting anyway: all acknowledged writes are in the logs of a quorum"
             );
         }
         tracing::info!("stopped");

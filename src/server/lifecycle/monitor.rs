@@ -366,6 +366,8 @@ fn observe(node: &Node) -> Observation {
             .collect(),
         exhausted_knobs: node.exhausted_knobs(),
         log_syncs: (syncs.counts().total(), syncs.sum()),
+        is_store_full: store.backlog() == Backlog::Full,
+        applies_before_sync: actors.iter().any(|actor| actor.name == "wal" && actor.knob("unsynced_bytes").value() > 0),
         log_write_time: turn_time("wal"),
         apply_time: turn_time("apply"),
         store_sync_time: node.maintenance.store_writer.write_time(now),

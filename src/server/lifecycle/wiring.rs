@@ -237,13 +237,15 @@ pub(crate) fn transport(
     let (backup, view) = (handles.backup.clone(), view.clone());
     let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
     let learners_max = Some(config.learners_max());
+    let raft_status = handles.raft_status.clone();
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
             let report = MemberReport::new(health.is_disk_full, health.reported_problems());
             let current = view.load();
             let disk_room = crate::node::deletions::own_room(&health, &storage, &current.kv);
-            let report = MemberReport { learners_max, snapshot_bytes, disk_room, ..report };
+            let synced_index = Some(raft_status.read().durable_index);
+            let report = MemberReport { learners_max, snapshot_bytes, disk_room, synced_index, ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let (revisions, limits) =
                 (view.revisions.newest(current.applied_index), (current.applied_index, current.limits.version));
@@ -326,8 +328,9 @@ pub(crate) fn store_writer(
     snapshot_index: u64,
     log_bytes: Arc<AtomicU64>,
 ) -> writer::Wiring {
-    let monitor = handles.monitor.clone();
+    let (monitor, raft_status) = (handles.monitor.clone(), handles.raft_status.clone());
     writer::Wiring {
+        durable_commit: Box::new(move || raft_status.read().durable_commit),
         view: handles.view.clone(),
         notify_raft: raft::notifier(&handles.raft),
         snapshot_count: config.snapshot_count,

@@ -93,6 +93,7 @@ impl Membership {
             self.replica.linearizable_view(&self.short_call()).await?;
             if !sim::has(Bug::LeaveWithoutQuorum) {
                 self.check_removal(settings.member_id, &self.current_reports().await)?;
+                self.check_disks(|voters| voters.have_quorum_without(settings.member_id)).await?;
             }
             if !self.replica.raft_status.read().is_leader {
                 return Ok(());

@@ -1,6 +1,6 @@
 //! Membership changes.
 //!
-//! The member that receives a request checks its connections to the other members (`--strict-reconfig-check`). The
+//! The member that receives a request checks its connections to the other members, and their disks (`--strict-reconfig-check`). The
 //! applier checks the rules that depend only on the member list, because their result is the same on every member.
 
 use std::{
@@ -9,15 +9,15 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use actd_client::{
     admin::problems::{DISK_HANGS, WRITES_PAUSED},
     pb::etcdserverpb::{
-        MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+        AlarmRequest, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
         MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
-        ResponseHeader,
+        ResponseHeader, alarm_request::AlarmAction,
     },
 };
 use actd_kit::{actor::timers::unix_time, go::Url};
@@ -42,6 +42,9 @@ const IN_SYNC_TENTHS: u128 = 9;
 
 /// Timeout for asking another member about its state.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A voter counts for the quorum after a membership change only if it syncs a new entry within this time.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Operations on the member list and the cluster version.
 pub struct Membership {
@@ -83,7 +86,10 @@ impl Membership {
                 let limit = self.learner_limit(members, &[], false);
                 limit.add(member, members).ok_or_else(|| no_place(limit))?
             }
-            false => Change::Add(member),
+            false => {
+                self.check_disks(|voters| voters.may_add(false)).await?;
+                Change::Add(member)
+            }
         };
         self.replica.change_members(caller, change).await
     }
@@ -104,6 +110,11 @@ impl Membership {
         self.replica.require_root(caller).await?;
         let check_and_remove = || async {
             self.check_reconfig(|voters| voters.may_remove(id))?;
+            // A voter that runs can help to commit its own removal. So the commit does not prove that the others have a quorum.
+            let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
+            if is_voter && (id == self.replica.settings.member_id || self.replica.connected_since(id).is_some()) {
+                self.check_disks(|voters| voters.have_quorum_without(id)).await?;
+            }
             self.replica.change_members(caller, Change::Remove(id)).await
         };
         let is_own_removal = || id == self.replica.settings.member_id && self.replica.removed.initialized();
@@ -184,9 +195,11 @@ impl Membership {
 
     async fn promote_learner_here(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
         self.replica.require_root(caller).await?;
-        let progress = self.replica.inspect_raft().await?.progress;
+        let actd_replica::raft::Inspection { progress, commit, .. } = self.replica.inspect_raft().await?;
         let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
         let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
+        // The disk of the leader may lag.
+        let own_index = own_index.max(commit.into());
         let learner_index = matched(id).ok_or(Refusal::NotFound)?;
         // A voter must get the error `NotLearner` from the applier, even if it lags.
         let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
@@ -292,6 +305,34 @@ impl Membership {
     pub(super) fn check_removal(&self, id: u64, reports: &BTreeMap<u64, MemberReport>) -> Result<(), Error> {
         let is_healthy = |id| reports.get(&id).is_some_and(can_store);
         self.check_reconfig(|voters| Voters { is_healthy: &is_healthy, ..*voters }.have_quorum_without(id))
+    }
+
+    /// Fails unless the voters that sync a new entry pass `check`. A member whose disk stalls still answers and applies, and
+    /// in a quiet cluster it does not even know of the stall. Does nothing without `--strict-reconfig-check`.
+    pub(super) async fn check_disks(&self, check: impl Fn(&Voters) -> Result<(), UnsafeChange>) -> Result<(), Error> {
+        let replica = &self.replica;
+        if !replica.settings.strict_reconfig_check || replica.view.load().members.voter_count() == 1 {
+            return Ok(());
+        }
+        // This request changes nothing, and all versions of etcd know it.
+        let list_alarms = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
+        replica.propose(&Caller::MEMBER, list_alarms).await?;
+        let (index, deadline) = (replica.view.load().applied_index, Instant::now() + SYNC_TIMEOUT);
+        loop {
+            let reports = self.current_reports().await;
+            let has_synced = |id| match reports.get(&id) {
+                _ if id == replica.settings.member_id => replica.raft_status.read().durable_index >= index,
+                Some(report) => report.synced_index.is_none_or(|synced| synced >= index),
+                None => false,
+            };
+            // With the id 0, this member does not count as healthy by default.
+            let checked =
+                self.check_reconfig(|voters| check(&Voters { own_id: 0, is_healthy: &has_synced, ..*voters }));
+            if checked.is_ok() || Instant::now() >= deadline {
+                return checked;
+            }
+            tokio::time::sleep(SYNC_POLL_INTERVAL).await;
+        }
     }
 
     /// Fails if the cluster could lose its quorum after a membership change. Does nothing without

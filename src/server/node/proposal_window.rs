@@ -136,9 +136,10 @@ impl ProposalWindow {
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         window.update(sample);
         window.apply_to(&self.gate);
-        self.queue_delay.set_used(sample.average_time.unwrap_or_default().saturating_sub(window.usual_time));
+        let delay = sample.average_time.unwrap_or_default().saturating_sub(window.usual_time);
+        self.queue_delay.set_used(delay.as_micros() as f64);
         self.queue_delay.add_wait(self.gate.take_window_wait());
-        self.gate_timeout.set_used(Duration::from_nanos(self.longest_wait_nanos.swap(0, Relaxed)));
+        self.gate_timeout.set_used((self.longest_wait_nanos.swap(0, Relaxed) / 1000) as f64);
     }
 }
 

@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::{admin::problems::STORE_DAMAGED, pb::etcdserverpb::ResponseHeader};
+use actd_client::{
+    admin::problems::{DISK_HANGS, STORE_DAMAGED},
+    pb::etcdserverpb::ResponseHeader,
+};
 use actd_control::{accounts::Accounts, backup::BackupState, monitor};
 use actd_kit::actor::placement::stop_actor;
 use actd_replica::{
@@ -227,9 +230,10 @@ impl Replica {
         let connected = voters.filter_map(|member| {
             let report = self.member_connections.report(member.id);
             let is_damaged = report.problems.iter().any(|id| id == STORE_DAMAGED.id);
-            Some((rank(member.id), report.is_disk_full, is_damaged, self.connected_since(member.id)?, member.id))
+            let hangs = report.problems.iter().any(|id| id == DISK_HANGS.id);
+            Some((hangs, rank(member.id), report.is_disk_full, is_damaged, self.connected_since(member.id)?, member.id))
         });
-        connected.min().map(|(_, is_disk_full, .., id)| (id, is_disk_full))
+        connected.min().map(|(_, _, is_disk_full, .., id)| (id, is_disk_full))
     }
 
     /// Returns true if a member could be running a release older than `release`. In this case, do not propose entries

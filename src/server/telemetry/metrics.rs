@@ -114,6 +114,8 @@ actd_kit::metrics_table! {
         heartbeat_failures: Counter, "etcd_server_heartbeat_send_failures_total",
             "Number of heartbeats that the leader could not send in time, often because of a slow disk.";
         proposals_applied: Gauge, "etcd_server_proposals_applied_total", "Index of the latest log entry applied.";
+        synced_index: Gauge, "actd_log_synced_index",
+            "Index of the latest log entry that this member has synced. With a slow disk, it applies later ones.";
         proposals_committed: Gauge, "etcd_server_proposals_committed_total", "Index of the latest log entry committed.";
         proposals_pending: Gauge, "etcd_server_proposals_pending", "Number of proposals waiting to commit.";
         proposals_failed: Counter, "etcd_server_proposals_failed_total", "Number of proposals that failed.";

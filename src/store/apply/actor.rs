@@ -389,6 +389,11 @@ impl ApplyActor {
 
     /// Executes one clean-up step: deletes some obsolete rows, and starts the pause before the next step.
     fn clean_up(&mut self, now: Instant) {
+        // While checkpoints wait for a slow disk, the rest of the memory is for the writes of clients.
+        if self.core.backlog() == Backlog::HalfFull {
+            self.clean_up_paused_until = Some(now + FULL_STORE_POLL);
+            return;
+        }
         if self.core.has_saveable_index() {
             self.wiring.store_writer.before_clean_up(self.wiring.view.load_full());
         }

@@ -579,6 +579,10 @@ impl Core {
         if !batch.is_empty() {
             self.storage.commit(batch)?;
         }
+        // Raft dispatches a membership change only when it is durable, and nothing after it. A start must not forget it.
+        if self.effects.conf_changed.is_some() && has_applied {
+            self.storage.record_applied(self.applied_index)?;
+        }
         self.stored_index = self.applied_index;
         self.has_new_hash = false;
         self.store.on_batches_committed();

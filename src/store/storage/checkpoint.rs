@@ -272,26 +272,29 @@ impl<F: Files> PieceStorage<F> {
         free_bytes.saturating_sub(self.checkpoint_bytes()) / 9 * 8
     }
 
-    /// Writes all changes that were committed before this call. After an error, they stay in memory for the next call.
-    pub(super) fn write_checkpoint(&self) -> Result<(), Error> {
-        let mut manifests = self.manifests()?;
-        self.write_changes(&mut manifests)?;
+    /// Fixes the content of a checkpoint: all changes that were committed before this call. Returns their applied index. The
+    /// log must have this entry before [`Self::finish_checkpoint`] is called.
+    pub fn begin_checkpoint(&self) -> Result<u64, Error> {
+        let _only_writer = self.manifests()?;
+        assert_eq!(self.state.load().writing.memory_bytes, 0, "the previous checkpoint must be finished");
         // Without room, the changes stay in `new`. There, a compaction can still delete rows, so that the rest fits.
         if let Err(e) = check_room(&*self.files, self.state.load().new.disk_bytes()) {
             self.state.rcu(|state| State { lacks_room: true, ..State::clone(state) });
             return Err(e);
         }
-        self.state.rcu(|state| State {
+        let fixed = self.state.rcu(|state| State {
             new: Changes::default(),
             writing: Arc::new(state.new.clone()),
             stored: state.stored.clone(),
             lacks_room: false,
+            applied_index: state.applied_index,
         });
-        self.write_changes(&mut manifests)
+        Ok(fixed.applied_index)
     }
 
-    /// Moves [`State::writing`] to the disk.
-    fn write_changes(&self, manifests: &mut Manifests) -> Result<(), Error> {
+    /// Writes the changes that [`Self::begin_checkpoint`] has fixed. After an error, they stay in memory for the next call.
+    pub fn finish_checkpoint(&self) -> Result<(), Error> {
+        let mut manifests = self.manifests()?;
         let (changes, old) = (self.state.load().writing.clone(), self.stored());
         if changes.memory_bytes == 0 {
             return Ok(());

@@ -51,6 +51,10 @@ impl<S: Storage> Storage for CurrentStore<S> {
         self.load().checkpoint()
     }
 
+    fn record_applied(&self, index: u64) -> Result<(), Error> {
+        self.load().record_applied(index)
+    }
+
     fn snapshot(&self) -> Snapshot {
         self.load().snapshot()
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! <dir>/format    name and version of this layout, and a random id of this store
-//! <dir>/applied   index of the last applied entry
+//! <dir>/applied   index of an entry that was applied, and is durable in the log
 //! <dir>/index     the id of the store, and its key index (`mvcc::saved_index`)
 //! <dir>/rows/     files of fjall
 //! ```
@@ -40,7 +40,10 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{
+            AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
     },
 };
 
@@ -94,6 +97,8 @@ pub struct FjallFiles {
     reads: Arc<Reads>,
     applied_file: File,
     applied: AtomicU64,
+    /// Counts the commits of entries, so that background work can pause for them.
+    commits: AtomicU64,
     /// The error after which this process must not write to the store again. See [`Self::change_list`].
     final_error: ArcSwapOption<String>,
 }
@@ -112,7 +117,7 @@ impl FjallStorage {
         };
         write().map_err(|e| access_error(&format, e))?;
         let store = Self::open(dir, options)?;
-        store.files.record_applied(0)?;
+        store.files.write_applied(0)?;
         sync_directories(dir)?;
         Ok(store)
     }
@@ -139,6 +144,7 @@ impl FjallStorage {
             applied_file,
             // Without this index, raft applies the entries again a little later.
             applied: read_applied(dir).into(),
+            commits: AtomicU64::new(0),
             final_error: ArcSwapOption::empty(),
         };
         Self::load(Arc::new(files), options)
@@ -188,6 +194,11 @@ impl FjallFiles {
         let bytes = version.iter_tables().map(|table| table.metadata.file_size).sum();
         self.disk_bytes[space as usize].store(bytes, Relaxed);
         Tables::group(version.iter_tables(), space, &self.reads)
+    }
+
+    fn write_applied(&self, index: u64) -> Result<(), Error> {
+        let written = self.applied_file.write_all_at(&encode_applied(index), 0);
+        written.map_err(|e| access_error(&self.dir.join(LAST_APPLIED_FILE), e))
     }
 
     /// Runs a step in which the engine writes a new list of tables, and then names it in the file `current`.
@@ -269,9 +280,19 @@ impl Files for FjallFiles {
     }
 
     fn record_applied(&self, index: u64) -> Result<(), Error> {
-        self.applied.store(index, Relaxed);
-        let written = self.applied_file.write_all_at(&encode_applied(index), 0);
-        written.map_err(|e| access_error(&self.dir.join(LAST_APPLIED_FILE), e))
+        let mut written = self.applied.fetch_max(index, SeqCst);
+        // If another thread records a higher index meanwhile, this write may come after its write.
+        let mut wanted = written.max(index);
+        while written < wanted {
+            self.write_applied(wanted)?;
+            written = std::mem::replace(&mut wanted, self.applied.load(SeqCst));
+        }
+        Ok(())
+    }
+
+    fn on_commit(&self) -> Result<(), Error> {
+        self.commits.fetch_add(1, Relaxed);
+        Ok(())
     }
 
     fn sync_applied(&self) -> Result<(), Error> {
@@ -283,7 +304,7 @@ impl Files for FjallFiles {
         let new = path.with_extension("new");
         let mut replacement = Replacement::begin(&RealDisk, &path, &new)?;
         replacement.write_all(self.id.as_bytes())?;
-        write(&mut PacedWriter::new(&mut replacement, &self.applied))?;
+        write(&mut PacedWriter::new(&mut replacement, &self.commits))?;
         delete_slowly(&path, || replacement.finish_without_sync())
     }
 

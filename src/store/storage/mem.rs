@@ -178,7 +178,12 @@ impl Files for MemFiles {
 
     fn record_applied(&self, index: u64) -> Result<(), Error> {
         let mut content = self.lock();
-        fail_if(content.faults.commits, "commit").map(|()| content.applied = index)
+        content.applied = content.applied.max(index);
+        Ok(())
+    }
+
+    fn on_commit(&self) -> Result<(), Error> {
+        fail_if(self.lock().faults.commits, "commit")
     }
 
     fn sync_applied(&self) -> Result<(), Error> {

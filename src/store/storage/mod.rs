@@ -6,8 +6,8 @@
 //! **The raft log is the only journal.** The store has immutable sorted files, and changes in memory.
 //!
 //! - **A commit** adds a batch to the changes in memory, without a lock, and publishes them as a new immutable
-//!   [state](state). It also passes the applied index to the kernel, in a small file. After a crash, the start applies
-//!   the log up to that index again, so the revision does not go back. When the memory is [full](Backlog), the applier
+//!   [state](state). It writes no file. A small file gets the applied index a little later, and after a crash, the start applies
+//!   the log up to that index again. When the memory is [full](Backlog), the applier
 //!   takes no more entries.
 //! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB. Then it writes a **manifest**,
 //!   which is the commit point: the list of pieces, their **dead** (deleted) rows, and the changes of all other buckets.
@@ -190,6 +190,8 @@ pub enum Backlog {
     Large,
     /// Enough for a piece.
     Due,
+    /// Half of the memory for changes is used, so the clean-up after a compaction leaves the rest to clients.
+    HalfFull,
     /// The memory for changes is used up.
     Full,
     /// Like `Full`, but the disk has no room for the checkpoint. The applier goes on, because only a compaction can free the
@@ -247,6 +249,9 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Makes all batches durable that were committed before this call. Only one thread at a time may write files.
     fn checkpoint(&self) -> Result<(), Error>;
+
+    /// Lets the next start apply the log up to `index`, unless the power fails. The log must have this entry durably.
+    fn record_applied(&self, index: u64) -> Result<(), Error>;
 
     fn snapshot(&self) -> Snapshot;
 

@@ -50,11 +50,14 @@ pub trait Files: Send + Sync + 'static {
     fn check_readable(&self) -> Result<(), Error> {
         Ok(())
     }
+    /// Called before each commit of entries. Tests let it fail.
+    fn on_commit(&self) -> Result<(), Error>;
     fn disk_bytes(&self) -> u64;
     fn free_bytes(&self) -> u64;
 
     /// The highest index that [`Self::record_applied`] has got, even in an earlier process.
     fn last_applied(&self) -> u64;
+    /// Does nothing unless `index` is higher than that. Any thread may call this.
     fn record_applied(&self, index: u64) -> Result<(), Error>;
     fn sync_applied(&self) -> Result<(), Error>;
 
@@ -80,7 +83,7 @@ impl<F: Files> PieceStorage<F> {
         Ok(Self { files, state, manifests: Arc::new(Mutex::new(manifests)), options: options.clone() })
     }
 
-    /// Returns the index of the last entry that was applied to this store. After a crash, the rows may be older.
+    /// Returns the highest applied index that was recorded. After a crash, the rows may be older.
     pub fn last_applied(&self) -> u64 {
         self.files.last_applied()
     }
@@ -96,8 +99,14 @@ impl<F: Files> PieceStorage<F> {
         state.new.memory_bytes + state.writing.memory_bytes
     }
 
-    /// Makes only the applied index of the last batch durable, which is much cheaper than a checkpoint.
-    pub fn sync_applied(&self) -> Result<(), Error> {
+    /// Returns the applied index of the last commit, or 0 if this process has committed no entry.
+    pub fn applied_in_memory(&self) -> u64 {
+        self.state.load().applied_index
+    }
+
+    /// Like [`Storage::record_applied`], but durable. This is much cheaper than a checkpoint.
+    pub fn sync_applied(&self, index: u64) -> Result<(), Error> {
+        self.files.record_applied(index)?;
         self.files.sync_applied()
     }
 
@@ -164,12 +173,13 @@ impl<F: Files> Storage for PieceStorage<F> {
         if first_key.is_some_and(|key| self.state.load().last_old_key().is_some_and(|last| **key <= **last)) {
             return Err(Error::Fatal("a new row is not newer than the rows on disk".into()));
         }
-        if batch.applied_index > self.files.last_applied() {
-            self.files.record_applied(batch.applied_index)?;
+        if batch.applied_index > 0 {
+            self.files.on_commit()?;
         }
         self.state.rcu(|state| {
             let mut state = State::clone(state);
             state.new.add(&batch);
+            state.applied_index = state.applied_index.max(batch.applied_index);
             state
         });
         Ok(())
@@ -183,6 +193,7 @@ impl<F: Files> Storage for PieceStorage<F> {
             0 => Backlog::None,
             bytes if bytes >= memory_max && state.lacks_room => Backlog::Overflow,
             bytes if bytes >= memory_max => Backlog::Full,
+            bytes if bytes >= memory_max / 2 && !state.lacks_room => Backlog::HalfFull,
             _ if new.memory_bytes >= piece_bytes || new.deleted_bytes >= 8 * piece_bytes => Backlog::Due,
             bytes if bytes + new.deleted_bytes >= piece_bytes / 32 => Backlog::Large,
             _ => Backlog::Small,
@@ -190,7 +201,14 @@ impl<F: Files> Storage for PieceStorage<F> {
     }
 
     fn checkpoint(&self) -> Result<(), Error> {
-        self.write_checkpoint()
+        // An earlier checkpoint may have failed.
+        self.finish_checkpoint()?;
+        self.begin_checkpoint()?;
+        self.finish_checkpoint()
+    }
+
+    fn record_applied(&self, index: u64) -> Result<(), Error> {
+        self.files.record_applied(index)
     }
 
     fn snapshot(&self) -> Snapshot {

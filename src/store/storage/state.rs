@@ -23,6 +23,8 @@ pub(super) struct State {
     pub stored: Arc<Stored>,
     /// Whether the last checkpoint was refused, because the disk had no room.
     pub lacks_room: bool,
+    /// The highest applied index of the batches that this process has committed.
+    pub applied_index: u64,
 }
 
 #[derive(Clone, Default)]

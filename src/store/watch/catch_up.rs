@@ -237,6 +237,10 @@ mod tests {
             self.inner.checkpoint()
         }
 
+        fn record_applied(&self, index: u64) -> Result<(), storage::Error> {
+            self.inner.record_applied(index)
+        }
+
         fn snapshot(&self) -> Snapshot {
             self.inner.snapshot()
         }

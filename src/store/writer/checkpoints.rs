@@ -118,7 +118,7 @@ impl Checkpoints {
         match backlog {
             // The disk has everything, for example after a snapshot. This only has to be recorded.
             Backlog::None => last.position.applied_index < position.applied_index,
-            Backlog::Due | Backlog::Full | Backlog::Overflow => true,
+            Backlog::Due | Backlog::HalfFull | Backlog::Full | Backlog::Overflow => true,
             _ if is_truncation_forced => true,
             Backlog::Large => self.is_idle() || now - last.ended_at >= SHORT_WAIT,
             Backlog::Small => now - last.ended_at >= self.wait_of_small_changes(last.position, position),

@@ -3,10 +3,13 @@
 use std::{
     io,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
-use actd_kit::actor::{self, Actor, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT};
+use actd_kit::{
+    actor::{self, Actor, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT},
+    sim::{self, Bug},
+};
 
 use super::{
     Status, Wiring,
@@ -19,9 +22,14 @@ use crate::{
     storage::{Error, Rewrite, RewritePlan, Storage, layout::Progress},
 };
 
+/// Interval at which a checkpoint checks whether the log has its entries.
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 pub enum Message {
     Tick,
     Defragment,
+    /// With the applied index of the checkpoint.
+    CheckpointFixed(Result<u64, Error>),
     CheckpointEnded(Result<(), Error>),
     SyncEnded(Result<(), Error>),
     /// `None` if there is nothing to rewrite or to delete.
@@ -38,7 +46,7 @@ impl actor::Message for Message {
         match self {
             Self::Tick => 0,
             Self::Defragment => 1,
-            Self::CheckpointEnded(_) | Self::SyncEnded(_) => 2,
+            Self::CheckpointFixed(_) | Self::CheckpointEnded(_) | Self::SyncEnded(_) => 2,
             Self::RewritePlanned(_) | Self::RewriteRead(_) => 3,
             Self::IndexSaved(_) => 4,
         }
@@ -51,9 +59,10 @@ pub enum Control {
 }
 
 pub(super) enum Effect {
-    /// Writes a checkpoint, and then records the progress.
-    Checkpoint(Progress),
-    SyncApplied,
+    BeginCheckpoint,
+    /// Writes the checkpoint, and then records the progress.
+    FinishCheckpoint(Progress),
+    SyncApplied(u64),
     ReadRewrite {
         plan: RewritePlan,
         live_bytes: u64,
@@ -70,9 +79,15 @@ struct AfterCheckpoint {
     defragment: bool,
 }
 
+/// A checkpoint whose content is fixed.
+struct WaitForLog {
+    index: u64,
+    check_at: Instant,
+}
+
 /// What the thread `store-writer` does.
 enum Step {
-    Checkpoint { position: Position, then: AfterCheckpoint },
+    Checkpoint { position: Position, progress: Progress, then: AfterCheckpoint },
     SyncApplied,
     Rewrite,
 }
@@ -87,6 +102,7 @@ pub(super) struct Core {
     rewrites: Rewrites,
     index: IndexSchedule,
     step: Option<Step>,
+    wait_for_log: Option<WaitForLog>,
     /// Whether a rewrite goes first, because the previous step was for checkpoints.
     is_rewrite_next: bool,
     /// Whether there was a tick since `checkpoints` was last asked for a checkpoint, and for a sync.
@@ -116,6 +132,7 @@ impl Core {
             current_store,
             status,
             step: None,
+            wait_for_log: None,
             is_rewrite_next: false,
             may_checkpoint: false,
             may_sync: false,
@@ -175,8 +192,25 @@ impl Core {
         }
     }
 
+    fn finish_checkpoint_if_durable(&mut self, turn: &mut Turn<Self>) {
+        let (Some(wait), Some(Step::Checkpoint { progress, .. })) = (&mut self.wait_for_log, &self.step) else {
+            return;
+        };
+        // At a stop, the log writer has written all entries, but raft no longer says so.
+        let is_durable = self.is_stopping || wait.index.max(progress.applied_index) <= (self.wiring.durable_commit)();
+        if is_durable || sim::has(Bug::ManifestBeforeLog) {
+            self.wait_for_log = None;
+            start(Effect::FinishCheckpoint(*progress), turn);
+        } else {
+            sim::count_branch("a checkpoint waits for the log");
+            wait.check_at = turn.now + LOG_POLL_INTERVAL;
+        }
+    }
+
     fn on_checkpoint_ended(&mut self, result: Result<(), Error>, now: Instant) {
-        let Some(Step::Checkpoint { position, then }) = self.step.take() else { unreachable!("no checkpoint runs") };
+        let Some(Step::Checkpoint { position, then, .. }) = self.step.take() else {
+            unreachable!("no checkpoint runs")
+        };
         // Even without a checkpoint, a defragmentation can free the space that the next one needs.
         if then.defragment {
             self.rewrites.defragment();
@@ -226,12 +260,17 @@ impl Core {
         let is_requested = self.after_next_checkpoint.index.is_some() || self.after_next_checkpoint.defragment;
         let is_due = std::mem::take(&mut self.may_checkpoint) && self.checkpoints.is_due(position, backlog, now);
         if is_requested || !self.is_stopping && (is_due || self.checkpoints.is_urgent(backlog)) {
-            self.step = Some(Step::Checkpoint { position, then: std::mem::take(&mut self.after_next_checkpoint) });
-            return Some(Effect::Checkpoint(view.progress()));
+            let then = std::mem::take(&mut self.after_next_checkpoint);
+            self.step = Some(Step::Checkpoint { position, progress: view.progress(), then });
+            return Some(Effect::BeginCheckpoint);
         }
-        if std::mem::take(&mut self.may_sync) && self.checkpoints.take_sync(position) {
+        let mut durable = position;
+        if !sim::has(Bug::AppliedBeforeLog) {
+            durable.applied_index = position.applied_index.min((self.wiring.durable_commit)());
+        }
+        if std::mem::take(&mut self.may_sync) && self.checkpoints.take_sync(durable) {
             self.step = Some(Step::SyncApplied);
-            return Some(Effect::SyncApplied);
+            return Some(Effect::SyncApplied(durable.applied_index));
         }
         self.checkpoints.take_idle_notice().into_iter().for_each(&self.wiring.notify_raft);
         None
@@ -276,6 +315,8 @@ impl Actor for Core {
         match message {
             Message::Tick => self.on_tick(turn),
             Message::Defragment => self.after_next_checkpoint.defragment = !self.is_stopping,
+            Message::CheckpointFixed(Ok(index)) => self.wait_for_log = Some(WaitForLog { index, check_at: turn.now }),
+            Message::CheckpointFixed(Err(e)) => self.on_checkpoint_ended(Err(e), turn.now),
             Message::CheckpointEnded(result) => self.on_checkpoint_ended(result, turn.now),
             Message::SyncEnded(Ok(())) => self.step = None,
             Message::SyncEnded(Err(e)) => panic!("cannot sync the store: {e}"),
@@ -312,6 +353,7 @@ impl Actor for Core {
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         self.check_store();
+        self.finish_checkpoint_if_durable(turn);
         if self.step.is_none() {
             self.start_next_step(turn);
         }
@@ -324,5 +366,9 @@ impl Actor for Core {
         if self.step.is_none() && !self.is_saving_index {
             self.stop_signal = None;
         }
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        self.wait_for_log.as_ref().map(|wait| wait.check_at)
     }
 }

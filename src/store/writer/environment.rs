@@ -62,10 +62,13 @@ impl Threads {
 impl Environment<Core> for Threads {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
-            Effect::Checkpoint(progress) => {
+            Effect::BeginCheckpoint => Message::CheckpointFixed(self.write(|store, _| store.begin_checkpoint()).await),
+            Effect::FinishCheckpoint(progress) => {
                 Message::CheckpointEnded(self.write(move |store, files| checkpoint(store, files, progress)).await)
             }
-            Effect::SyncApplied => Message::SyncEnded(self.write(|store, _| store.sync_applied()).await),
+            Effect::SyncApplied(index) => {
+                Message::SyncEnded(self.write(move |store, _| store.sync_applied(index)).await)
+            }
             Effect::WriteRewrite(step) => {
                 Message::RewritePlanned(self.write(|store, _| write_rewrite(store, step)).await)
             }
@@ -74,7 +77,7 @@ impl Environment<Core> for Threads {
                 let is_behind = store.dead_bytes() > DEAD_BYTES_MAX + live_bytes / 4;
                 let read = move || {
                     let mut pacer = Pacer::new(if is_behind { Duration::ZERO } else { PAUSE }, PAUSE_TOTAL_MAX);
-                    plan.read(|| pacer.step(|| store.last_applied()))
+                    plan.read(|| pacer.step(|| store.applied_in_memory()))
                 };
                 Message::RewriteRead(self.rewrite_reader.run(read).await)
             }
@@ -89,7 +92,8 @@ impl Environment<Core> for Threads {
 
 fn checkpoint(store: &FjallStorage, files: &Files, progress: Progress) -> Result<(), Error> {
     let began = Instant::now();
-    store.checkpoint()?;
+    store.finish_checkpoint()?;
+    store.record_applied(progress.applied_index)?;
     files.metrics.store_sync_times.record(began.elapsed());
     if let Err(e) = files.dir.record_progress(progress) {
         tracing::warn!("cannot record how far the store is synced: {e}");

@@ -32,7 +32,9 @@
 //! # Invariants
 //!
 //! 1. The progress that a checkpoint reports was read before the checkpoint began, so the checkpoint contains it.
-//! 2. An index is saved only after a checkpoint that contains its view.
+//! 2. No file is ahead of the durable log, although the store's memory may be. A checkpoint first fixes its content, then waits
+//!    until the log has its last entry, and only then writes. The recorded applied index is at most that of the log.
+//! 3. An index is saved only after a checkpoint that contains its view.
 
 mod checkpoints;
 mod core;
@@ -95,6 +97,8 @@ pub enum StoreNotice {
 pub struct Wiring {
     pub view: ViewCell,
     pub notify_raft: Box<dyn Fn(StoreNotice) + Send>,
+    /// Returns the last entry that is both committed and durable in this member's log.
+    pub durable_commit: Box<dyn Fn() -> u64 + Send>,
     /// The flag `--snapshot-count`: the log is truncated after so many entries.
     pub snapshot_count: u64,
     /// The index of the log's last snapshot record when the process started.
@@ -151,7 +155,8 @@ impl StoreWriter {
         let _ = self.sender.try_send(Message::Defragment);
     }
 
-    /// Writes a last checkpoint, saves the index, and waits for both. The applier must have stopped.
+    /// Writes a last checkpoint, saves the index, and waits for both. The applier must have stopped, and the log writer must
+    /// have written its queue.
     pub async fn stop(&self, deadline: Instant) {
         stop_actor(&self.sender, Control::Stop, deadline).await;
     }

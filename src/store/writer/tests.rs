@@ -11,7 +11,7 @@ use super::{core::Effect, *};
 use crate::{
     mvcc,
     storage::{
-        Error, MemStorage,
+        Error, MemStorage, WriteBatch,
         tests::{delete_rows, put_rows},
     },
 };
@@ -24,6 +24,7 @@ struct Member {
     store: Arc<CurrentStore<MemStorage>>,
     view: ViewCell,
     log_bytes: Arc<AtomicU64>,
+    durable_commit: Arc<AtomicU64>,
     status: Arc<Status>,
     notices: mpsc::Receiver<StoreNotice>,
     now: Instant,
@@ -41,7 +42,10 @@ impl Member {
         let view = ViewCell::new(View::empty());
         let (log_bytes, status) = (Arc::<AtomicU64>::default(), Arc::<Status>::default());
         let (notice_tx, notices) = mpsc::channel();
+        let durable_commit = Arc::new(AtomicU64::new(u64::MAX));
+        let durable = durable_commit.clone();
         let wiring = Wiring {
+            durable_commit: Box::new(move || durable.load(Relaxed)),
             view: view.clone(),
             notify_raft: Box::new(move |notice| notice_tx.send(notice).unwrap()),
             snapshot_count: 10_000,
@@ -52,8 +56,20 @@ impl Member {
         let current = store.clone();
         let core = Core::new(wiring, Box::new(move || current.load() as Arc<dyn Storage>), status.clone());
         let (now, running, log) = (Instant::now(), Vec::new(), Vec::new());
-        let mut member =
-            Self { core, store, view, log_bytes, status, notices, now, next_tick: now, running, log, last_row: 0 };
+        let mut member = Self {
+            core,
+            store,
+            view,
+            log_bytes,
+            durable_commit,
+            status,
+            notices,
+            now,
+            next_tick: now,
+            running,
+            log,
+            last_row: 0,
+        };
         member.turn(Core::on_start);
         assert_eq!(member.run_for(5), ["checkpoint"]);
         member.take_notices();
@@ -90,8 +106,9 @@ impl Member {
     fn finish_effect(&mut self) {
         let store = self.store.load();
         let result = match self.running.remove(0) {
-            Effect::Checkpoint(_) => Message::CheckpointEnded(store.checkpoint()),
-            Effect::SyncApplied => Message::SyncEnded(store.sync_applied()),
+            Effect::BeginCheckpoint => Message::CheckpointFixed(store.begin_checkpoint()),
+            Effect::FinishCheckpoint(_) => Message::CheckpointEnded(store.finish_checkpoint()),
+            Effect::SyncApplied(index) => Message::SyncEnded(store.sync_applied(index)),
             Effect::ReadRewrite { plan, .. } => Message::RewriteRead(plan.read(|| ())),
             Effect::WriteRewrite(step) => Message::RewritePlanned(step.run(&store)),
             Effect::SaveIndex(_) => Message::IndexSaved(Ok(100 * MIB)),
@@ -161,8 +178,9 @@ impl Member {
 
 fn describe(effect: &Effect) -> Option<String> {
     match effect {
-        Effect::Checkpoint(_) => Some("checkpoint".into()),
-        Effect::SyncApplied => Some("sync".into()),
+        Effect::BeginCheckpoint => Some("checkpoint".into()),
+        Effect::FinishCheckpoint(_) => None,
+        Effect::SyncApplied(_) => Some("sync".into()),
         Effect::ReadRewrite { .. } => Some("read".into()),
         Effect::WriteRewrite(step) => step.rewrite.is_some().then(|| "rewrite".into()),
         Effect::SaveIndex(view) => Some(format!("index {}", view.kv.revision)),
@@ -243,7 +261,7 @@ fn checkpoints_and_rewrites_take_turns() {
     member.run_for(5);
     delete_rows(&*member.store, (1..=1_000).step_by(2), 83);
     member.send(Message::Defragment);
-    for _ in 0..40 {
+    for _ in 0..60 {
         // A checkpoint is always due.
         member.write(30, 83);
         member.finish_effect();
@@ -385,10 +403,32 @@ fn a_stop_waits_for_its_checkpoint_and_index() {
             assert_eq!(member.log, ["checkpoint"]);
         } else {
             member.finish_effect();
+            member.finish_effect();
             assert!(!stopped.is_disconnected());
             member.finish_effect();
             assert_eq!(member.log, ["checkpoint", "index 2"]);
         }
         assert!(stopped.is_disconnected() && member.running.is_empty());
     }
+}
+
+#[test]
+fn no_file_is_ahead_of_the_log() {
+    let mut member = member_with_large_pieces();
+    let store = member.store.load();
+    member.durable_commit.store(1, Relaxed);
+    (0..3).for_each(|_| member.write(1, 100));
+    assert_eq!((member.run_for(5), store.last_applied()), (vec!["sync".to_owned()], 1));
+
+    // The applier commits another entry after the core has read the view.
+    member.send(Message::Defragment);
+    store.commit(WriteBatch { applied_index: 4, ..WriteBatch::default() }).unwrap();
+    member.durable_commit.store(3, Relaxed);
+    assert_eq!((member.run_for(5), store.disk_bytes()), (vec!["checkpoint".to_owned()], 0));
+
+    // Later entries are not part of the checkpoint, so it does not wait for them.
+    store.commit(WriteBatch { applied_index: 5, ..WriteBatch::default() }).unwrap();
+    member.durable_commit.store(4, Relaxed);
+    member.run_for(1);
+    assert_ne!(store.disk_bytes(), 0);
 }

@@ -127,6 +127,10 @@ pub struct Observation {
     pub log_write_time: Duration,
     /// Time since the current sync of the store began. Zero if there is none.
     pub store_sync_time: Duration,
+    /// Whether the applier waits, because the store's memory for changes is used up.
+    pub is_store_full: bool,
+    /// Whether this member applies entries before it has synced them, so that nobody waits for its disk.
+    pub applies_before_sync: bool,
     /// Time since the applier began its current batch. Zero if there is none.
     pub apply_time: Duration,
     /// The actors that an operator has paused.

@@ -4,8 +4,10 @@
 //! one of its delays has been several times that of a quorum of other voters for some seconds. This time is longer than the age
 //! of their reports, so nobody moves if all become slow at once. A member that runs etcd reports nothing, and never counts as fast.
 //!
+//! While nobody waits for a slow disk of the leader, it hands over only after a minute: the change would stop its own clients.
+//!
 //! A leader may be slow because it leads. So the whole cluster hands over at most once in ten minutes, unless the former leader
-//! restarts and forgets it. A store that hangs is the exception: no lease ends under such a leader, so any healthy voter is better.
+//! restarts and forgets it. An applier that hangs is the exception: no lease ends under such a leader, so any healthy voter is better.
 
 use std::time::Duration;
 
@@ -19,6 +21,8 @@ const SLOWER_TIMES: u64 = 4;
 /// Minimum time from one hand-over to the next, and from a failed attempt to the next.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(600);
 pub(super) const ATTEMPT_PAUSE: Duration = Duration::from_secs(60);
+/// A leader that is slow, but delays nobody, hands over after so many observations in a row.
+const UNNOTICED_OBSERVATIONS: u32 = 60;
 /// How long a hand-over is shown as a problem.
 const SHOWN_TIME: Duration = Duration::from_secs(3600);
 
@@ -30,14 +34,40 @@ struct Cause {
     delay_ms_min: u64,
     /// The leader must be slow in so many observations in a row.
     observations: u32,
+    delays_clients: fn(&Observation) -> bool,
 }
 
 const CAUSES: [Cause; 3] = [
-    Cause { name: "a sync of its log", delay_ms: |speed| speed.log_ms, delay_ms_min: 50, observations: 6 },
-    Cause { name: "a write to its store", delay_ms: |speed| speed.store_ms, delay_ms_min: 1000, observations: 6 },
-    // Round trips are measured only every 4 s, so their reports can be twice as old as those of the other delays.
-    Cause { name: "a round trip to a quorum", delay_ms: |speed| speed.network_ms, delay_ms_min: 50, observations: 10 },
+    Cause {
+        name: "a sync of its log",
+        delay_ms: |speed| speed.log_ms,
+        delay_ms_min: 50,
+        observations: 6,
+        delays_clients: |now| !now.applies_before_sync,
+    },
+    Cause {
+        name: "a write to its store",
+        delay_ms: |speed| speed.store_ms,
+        delay_ms_min: 1000,
+        observations: 6,
+        delays_clients: |now| applier_delay(now).as_secs() > 0,
+    },
+    Cause {
+        name: "a round trip to a quorum",
+        delay_ms: |speed| speed.network_ms,
+        delay_ms_min: 50,
+        // Round trips are measured only every 4 s, so their reports can be twice as old as those of the other delays.
+        observations: 10,
+        delays_clients: |_| true,
+    },
 ];
+
+/// Returns for how long the applier has been busy with one batch. A slow write of the store counts only if the applier
+/// waits for it, or if the operator has turned off `unsynced_bytes`.
+fn applier_delay(now: &Observation) -> Duration {
+    let waits_for_store = now.is_store_full || !now.applies_before_sync;
+    if waits_for_store { now.apply_time.max(now.store_sync_time) } else { now.apply_time }
+}
 
 #[derive(Default)]
 pub(crate) struct SlowLeader {
@@ -71,7 +101,7 @@ impl SlowLeader {
             must_wait |= self.speed.has_handed_over || age < ATTEMPT_PAUSE;
         }
         let commit = std::mem::replace(&mut self.commit, now.commit);
-        let hangs = now.store_sync_time.max(now.apply_time) >= STORE_SYNC_TIME_MAX;
+        let hangs = applier_delay(now) >= STORE_SYNC_TIME_MAX;
         let fast_min = if hangs { 1 } else { quorum(now) };
         if now.leader != now.own_id || must_wait && !hangs {
             self.slow_observations = Default::default();
@@ -84,7 +114,8 @@ impl SlowLeader {
             *count = if own_ms >= cause.delay_ms_min && fast.len() >= fast_min { *count + 1 } else { 0 };
             let able =
                 fast.into_iter().filter(|(member, _)| can_lead(member, commit) && (hangs || !is_damaged(member)));
-            if *count >= cause.observations
+            let observations = if (cause.delays_clients)(now) { cause.observations } else { UNNOTICED_OBSERVATIONS };
+            if *count >= observations
                 && let Some((best, best_ms)) = able.min_by_key(|(member, _)| total_ms(&member.speed))
                 && total_ms(&best.speed) < total_ms(&self.speed)
             {
@@ -191,6 +222,25 @@ mod tests {
         assert_eq!(with_slow_log(|now, _| now.members[2].problems = vec![STORE_DAMAGED.id.to_owned()]), [(6, 2)]);
         assert_eq!(run(9, |now, second| now.apply_time = 1000 * second * MS).0, [(6, 3)]);
         assert_eq!(run(30, |now, _| now.members.iter_mut().for_each(|m| m.round_trip = Some(200 * MS))).0, [(10, 3)]);
+    }
+
+    #[test]
+    fn a_slow_disk_that_nobody_waits_for_moves_the_leadership_after_a_minute() {
+        let hand_overs = |change: fn(&mut Observation, u32)| {
+            let slow = |now: &mut Observation, second| {
+                now.applies_before_sync = true;
+                change(now, second);
+            };
+            run(61, slow).0.first().map(|(second, _)| *second)
+        };
+        assert_eq!(hand_overs(|now, second| now.log_syncs = (second.into(), 300 * second * MS)), Some(60));
+        assert_eq!(hand_overs(|now, second| now.store_sync_time = 1000 * second * MS), Some(60));
+        assert_eq!(hand_overs(|now, second| now.apply_time = 1000 * second * MS), Some(6));
+        let fills_the_memory = |now: &mut Observation, second| {
+            now.store_sync_time = 1000 * second * MS;
+            now.is_store_full = second >= 20;
+        };
+        assert_eq!(hand_overs(fills_the_memory), Some(20));
     }
 
     #[test]

@@ -40,6 +40,7 @@ fn expected_recovery(records: &[WrittenRecord]) -> (u64, Vec<(u64, u64)>, raftpb
 
 struct CrashTest {
     disk: SimDisk,
+    segment_bytes: u64,
     random: StdRng,
     wal: Wal,
     term: u64,
@@ -50,11 +51,12 @@ struct CrashTest {
 }
 
 impl CrashTest {
-    fn new(seed: u64) -> CrashTest {
+    fn new(seed: u64, segment_bytes: u64) -> CrashTest {
         let disk = SimDisk::default();
-        let wal = Wal::create(options(&disk), &metadata(), &[], None).unwrap();
+        let wal = Wal::create(options(&disk, segment_bytes), &metadata(), &[], None).unwrap();
         CrashTest {
             disk,
+            segment_bytes,
             random: StdRng::seed_from_u64(seed),
             wal,
             term: 1,
@@ -136,7 +138,8 @@ impl CrashTest {
             0 => self.disk.kill_process(),
             _ => self.disk.crash(self.random.random()),
         }
-        let (wal, recovered) = Wal::open(options(&self.disk)).expect("the log can be opened after a crash");
+        let (wal, recovered) =
+            Wal::open(options(&self.disk, self.segment_bytes)).expect("the log can be opened after a crash");
         let entries = recovered.entries.iter().map(|entry| (entry.term(), entry.index())).collect();
         let found = (recovered.snapshot.index(), entries, recovered.hard_state);
         // The log must contain all synced records. It may also contain some of the later ones.
@@ -159,22 +162,42 @@ impl CrashTest {
     }
 }
 
-fn options(disk: &SimDisk) -> Options {
-    Options { segment_bytes: 3000, ..small_segments(disk) }
+fn options(disk: &SimDisk, segment_bytes: u64) -> Options {
+    Options { segment_bytes, ..small_segments(disk) }
 }
 
-fn run_random_steps(seed: u64, steps: usize) {
-    let mut test = CrashTest::new(seed);
-    for _ in 0..steps {
-        test.step();
+fn run_random_steps(seeds: u64, segment_bytes: u64) {
+    for seed in 0..seeds {
+        println!("seed {seed}");
+        let mut test = CrashTest::new(seed, segment_bytes);
+        (0..150).for_each(|_| test.step());
     }
 }
 
 #[test]
 fn synced_records_survive_every_crash() {
     // Reference: semantics.md D-23, D-25, H-24, H-25
-    for seed in 0..60 {
-        println!("seed {seed}");
-        run_random_steps(seed, 150);
-    }
+    run_random_steps(60, 3000);
+}
+
+#[test]
+fn synced_records_survive_in_segments_that_have_room_for_zeros() {
+    run_random_steps(20, 5 * PAGE_BYTES);
+}
+
+#[test]
+fn zeros_are_written_only_ahead_of_small_writes_and_need_no_sync() {
+    let disk = SimDisk::default();
+    let mut wal = Wal::create(options(&disk, 4 << 20), &metadata(), &[], None).unwrap();
+    let mut writes_of = |bytes| {
+        let (writes, syncs) = (disk.write_count(), disk.sync_count());
+        wal.append(&[entry(1, wal.last_index() + 1, &vec![1; bytes])], None, true).unwrap();
+        assert_eq!(disk.sync_count(), syncs + 1);
+        disk.write_count() - writes
+    };
+    let step = 1 + ZEROS_STEP_BYTES / PAGE_BYTES;
+    // The last large write passes the end of the zeros.
+    assert_eq!([100_000, 4_000, 4_000, 100_000, 200_000, 4_000].map(&mut writes_of), [1, step, 1, 1, 1, step]);
+    disk.crash(0);
+    assert_eq!(Wal::open(options(&disk, 4 << 20)).unwrap().1.entries.len(), 6);
 }

@@ -321,9 +321,10 @@ fn batch_is_one_write_and_one_sync() {
     let disk = SimDisk::default();
     let mut wal =
         Wal::create(Options { segment_bytes: 1 << 20, ..small_segments(&disk) }, &metadata(), &[], None).unwrap();
-    wal.append(&[entry(1, 1, b"waits")], None, false).unwrap();
+    wal.append(&[entry(1, 1, b"writes zeros")], None, true).unwrap();
+    wal.append(&[entry(1, 2, b"waits")], None, false).unwrap();
     let before = (disk.sync_count(), disk.write_count());
-    let batch: Vec<_> = (2..100).map(|index| entry(1, index, b"data")).collect();
+    let batch: Vec<_> = (3..100).map(|index| entry(1, index, b"data")).collect();
     wal.append(&batch, Some(&state(1, 7, 0)), true).unwrap();
     assert_eq!((disk.sync_count(), disk.write_count()), (before.0 + 1, before.1 + 1));
     let stats = wal.append(&[], Some(&state(1, 7, 0)), true).unwrap();

@@ -113,8 +113,9 @@ fn the_applied_index_survives_without_a_checkpoint_and_never_goes_back() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = filled_store(dir.path());
     for applied_index in [7, 5] {
-        store.commit(WriteBatch { applied_index, ..WriteBatch::default() }).unwrap();
+        store.record_applied(applied_index).unwrap();
     }
+    store.commit(WriteBatch { applied_index: 9, ..WriteBatch::default() }).unwrap();
     drop(store);
     assert_eq!(FjallStorage::open(dir.path(), &small_options()).unwrap().last_applied(), 7);
     File::options().write(true).open(dir.path().join(LAST_APPLIED_FILE)).unwrap().write_all(&[9]).unwrap();

@@ -1,0 +1,151 @@
+//! A cluster whose disks can be slow or frozen, and one measurement with it.
+
+use std::time::Duration;
+
+use actd_client::pb::etcdserverpb::{DefragmentRequest, RangeRequest};
+use common::{Client, Server, calls::get_all, eventually_async};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    Fault, Sick, Writes,
+    harness::{
+        MIB, NO_QUOTA, Options, RawClient,
+        disk::Disk,
+        find_leader, memory_bytes, prepare_members,
+        requests::{PUTS_PER_TXN, key, put_txn},
+        take_peak_memory_bytes,
+    },
+    load::{Load, Seen, open_watch},
+    syncs::SyncDelay,
+};
+
+/// With values of 4 KB, this is about four times the value cache.
+const KEYS: usize = 30_000;
+const FILL_VALUE_BYTES: usize = 4_000;
+
+pub struct Cluster {
+    members: Vec<Server>,
+    delays: Vec<SyncDelay>,
+    /// Empty without root.
+    disks: Vec<Disk>,
+    keys: usize,
+    is_actd: bool,
+}
+
+pub struct Measurement {
+    /// What the client of each running member has seen, and whether the disk of that member was sick.
+    pub clients: Vec<(Seen, bool)>,
+    pub elections: u64,
+    /// The largest growth of the memory of a member.
+    pub growth_mib: f64,
+}
+
+impl Cluster {
+    pub async fn start(options: &Options, server: &str, size: usize) -> Result<Self, String> {
+        let mut members = prepare_members(options, &options.program(server), size, &[NO_QUOTA]);
+        let disks: Vec<_> = members.iter().map_while(|member| Disk::mount(member.dir().join("disk"))).collect();
+        let mut delays = Vec::new();
+        for member in &mut members {
+            member.add_flags(&[format!("--data-dir={}", member.dir().join("disk/data").display())]);
+            delays.push(SyncDelay::spawn(member).map_err(|error| format!("cannot delay syncs: {error}"))?);
+        }
+        members.iter_mut().for_each(Server::wait_until_healthy);
+        let keys = options.number("--keys", PUTS_PER_TXN, KEYS);
+        let channel =
+            tonic::transport::Endpoint::from_shared(members[0].endpoint()).expect("an address").connect_lazy();
+        let mut client = RawClient::new(channel);
+        for first in (0..keys).step_by(PUTS_PER_TXN) {
+            client.send(&put_txn(first..first + PUTS_PER_TXN, FILL_VALUE_BYTES)).await.expect("the puts succeed");
+        }
+        sleep(options.wait_time(Duration::from_secs(5))).await;
+        Ok(Self { members, delays, disks, keys, is_actd: server == "actd" })
+    }
+
+    pub fn can_freeze(&self) -> bool {
+        self.disks.len() == self.members.len()
+    }
+
+    /// Runs the load during the fault, and checks afterwards that no acknowledged write is lost.
+    pub async fn measure(&mut self, writes: Writes, fault: Fault, sick: Sick, duration: Duration) -> Measurement {
+        let leader = find_leader(&self.members, None).await;
+        let [follower, other] = [1, 2].map(|n| (leader.position + n) % self.members.len());
+        let (sick, dead) = match sick {
+            Sick::All => (Vec::from_iter(0..self.members.len()), None),
+            Sick::Leader => (vec![leader.position], None),
+            Sick::Follower => (vec![follower], None),
+            Sick::BothFollowers => (vec![follower, other], None),
+            Sick::FollowerBesideDeadOne => (vec![follower], Some(other)),
+        };
+        let running = Vec::from_iter((0..self.members.len()).filter(|member| Some(*member) != dead));
+        let clients = join_all(running.iter().map(|member| Client::connect(&self.members[*member]))).await;
+        let watches = join_all(clients.iter().map(|client| open_watch(client, self.keys))).await;
+        let mut admin = Client::connect(&self.members[sick[0]]).await;
+        let (lease, revision) = (admin.grant(600).await, admin.set("compact here", "").await);
+        dead.into_iter().for_each(|member| self.members[member].kill());
+        let memory = Vec::from_iter(running.iter().map(|member| &self.members[*member]).map(|member| {
+            take_peak_memory_bytes(member);
+            memory_bytes(member)
+        }));
+
+        sick.iter().for_each(|member| self.begin_fault(*member, fault));
+        let puts_per_second = writes.per_second / self.members.len() as f64;
+        let (keys, value_bytes, start) = (self.keys, writes.value_bytes, Instant::now());
+        let load = Load { keys, value_bytes, puts_per_second, lease, start, duration };
+        let loads = Vec::from_iter(
+            clients.into_iter().zip(watches).map(|(client, watch)| tokio::spawn(load.run(client, watch))),
+        );
+        let maintenance = async {
+            sleep(duration / 4).await;
+            _ = admin.compact(revision, false).await;
+            sleep(duration / 4).await;
+            // This is how a client can ask for a checkpoint. etcd writes its store all the time.
+            if self.is_actd {
+                _ = admin.maintenance.defragment(DefragmentRequest {}).await;
+            }
+        };
+        _ = tokio::join!(timeout(duration, maintenance), sleep(duration));
+        let peaks = running.iter().map(|member| take_peak_memory_bytes(&self.members[*member]));
+        let growth_mib = peaks.zip(memory).map(|(peak, before)| (peak - before) / MIB).fold(0.0, f64::max);
+        sick.iter().for_each(|member| self.end_fault(*member, fault));
+
+        let seen = Vec::from_iter(join_all(loads).await.into_iter().map(|seen| seen.expect("the load does not panic")));
+        if let Some(member) = dead {
+            self.delays[member] = SyncDelay::spawn(&mut self.members[member]).expect("it has worked before");
+        }
+        self.members.iter_mut().for_each(Server::wait_until_healthy);
+        self.check_writes(&seen).await;
+        let elections = find_leader(&self.members, None).await.term - leader.term;
+        Measurement {
+            clients: seen.into_iter().zip(running.iter().map(|member| sick.contains(member))).collect(),
+            elections,
+            growth_mib,
+        }
+    }
+
+    fn begin_fault(&self, member: usize, fault: Fault) {
+        match fault {
+            Fault::Syncs(delay) => self.delays[member].set(delay),
+            Fault::Freeze => self.disks[member].freeze(),
+        }
+    }
+
+    fn end_fault(&self, member: usize, fault: Fault) {
+        match fault {
+            Fault::Syncs(_) => self.delays[member].set(Duration::ZERO),
+            Fault::Freeze => self.disks[member].unfreeze(),
+        }
+    }
+
+    async fn check_writes(&self, seen: &[Seen]) {
+        for member in &self.members {
+            let mut client = Client::connect(member).await;
+            let list = RangeRequest { key: key(0).into(), keys_only: true, ..get_all() };
+            let records =
+                common::calls::records(&eventually_async(async || client.range(list.clone()).await).await.kvs);
+            for (number, revision) in seen.iter().flat_map(|seen| &seen.acknowledged) {
+                assert!(records[*number].mod_revision >= *revision, "the write of revision {revision} is lost");
+            }
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Keeps a slow or stalled disk from delaying clients: a write waits for one sync of a quorum, and a read for none.
+//!
+//! 1. **Requests leave a follower at once.** A proposal or a read request promises nothing about its sender's disk.
+//! 2. **Committed entries are applied at once**, even if this member's own sync of them is not done.
+//! 3. **A leader with a stalled disk keeps leading** while the others commit without it. Handing over would stop its own
+//!    clients, because it cannot store the new term.
+//!
+//! The knob `unsynced_bytes` limits how far the log may be ahead of the disk. With 0, only the first rule is left.
+//!
+//! # Why this is safe
+//!
+//! *The cluster loses nothing.* An entry is committed only when a quorum has synced it. Acknowledgements and votes still wait
+//! for all earlier writes of their sender, a leader counts itself only for what it has synced, and heartbeats carry no commit
+//! index beyond what their receiver has acknowledged. So applying an entry early changes neither elections nor commits, and
+//! every later leader has that entry.
+//!
+//! *This member can always start again.* A start applies its own log to its own store. So nothing else on its disk may refer
+//! to an entry that the log lacks, or has in another version. [`Core::durable_commit`] is the bound for all of these files:
+//!
+//! - An entry is durable if its write is synced, and no write in flight starts at or below its index (`writes`). The index
+//!   alone is no proof: the disk may hold an old leader's entry there. A committed entry is never written again, so the bound
+//!   never goes down.
+//! - The store writer waits for the bound before it writes a checkpoint, and records no higher applied index. The saved index,
+//!   snapshot records and the deletion of segments follow checkpoints.
+//! - A membership change waits until it is durable here, and all later entries wait behind it. So a start never counts
+//!   quorums with members that the log does not know.
+//!
+//! After a crash, a member may have fewer entries than it had applied. It serves no client until it has applied an entry that
+//! it has proposed after its start, and so all earlier ones.
+
+use std::time::{Duration, Instant};
+
+use actd_kit::sim::{self, Bug};
+use raft::eraftpb::{self as rs, MessageType};
+
+use super::{Core, Output};
+use crate::raft::{CommittedEntry, transfer};
+
+/// The default of the knob `unsynced_bytes`. It also limits the queue of the log writer if the knob is 0.
+pub(super) const UNSYNCED_BYTES_DEFAULT: usize = 64 << 20;
+/// With a shorter queue, a member could not catch up quickly.
+const QUEUED_BYTES_MIN: usize = 1 << 20;
+/// A member whose oldest write takes this many election timeouts starts no election, and may step down.
+const STUCK_ELECTION_TIMEOUTS: u64 = 2;
+/// A leader hands over after its disk has stalled for this time, even if nothing waits for it.
+const STALL_TIME_MAX: Duration = Duration::from_secs(60);
+/// Minimum time between two changes of the leader because of a slow disk.
+const HAND_OVER_PAUSE: Duration = Duration::from_secs(60);
+
+pub(super) struct SlowDisk {
+    /// The last committed entry that was queued for the applier, or replaced by a snapshot.
+    queued_index: u64,
+    /// See [`Core::durable_commit`].
+    durable_commit: u64,
+    /// The index up to which raft-rs may treat entries as applied, as soon as they are durable.
+    applied_index: u64,
+    /// The last tick at which `queued_index` had grown, or had reached the end of the log.
+    progress_tick: u64,
+    /// The tick since which this leader has wanted to hand over because of its stalled disk.
+    hand_over_tick: Option<u64>,
+    handed_over_at: Option<Instant>,
+}
+
+impl SlowDisk {
+    /// `applied` is the applied index at the start. The log has all entries up to it.
+    pub(super) fn new(applied: u64) -> Self {
+        Self {
+            queued_index: applied,
+            durable_commit: applied,
+            applied_index: applied,
+            progress_tick: 0,
+            hand_over_tick: None,
+            handed_over_at: None,
+        }
+    }
+
+    pub(super) fn on_snapshot(&mut self, index: u64) {
+        self.queued_index = index;
+    }
+}
+
+impl Core {
+    /// The entries up to this index are committed, and a start would find exactly these entries in the log.
+    pub fn durable_commit(&self) -> u64 {
+        self.slow_disk.durable_commit
+    }
+
+    /// The last entry that is durable here, whether it is committed or not.
+    pub(super) fn durable_index(&self) -> u64 {
+        if sim::has(Bug::DurableByIndexAlone) {
+            return self.writes.durable_index();
+        }
+        // raft-rs also knows of entries that replace others, but were not passed to the log writer yet.
+        self.writes.durable_index().min(self.node.raft.raft_log.persisted)
+    }
+
+    /// Approximate memory use of the writes that are not durable yet.
+    pub(crate) fn unsynced_bytes(&self) -> usize {
+        self.writes.bytes()
+    }
+
+    pub(super) fn queued_bytes_max(&self) -> usize {
+        if self.unsynced_bytes_max == 0 {
+            UNSYNCED_BYTES_DEFAULT
+        } else {
+            self.unsynced_bytes_max.max(QUEUED_BYTES_MIN)
+        }
+    }
+
+    /// Whether the log writer may get another write.
+    pub(crate) fn has_log_room(&self) -> bool {
+        self.unsynced_bytes() < self.queued_bytes_max()
+    }
+
+    pub(super) fn is_vote_durable(&self) -> bool {
+        let stored = &self.node.store().hard_state;
+        (stored.term, stored.vote) == (self.node.raft.term, self.node.raft.vote) && !self.writes.is_vote_in_flight()
+    }
+
+    /// Sends the messages that acknowledge no entries. They wait neither for the log writer nor for a membership change, but
+    /// only for a new term or vote to become durable.
+    pub(super) fn send_without_sync(&mut self, output: &mut Output) {
+        if !self.is_vote_durable() {
+            return;
+        }
+        let needs_no_sync = |message: &mut rs::Message| match message.msg_type {
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => true,
+            MessageType::MsgPropose | MessageType::MsgReadIndex => true,
+            // A leader whose disk stands still asks another member to take over.
+            MessageType::MsgTimeoutNow => true,
+            MessageType::MsgAppendResponse => sim::has(Bug::AckLeavesWithProposals),
+            _ => false,
+        };
+        let messages = self.node.raft.msgs.extract_if(.., needs_no_sync).collect();
+        output.messages.extend(self.outgoing_messages(messages));
+    }
+
+    /// Queues committed entries for the applier, in order and once each. raft-rs returns only durable ones, so its copies are
+    /// ignored. All entries and snapshots must have been passed to the log writer.
+    pub(super) fn queue_committed(&mut self) {
+        let durable_index = self.durable_index();
+        let committed = self.node.raft.raft_log.committed;
+        let may_be_ahead = self.unsynced_bytes() < self.unsynced_bytes_max;
+        let last = if may_be_ahead { committed } else { committed.min(durable_index) };
+        while self.slow_disk.queued_index < last {
+            let entry = self.node.store().entry(self.slow_disk.queued_index + 1);
+            let is_conf_change = entry.entry_type != rs::EntryType::EntryNormal;
+            if entry.index > durable_index {
+                if is_conf_change {
+                    sim::count_branch("a membership change waits for the disk");
+                    break;
+                }
+                sim::count_branch("an entry is applied before it is durable here");
+            }
+            let entry = entry.clone();
+            self.on_committed_term(entry.term);
+            let ticket = self.proposals.take_ticket(&entry);
+            let rs::Entry { index, term, data, .. } = entry;
+            self.dispatch.queue(CommittedEntry { index, term, is_conf_change, data, ticket });
+            self.slow_disk.queued_index = index;
+            self.slow_disk.progress_tick = self.ticks;
+        }
+        self.update_durable_commit();
+    }
+
+    pub(super) fn update_durable_commit(&mut self) {
+        let durable_commit = self.durable_index().min(self.slow_disk.queued_index);
+        self.slow_disk.durable_commit = self.slow_disk.durable_commit.max(durable_commit);
+        self.mark_applied(self.slow_disk.applied_index);
+    }
+
+    /// Tells raft-rs and the log in memory that all entries up to `index` are applied. Those that are not durable follow later,
+    /// because raft-rs would panic.
+    pub(super) fn mark_applied(&mut self, index: u64) {
+        self.slow_disk.applied_index = index;
+        let log = &self.node.raft.raft_log;
+        let index = index.min(self.slow_disk.durable_commit).min(log.persisted);
+        if index > log.applied {
+            self.node.advance_apply_to(index);
+            self.node.mut_store().applied = index;
+        }
+    }
+
+    /// Whether a write of the log has taken an election timeout so far.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.writes.is_disk_stuck(self.ticks, self.options.election_ticks as u64)
+    }
+
+    /// Whether the oldest write has taken so long that this member must not start an election.
+    pub(super) fn is_disk_stuck(&self) -> bool {
+        self.writes.is_disk_stuck(self.ticks, STUCK_ELECTION_TIMEOUTS * self.options.election_ticks as u64)
+    }
+
+    /// Called at each tick. Lets a leader hand over if its disk is a problem for the cluster, and step down if that fails.
+    pub(super) fn check_disk_of_leader(&mut self, now: Instant) {
+        if self.slow_disk.queued_index == self.node.raft.raft_log.last_index() {
+            self.slow_disk.progress_tick = self.ticks;
+        }
+        let must_leave = self.is_leader() && self.is_disk_stalled() && !self.may_lead_without_disk();
+        self.slow_disk.hand_over_tick = must_leave.then(|| self.slow_disk.hand_over_tick.unwrap_or(self.ticks));
+        if must_leave || self.is_leader() && self.is_far_behind_quorum() {
+            self.hand_over_from_slow_disk(now);
+        }
+        let election_ticks = self.options.election_ticks as u64;
+        let has_failed = self.slow_disk.hand_over_tick.is_some_and(|since| self.ticks - since >= election_ticks);
+        if has_failed && self.is_disk_stuck() && !super::membership::is_sole_voter(&self.node.raft) {
+            tracing::error!("stepping down as leader: writes to the write-ahead log do not complete; check its disk");
+            let term = self.node.raft.term;
+            self.node.raft.become_follower(term, raft::INVALID_ID);
+        }
+    }
+
+    fn may_lead_without_disk(&self) -> bool {
+        let election_ticks = self.options.election_ticks as u64;
+        let stall_ticks_max = STALL_TIME_MAX.div_duration_f64(self.options.election_timeout) * election_ticks as f64;
+        // A commit that needs this disk, or a membership change.
+        let has_waiting_entry = self.ticks - self.slow_disk.progress_tick >= election_ticks;
+        self.unsynced_bytes_max > 0
+            && !has_waiting_entry
+            && !self.dispatch.is_applier_stuck(self.ticks, election_ticks)
+            && !self.is_far_behind_quorum()
+            && !self.writes.is_disk_stuck(self.ticks, stall_ticks_max as u64)
+    }
+
+    /// Whether entries that the others have committed use half of the limit. The rest is for the time of the hand-over.
+    fn is_far_behind_quorum(&self) -> bool {
+        let half = self.queued_bytes_max() / 2;
+        self.unsynced_bytes_max > 0
+            && self.unsynced_bytes() >= half
+            && self.writes.bytes_up_to(self.node.raft.raft_log.committed) >= half
+    }
+
+    /// The successor must have stored an entry that this member is still writing. That proves that the successor's disk works,
+    /// even on shared storage.
+    fn hand_over_from_slow_disk(&mut self, now: Instant) {
+        let has_handed_over = self.slow_disk.handed_over_at.is_some_and(|time| now < time + HAND_OVER_PAUSE);
+        let Some(index) = self.writes.oldest_index_in_flight().filter(|_| !has_handed_over) else {
+            return;
+        };
+        if let Some((to, _)) = transfer::best_successor(&self.node.raft).filter(|(_, matched)| *matched >= index) {
+            tracing::warn!(
+                to = format!("{to:x}"),
+                "handing over the leadership, because this member's disk stands still"
+            );
+            self.slow_disk.handed_over_at = Some(now);
+            self.node.transfer_leader(to);
+        }
+    }
+}
