@@ -127,12 +127,14 @@ impl Leases {
     /// Lists all leases. On the leader, the lease that expires next is the first. The caller needs permission to read
     /// the keys of all leases.
     pub async fn lease_leases(&self, caller: &Caller, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
-        let user = self.replica.user(caller).await?;
+        self.replica.reject_invalid_token(caller)?;
         let (answer, ids_by_expiry) = oneshot::channel();
         let ids_by_expiry = match self.actor.try_send(LeaseMessage::List { answer }) {
             Ok(()) => ids_by_expiry.await.unwrap_or_default(),
             Err(_) => Vec::new(),
         };
+        // Only now, because authentication may have been enabled meanwhile. Before that, every caller was anonymous.
+        let user = self.replica.user(caller).await?;
         let view = self.replica.view.load_full();
         view.auth.access(&user, &view.leases).check_lease_list()?;
         let ids = if ids_by_expiry.is_empty() { view.leases.ids().collect() } else { ids_by_expiry };

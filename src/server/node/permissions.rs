@@ -163,6 +163,34 @@ mod tests {
     use super::*;
     use crate::node::test_support::test_node;
 
+    /// Enables authentication, with the user root.
+    fn enable_authentication(replica: &Replica) {
+        let view = View::clone(&replica.view.load());
+        let mut auth = view.auth.clone();
+        let add = AuthUserAddRequest { name: ROOT.into(), ..Default::default() };
+        let grant = AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
+        let batch = &mut WriteBatch::default();
+        auth.add_user(&add, 1, batch).unwrap();
+        auth.grant_role(&grant, batch).unwrap();
+        auth.enable(batch).unwrap();
+        replica.view.publish(Arc::new(View { auth, applied_index: 9, ..view }));
+    }
+
+    #[tokio::test]
+    async fn a_certificate_counts_if_authentication_is_enabled_while_leases_are_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _) = test_node(dir.path());
+        let (expirer, inbox) = actd_store::lease::actor::inbox();
+        let leases = crate::node::lease::Leases::new(node.replica.clone(), expirer);
+        let mut caller = Caller::client(1);
+        caller.certificate_name = Some(ROOT.into());
+        let mut list = std::pin::pin!(leases.lease_leases(&caller, Default::default()));
+        assert!(futures_util::FutureExt::now_or_never(&mut list).is_none());
+        enable_authentication(&node.replica);
+        drop(inbox.try_recv());
+        assert_eq!(list.await.map(drop), Ok(()));
+    }
+
     // Reference: semantics.md
     #[tokio::test]
     async fn a_token_takes_precedence_over_a_certificate() {
@@ -180,15 +208,7 @@ mod tests {
             "auth is disabled"
         );
 
-        let view = View::clone(&node.replica.view.load());
-        let mut auth = view.auth.clone();
-        let add = AuthUserAddRequest { name: ROOT.into(), ..Default::default() };
-        let grant = AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
-        let batch = &mut WriteBatch::default();
-        auth.add_user(&add, 1, batch).unwrap();
-        auth.grant_role(&grant, batch).unwrap();
-        auth.enable(batch).unwrap();
-        node.replica.view.publish(Arc::new(View { auth, applied_index: 9, ..view }));
+        enable_authentication(&node.replica);
         let issued = TokenChange::Issued { token: "abc.7".into(), user: "alice".into() };
         node.replica.logins.tokens.update(&[issued], Instant::now());
         let named = |name: &str| User::Named { name: name.into(), revision: None };
