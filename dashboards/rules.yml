@@ -184,8 +184,8 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook_url: config/manual/runbook.md#actdwrongaddress
-          summary: "{{ $labels.instance }}: A member is not the process at its peer URL"
-          description: "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
+          summary: "{{ $labels.instance }}: Another process answers at the peer URL of a member"
+          description: "If one of the two runs on a copy of the data directory of the other, acknowledged writes can be lost. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory."
       - alert: actdCorruptAlarm
         expr: actd_problem{problem="corrupt"} == 1
         for: 1m
@@ -298,6 +298,14 @@ groups:
           runbook_url: config/manual/runbook.md#etcdmembersdown
           summary: "{{ $labels.job }}: Not all members are connected"
           description: "Clients notice nothing while more than half of the members are connected. Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first."
+      - alert: actdUrlUnreachable
+        expr: actd_problem{problem="url_unreachable"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdurlunreachable
+          summary: "{{ $labels.instance }}: A member runs, but nothing answers at its peer URL"
+          description: "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. Check the firewall before its peer port. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it."
       - alert: actdVoterMissing
         expr: actd_problem{problem="voter_missing"} == 1
         for: 5m

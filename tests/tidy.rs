@@ -91,13 +91,11 @@ const LOCKS: &[Exception] = &[
     ("store/storage/pieces.rs", 2, "refuses a second thread that writes files; nobody waits for this lock"),
     ("store/auth/login.rs", 3, "counts the waiting passwords by source and user, so that a login can be refused at once"),
     ("control/accounts/owners.rs", 1, "a new connection or token must get its owner at once"),
-    // The tasks of the peer actors and of the peer port.
+    // Calls to other members, snapshots and the peer port.
     ("replica/peer/client.rs", 3, "calls from all threads share the idle connections to each URL"),
     ("replica/peer/listener.rs", 2, "hyper and the body of a stream take turns to read from one connection"),
-    ("replica/peer/metrics.rs", 8, "tasks note a member's latency, report and process id for other actors; the table of these members"),
     ("replica/peer/post.rs", 2, "all attempts to send one snapshot share the chunks that may have to be sent again"),
-    ("replica/peer/status.rs", 2, "the tasks of a peer share its URLs, and move on to the next one after a failure"),
-    ("replica/peer/transport.rs", 6, "one change of the peers at a time; the time of the last fetch of lists; the snapshot that can be resumed"),
+    ("replica/peer/transport.rs", 2, "the requests of one snapshot find its reception, which outlives a connection that breaks"),
     ("replica/peer/wire.rs", 1, "all connections share the limits on log lines about refusals"),
     // The server.
     ("server/api/long_response.rs", 2, "a body travels in the extensions of a response, which must be `Clone` and `Sync`"),
@@ -142,12 +140,10 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("replica/snapshot/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
     ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's inbox"),
     // Connections to other members.
-    ("replica/peer/actor.rs", 4, "the peer actor's tasks: four post, two read streams, one probes, and one sends each snapshot"),
     ("replica/peer/dial.rs", 2, "moves slow work away from raft's thread; hyper needs a task for each connection"),
     ("replica/peer/listener.rs", 2, "a task for each peer port, and for each connection to it"),
+    ("replica/peer/peers.rs", 2, "starts the actor `peers`, and a peer actor when a member is added"),
     ("replica/peer/resume.rs", 1, "the reception of a snapshot outlives a connection that breaks"),
-    ("replica/peer/transport.rs", 1, "starts a peer actor when a member is added"),
-    ("replica/peer/unlisted.rs", 1, "fetches the member lists of others, after the request of an unknown sender was refused"),
     ("replica/peer/without_data.rs", 2, "serves the peer port and its connections before the member has actors"),
     // Connections of clients, and the requests on them.
     ("server/lifecycle/ports.rs", 1, "a task accepts the connections of each port"),

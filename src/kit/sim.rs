@@ -197,6 +197,14 @@ pub enum Bug {
     AckLeavesWithProposals,
     /// An entry counts as durable if the disk has any entry at its index, even one that is being replaced.
     DurableByIndexAlone,
+    /// The process id of a member is kept after its stream has ended, so its next process counts as a copy.
+    ProcessIdOutlivesStream,
+    /// A member whose port refuses connections counts as crashed, although its own connections are open.
+    RefusalAloneIsCrash,
+    /// Raft does not learn that the transfer of a snapshot has failed.
+    FailedTransferIsNotReported,
+    /// A leader that has lost a link believes a report from before the loss.
+    HandOverOnOldReport,
 }
 
 static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();

@@ -15,6 +15,7 @@ mod first_start;
 mod history;
 mod kubernetes;
 mod leases;
+mod links;
 mod load;
 mod members;
 mod membership;

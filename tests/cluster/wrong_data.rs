@@ -20,11 +20,12 @@ fn copy_dir(from: &Path, to: &Path) {
 }
 
 fn reports(member: &Member, problem: &str) -> bool {
-    let line = format!(r#"actd_problem{{problem="{problem}",severity="critical"}} 1"#);
+    let severity = if problem == "url_unreachable" { "warning" } else { "critical" };
+    let line = format!(r#"actd_problem{{problem="{problem}",severity="{severity}"}} 1"#);
     common::http_get(member.client_port, "/metrics").is_some_and(|metrics| metrics.contains(&line))
 }
 
-/// Waits until the member reports this critical problem, or until it no longer does.
+/// Waits until the member reports this problem, or until it no longer does.
 async fn wait_for_problem(member: &Member, problem: &str, exists: bool) {
     let error = format!("{}: expected {problem} to be {exists}", member.name);
     eventually_async(async || (reports(member, problem) == exists).then_some(()).ok_or(&error)).await;
@@ -106,10 +107,10 @@ fn a_copy_that_starts_while_the_original_is_down_is_reported() {
         site.members[copy].start();
         site.write(copy, 3).await;
         for i in [copy, 0, 1] {
-            wait_for_problem(&site.members[i], "wrong_address", true).await;
+            wait_for_problem(&site.members[i], "url_unreachable", true).await;
         }
-        let details = format!("not the process at its peer URL: m3 is not at {}", site.members[original].peer_url());
-        assert!(site.wait_for_doctor(0, &details).await.starts_with("critical"));
+        let details = format!("nothing answers at its peer URL: m3 is not at {}", site.members[original].peer_url());
+        assert!(site.wait_for_doctor(0, &details).await.starts_with("warning"));
 
         site.members[original].start();
         assert_eq!(site.members[original].wait_until_ended().await, Some(2));
@@ -118,7 +119,7 @@ fn a_copy_that_starts_while_the_original_is_down_is_reported() {
         let urls = format!("--peer-urls={}", site.members[copy].peer_url());
         eventually_async(async || site.actdctl(0, &["member", "update", &format!("{id:x}"), &urls], "")).await;
         for i in [copy, 0, 1] {
-            wait_for_problem(&site.members[i], "wrong_address", false).await;
+            wait_for_problem(&site.members[i], "url_unreachable", false).await;
         }
         assert_eq!(site.check().await, [0, 1, copy]);
     });

@@ -110,8 +110,6 @@ impl World {
 
     fn check_every_voter_serves(&mut self) {
         let voters = self.serving_voters();
-        let disturbed_until =
-            voters.iter().map(|voter| self.machines[*voter].disturbed_until).max().unwrap_or_default();
         self.run_client(async move {
             for (machine, next) in voters.iter().copied().zip(voters.iter().copied().cycle().skip(1)) {
                 let id = clients().leases.new_id();
@@ -129,7 +127,8 @@ impl World {
                 );
                 must_write(next, LeaseRevokeRequest { id }).await;
                 // A slow turn of the log writer can outlast its fault. Only the health check notices that.
-                sleep(disturbed_until.saturating_sub(now())).await;
+                let delayed_until = delays().log_delayed_until;
+                sleep(delayed_until.saturating_sub(now())).await;
                 let health = request(machine, "GET /health", "").await;
                 assert_eq!(
                     health.as_ref().map(|(status, _)| *status),

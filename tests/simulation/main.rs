@@ -13,6 +13,7 @@ mod ending;
 mod faults;
 mod history;
 mod leases;
+mod links;
 mod locks;
 mod log;
 mod machine;
@@ -165,6 +166,7 @@ fn run_and_exit(seed: u64, dir: PathBuf) {
     let mix = if is_short_fault { Mix::plain(Focus::Balanced) } else { Mix::draw(focus, rng).with_extreme_knobs(rng) };
     let mut world = World::new(seed, mix, dir);
     let result = catch_unwind(AssertUnwindSafe(|| match (seed, focus.action()) {
+        (links::FIRST_SEED.., _) => world.run_broken_link(seed),
         (short_faults::FIRST_SEED.., _) => world.run_short_fault(seed),
         _ if is_short_fault => world.run_lease_beside_faults(seed),
         (_, Some(action)) => world.run_with_operator(action),
@@ -242,6 +244,18 @@ fn writes_go_on_soon_after_a_fault_of_any_length() {
 }
 
 #[test]
+fn a_cluster_works_around_one_broken_link() {
+    // In a short run, only one link is cut.
+    let count = if is_full_run() { setting("SIM_SEEDS").unwrap_or(5 * links::SEED_COUNT) } else { 1 };
+    let mut failures = Vec::new();
+    run_seeds((0..count).map(|n| links::FIRST_SEED + n), None, |report| {
+        failures.extend(report.failure().map(|failure| format!("seed {}: {failure}", report.seed)));
+        true
+    });
+    assert!(failures.is_empty(), "{} of {count} seeds have failed: {failures:#?}", failures.len());
+}
+
+#[test]
 fn short_faults_do_not_keep_a_lease_alive() {
     let seeds = [short_faults::LEASE_BESIDE_RESETS, short_faults::LEASE_BESIDE_PAUSES];
     // The second one simulates more than an hour.
@@ -274,7 +288,8 @@ fn every_simulated_bug_is_found() {
     for &(bug, focus, symptoms) in BUGS.iter().filter(|(bug, ..)| wanted.is_none_or(|wanted| wanted == *bug)) {
         let (mut found, mut runs) = (None, 0);
         // The other seeds would only cost time.
-        let seeds = (setting("SIM_FIRST").unwrap_or(0)..).filter(|seed| Focus::of(*seed) == focus);
+        let first = if focus == Focus::Links { links::FIRST_SEED } else { setting("SIM_FIRST").unwrap_or(0) };
+        let seeds = (first..).filter(|seed| Focus::of(*seed) == focus);
         run_seeds(seeds.take(setting("SIM_SEEDS").unwrap_or(300) as usize), Some(bug), |report| {
             runs += 1;
             match report.failure() {

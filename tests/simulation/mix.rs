@@ -46,6 +46,8 @@ pub enum Focus {
     Resets,
     /// Standbys that replace voters.
     Standbys,
+    /// The cases of `links`, which have seeds of their own.
+    Links,
 }
 
 impl Focus {
@@ -56,6 +58,9 @@ impl Focus {
             Balanced, Reads, Snapshots, Leases, Learners, Compaction, Watches, Users, Disks, Balanced, Failover,
             Resets, Standbys,
         ];
+        if seed >= crate::links::FIRST_SEED {
+            return Links;
+        }
         let number = seed as usize / 2;
         if seed.is_multiple_of(2) { Operator(ACTIONS[number % ACTIONS.len()].0) } else { OTHERS[number % OTHERS.len()] }
     }
@@ -357,6 +362,7 @@ impl Mix {
                 self.fault_interval_max = ms(1000);
                 &[Resets, Resets, Transfer, Freeze, CutLink]
             }
+            Focus::Links => unreachable!("these seeds have no random faults"),
             Focus::Standbys => {
                 (self.voters, self.fault_length_max, self.think_time) = (one_of(rng, &[3, 3, 5]), ms(7000), ms(500));
                 (self.delays, self.clock_drift_permille) = (Delays::default(), 0);

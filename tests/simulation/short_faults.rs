@@ -120,7 +120,7 @@ impl World {
     }
 
     /// Also waits until the members have measured their delays.
-    fn start_healthy(&mut self, size: usize, round_trip: Duration) {
+    pub fn start_healthy(&mut self, size: usize, round_trip: Duration) {
         self.flags.insert("initial-cluster", list_members(0..size));
         self.history.allowed_clusters = 1;
         for number in 0..size {
@@ -136,9 +136,13 @@ impl World {
         network().delay = round_trip / 2;
     }
 
-    fn leader_and_term(&self) -> (usize, u64) {
-        let states = self.machines.iter().map(|machine| machine.node().unwrap().replica.raft_status().read());
-        let leaders = states.enumerate().filter(|(_, state)| state.is_leader);
+    pub fn leader_and_term(&self) -> (usize, u64) {
+        let states = self
+            .machines
+            .iter()
+            .enumerate()
+            .filter_map(|(number, machine)| Some((number, machine.node()?.replica.raft_status().read())));
+        let leaders = states.filter(|(_, state)| state.is_leader);
         leaders.map(|(machine, state)| (machine, state.term)).max_by_key(|(_, term)| *term).expect("a leader")
     }
 

@@ -52,6 +52,9 @@ pub struct MemberConnection {
     pub connected: bool,
     /// Number of log entries that the member has not received yet. Only the leader knows it.
     pub lag_entries: Option<u64>,
+    /// The member's links to the others, from its last report. `None` if they are unknown: the member does not answer, or runs
+    /// etcd or release 0.1.0.
+    pub links: Option<Vec<super::links::Link>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

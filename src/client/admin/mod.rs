@@ -5,6 +5,7 @@
 pub mod incidents;
 pub mod keys;
 pub mod limits;
+pub mod links;
 pub mod load;
 pub mod problems;
 

@@ -133,8 +133,8 @@ problems! {
         "Their data differs, so answers depend on the member that a client asks.",
         "Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members.";
     WRONG_ADDRESS, Critical, "wrong_address", "actdWrongAddress",
-        "A member is not the process at its peer URL",
-        "If it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost.",
+        "Another process answers at the peer URL of a member",
+        "If one of the two runs on a copy of the data directory of the other, acknowledged writes can be lost.",
         "If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory.";
     CORRUPT, Critical, "corrupt", "actdCorruptAlarm",
         "The data of the members differs (alarm CORRUPT)",
@@ -192,6 +192,10 @@ problems! {
         "Not all members are connected",
         "Clients notice nothing while more than half of the members are connected.",
         "Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first.";
+    URL_UNREACHABLE, Warning, "url_unreachable", "actdUrlUnreachable",
+        "A member runs, but nothing answers at its peer URL",
+        "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost.",
+        "Check the firewall before its peer port. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it.";
     VOTER_MISSING, Warning, "voter_missing", "actdVoterMissing",
         "The cluster has fewer voters than it should have",
         "Clients notice nothing, but the cluster survives fewer failures.",

@@ -1,7 +1,7 @@
 //! The actor `accounts`: who sends requests, what they may send, and what they have done.
 //!
 //! It owns the [`limits`] and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
-//! It also frees expired tokens. No request for keys waits for it. Requests share the handle [`Accounts`] with it:
+//! It also finds expired tokens, which the applier then removes. No request for keys waits for it. Requests share the handle [`Accounts`] with it:
 //!
 //! | a request | how |
 //! |---|---|

@@ -24,7 +24,7 @@ use actd_store::{
 };
 use tokio::sync::SetOnce;
 
-use super::{Control, Effect, Message, ReleaseCheck, V2Admission, identity::Survey};
+use super::{Control, Effect, Message, ReleaseCheck, identity::Survey};
 use crate::monitor::Found;
 
 /// The calls within an effect have shorter timeouts of their own, unless the election timeout is very long.
@@ -77,8 +77,8 @@ pub struct Wiring {
     pub view: ViewCell,
     pub raft_status: Arc<raft::Status>,
     pub connections: Arc<dyn MemberConnections>,
+    /// Only this actor changes it.
     pub identity: IdentityCell,
-    pub v2_admission: Arc<V2Admission>,
     pub is_leaving: Arc<AtomicBool>,
     /// Set by the applier or the transport when they learn that this member was removed, and by this actor.
     pub removed: Arc<SetOnce<()>>,
@@ -102,6 +102,8 @@ pub struct Core {
     pub(super) is_asking_stranger: bool,
     /// The details of the problem `too_few_pods`.
     pub(super) missing_pods: Option<String>,
+    /// New members that support v2 keys.
+    pub(super) admitted_members: BTreeSet<u64>,
     /// New members that do not support v2 keys. Each is logged once.
     pub(super) refused_members: BTreeSet<u64>,
     pub(super) repair: Repair,
@@ -124,6 +126,7 @@ impl Core {
             survey: Survey::default(),
             is_asking_stranger: false,
             missing_pods: None,
+            admitted_members: BTreeSet::new(),
             refused_members: BTreeSet::new(),
             repair,
             pending_change: None,
@@ -284,6 +287,7 @@ impl Actor for Core {
                 self.end_downgrade_check(Ok(()), turn);
             }
             Control::Joined => {}
+            Control::FirstRequest(id) => self.on_first_request(id, turn),
         }
         Flow::Continue
     }

@@ -166,10 +166,17 @@ impl Core {
         self.save_identity(&unknown, chosen, turn);
     }
 
+    pub(super) fn on_first_request(&self, request_id: u64, turn: &mut Turn<Self>) {
+        let own = self.wiring.identity.load_full();
+        self.save_identity(&own, own.after_first_request(request_id), turn);
+    }
+
+    /// Replaces the identity, unless it is no longer `old`. This happens once in a member's life.
     fn save_identity(&self, old: &Identity, found: Option<Identity>, turn: &mut Turn<Self>) {
-        match found {
-            Some(new) => turn.run(Effect::SaveIdentity { old: old.clone(), new }, NO_TIMEOUT, Message::IdentitySaved),
-            None => self.find_identity_later(turn),
-        }
+        let Some(new) = found.filter(|_| **self.wiring.identity.load() == *old) else {
+            return self.find_identity_later(turn);
+        };
+        self.wiring.identity.store(new.clone().into());
+        turn.run(Effect::SaveIdentity(new), NO_TIMEOUT, Message::IdentitySaved);
     }
 }

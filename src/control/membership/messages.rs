@@ -12,6 +12,8 @@ use actd_store::cluster::{
 pub enum Control {
     /// This member has published its name and client URLs.
     Joined,
+    /// The applier has applied the first request of the cluster, which has this id.
+    FirstRequest(u64),
     Stop,
 }
 
@@ -130,11 +132,7 @@ pub enum Effect {
     AskForReports,
     /// Reads the member list linearizably.
     ReadMembers,
-    /// Replaces the identity by `new` and saves it, unless it is no longer `old`.
-    SaveIdentity {
-        old: Identity,
-        new: Identity,
-    },
+    SaveIdentity(Identity),
     /// Accepts the request of `actdctl recover`, if there is one for a log that ends here.
     AcceptRecoveryRequest {
         last_index: u64,

@@ -17,7 +17,7 @@
 //! actors yet (`lifecycle::auto_join`). In a final state, `server` ends the process or starts it again.
 //!
 //! **Messages.** The inbox gets the contacts with other clusters from the transport. If it is full, they are dropped, and the
-//! other side calls again. All other messages come from the actor's own timers and [effects](Effect).
+//! other side calls again. The applier sends the first request of the cluster. All other messages come from the actor's own timers and [effects](Effect).
 //!
 //! **Failures.** A job repeats a step that has failed. A panic ends the process.
 //!
@@ -57,7 +57,7 @@ mod voters;
 
 use actd_kit::actor::{Inbox, Sender};
 pub use messages::{Control, Effect, Failure, Message, ReleaseCheck};
-pub use v2::V2Admission;
+pub use v2::must_show_v2_support;
 
 pub use self::core::{Core, Settings, State, Wiring};
 

@@ -25,9 +25,15 @@ use actd_store::{
 use super::*;
 
 /// All other members are connected, know no identity, and are standbys if they are learners.
-struct Connected;
+struct Connected {
+    admitted: flume::Sender<u64>,
+}
 
 impl MemberConnections for Connected {
+    fn admit(&self, id: u64) {
+        self.admitted.send(id).unwrap();
+    }
+
     fn connected_since(&self, _: u64) -> Option<Instant> {
         Some(Instant::now())
     }
@@ -45,23 +51,19 @@ fn member(id: u64, is_learner: bool) -> Member {
 /// Member 1 of a cluster with the voters 2 and 3. It has applied an entry of term 2, and knows no leader.
 struct Fixture {
     core: Core,
-    /// The ids of each list of members that was passed to the transport.
-    connected: flume::Receiver<Vec<u64>>,
+    /// The members that the transport was told to connect.
+    admitted: flume::Receiver<u64>,
 }
 
 impl Fixture {
     fn new(is_learner: bool) -> Self {
         let view = ViewCell::new(View { applied_index: 10, applied_term: 2, ..View::empty() });
-        let (connected_tx, connected) = flume::unbounded();
-        let v2_admission = V2Admission::new(view.clone(), 1, move |members| {
-            connected_tx.send(members.iter().map(|member| member.id).collect()).unwrap();
-        });
+        let (admitted_tx, admitted) = flume::unbounded();
         let wiring = Wiring {
             view,
             raft_status: Arc::default(),
-            connections: Arc::new(Connected),
+            connections: Arc::new(Connected { admitted: admitted_tx }),
             identity: Arc::default(),
-            v2_admission: Arc::new(v2_admission),
             is_leaving: Arc::default(),
             removed: Arc::default(),
             final_state: Arc::default(),
@@ -70,7 +72,7 @@ impl Fixture {
         };
         let settings = Settings { member_id: 1, joins_by_itself: true, spare_identity: 77, ..Settings::default() };
         let core = Core::new(settings, Repair::new(100, 10, 5_000), wiring, Instant::now());
-        let fixture = Self { core, connected };
+        let fixture = Self { core, admitted };
         for member in [member(2, false), member(3, false), member(1, is_learner)] {
             fixture.apply(Change::Add(member));
         }
@@ -220,11 +222,11 @@ fn a_leader_chooses_an_identity_only_after_all_reports_and_a_read_in_the_same_te
         let mut f = Fixture::new(false);
         f.elect(1, 2);
         assert!(matches!(f.send(Message::FindIdentity)[..], [Effect::AskForReports]));
-        let reports: BTreeMap<_, _> = reporters.iter().map(|id| (*id, Connected.report(*id))).collect();
+        let reports: BTreeMap<_, _> = reporters.iter().map(|id| (*id, f.core.wiring.connections.report(*id))).collect();
         assert!(matches!(f.send(Message::Reports(reports))[..], [Effect::ReadMembers]));
         f.elect(1, term_now);
         let effects = f.send(Message::MembersRead(Some(f.members())));
-        assert_eq!(matches!(&effects[..], [Effect::SaveIdentity { new, .. }] if new.random == 77), is_chosen);
+        assert_eq!(matches!(&effects[..], [Effect::SaveIdentity(new)] if new.random == 77), is_chosen);
     }
 }
 
@@ -285,28 +287,8 @@ fn with_v2_keys_a_new_member_is_connected_when_it_supports_them() {
     f.change_view(|view, batch| _ = Arc::make_mut(&mut view.v2).apply(&put, batch).unwrap());
     assert!(matches!(&f.send(Message::CheckV2Support)[..], [Effect::AskForV2Support(asked)] if asked.len() == 1));
     f.send(Message::V2Support(vec![(4, false)]));
-    f.core.wiring.v2_admission.set_members(&f.members());
+    assert!(f.admitted.is_empty());
     f.send(Message::V2Support(vec![(4, true)]));
-    assert_eq!(f.connected.drain().collect::<Vec<_>>(), [vec![1, 2, 3], vec![1, 2, 3, 4]]);
-}
-
-/// The applier and this actor both pass lists of members to the transport, on different threads.
-#[test]
-fn the_admission_of_a_member_does_not_undo_a_membership_change() {
-    let mut f = Fixture::new(false);
-    let old_members = f.members();
-    f.apply(Change::Add(member(4, false)));
-    let (applier_tx, applier) = flume::unbounded::<(Arc<V2Admission>, Members)>();
-    let (connected_tx, connected) = flume::unbounded::<Vec<u64>>();
-    let view = ViewCell::new(View { members: old_members.clone(), ..View::empty() });
-    let admission = Arc::new(V2Admission::new(view, 1, move |members| {
-        // The applier's list overtakes the one that is on its way to the transport.
-        applier.try_iter().for_each(|(admission, members)| admission.set_members(&members));
-        connected_tx.send(members.iter().map(|member| member.id).collect()).unwrap();
-    }));
-    admission.set_members(&old_members);
-    applier_tx.send((admission.clone(), f.members())).unwrap();
-    f.core.wiring.v2_admission = admission;
-    f.send(Message::V2Support(vec![(3, true)]));
-    assert_eq!(connected.drain().last(), Some(vec![1, 2, 3, 4]));
+    assert_eq!(f.admitted.drain().collect::<Vec<_>>(), [4]);
+    assert!(f.send(Message::CheckV2Support).is_empty());
 }

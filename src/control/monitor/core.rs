@@ -14,11 +14,15 @@ use actd_store::{
 };
 
 use super::{
-    Control, Effect, Handle, Health, Message, Period, Timer,
+    Control, Effect, Found, Handle, Health, Message, Period, Timer,
     incidents::{self, Log},
     load::{SAMPLE_INTERVAL, Sample},
     main_writer::{MainWriter, Store},
-    problems::{Detector, DiskObservation, Observation, log_changes, silence::Silences},
+    problems::{
+        Detector, DiskObservation, Observation, log_changes,
+        silence::Silences,
+        successor::{self, HandOver},
+    },
 };
 use crate::monitor::{history::History, periods, periods::Recorder};
 
@@ -64,6 +68,10 @@ pub struct Monitor {
     others_have_space: bool,
     /// Whether the store waits for room for a large checkpoint. The disk then counts as full, even if its reserve is free.
     is_store_overflowing: bool,
+    is_raising_alarm: bool,
+    membership_problems: Found,
+    /// What raft was last told in [`raft::Control::AvoidSuccessors`].
+    poor_successors: Vec<u64>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -84,7 +92,6 @@ impl Actor for Monitor {
             on_timer(timer, &self.recorder, turn);
         }
         await_period_end(turn);
-        self.await_exceeded_quota(turn);
         self.save_incidents(turn);
     }
 
@@ -92,6 +99,8 @@ impl Actor for Monitor {
         match message {
             Message::Timer(timer) => on_timer(timer, &self.recorder, turn),
             Message::QuotaExceeded => self.on_exceeded_quota(turn),
+            Message::Event(event) => self.incidents.on_event(event, unix_ms(turn)),
+            Message::MembershipProblems(found) => self.membership_problems = found,
             Message::RaftInspected(inspection) => {
                 self.health.load.inspection = inspection;
                 turn.run(Effect::SampleLoad, SHORT_TIMEOUT, Message::LoadSampled(None));
@@ -125,7 +134,7 @@ impl Actor for Monitor {
                 if let Err(e) = result {
                     tracing::warn!("cannot raise the NOSPACE alarm: {e}; retrying when the next write is refused");
                 }
-                self.await_exceeded_quota(turn);
+                self.is_raising_alarm = false;
             }
             Message::DeletionLocated(_, None) | Message::NoResult => {}
         }
@@ -198,6 +207,9 @@ impl Monitor {
             certificates: Vec::new(),
             others_have_space: true,
             is_store_overflowing: false,
+            is_raising_alarm: false,
+            membership_problems: Found::new(),
+            poor_successors: Vec::new(),
         };
         monitor.protect_disks(disks);
         monitor
@@ -231,13 +243,7 @@ impl Monitor {
     fn search_problems(&mut self, observed: Observation, turn: &mut Turn<Self>) {
         let mut now = self.complete(observed, turn);
         self.silences.measure(&mut now);
-        if let Some(to) = self.detector.slow_leader.update(&now) {
-            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::SlowLeader });
-        }
-        if let Some(to) = self.detector.damaged_leader.update(&now) {
-            // The causes are part of the format of incidents, so this one has no name. The damage is an incident itself.
-            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Transfer });
-        }
+        self.hand_over_if_due(&now);
         let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
         let is_slow = self.detector.is_slow(&now);
         let before = self.update(|health| {
@@ -248,15 +254,21 @@ impl Monitor {
         });
         self.others_have_space = now.others_have_space();
         self.is_store_overflowing = now.store_overflow_bytes.is_some();
-        if now.is_disk_full
-            && self.wiring.raft_status.read().is_leader
-            && let Some((to, false)) = now.successor
-        {
-            tracing::info!(to = format!("{to:x}"), "transferring leadership, because the disk is almost full");
-            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::DiskFull });
-        }
         log_changes(&before, &self.health.problems);
         self.record_incidents(&now, turn);
+    }
+
+    fn hand_over_if_due(&mut self, now: &Observation) {
+        let needed = self.detector.unfit_leader.update(now);
+        let wanted = self.detector.slow_leader.update(now);
+        if let Some(HandOver { to, cause }) = needed.or(wanted) {
+            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause });
+        }
+        let poor_successors = successor::poor_successors(now);
+        if poor_successors != self.poor_successors {
+            self.wiring.raft.control(raft::Control::AvoidSuccessors(poor_successors.clone()));
+            self.poor_successors = poor_successors;
+        }
     }
 
     fn record_incidents(&mut self, now: &Observation, turn: &mut Turn<Self>) {
@@ -268,7 +280,7 @@ impl Monitor {
         self.save_incidents(turn);
     }
 
-    /// Records the changes of the leader, of the replicated state and of settings.
+    /// Records the changes of the leader and of the replicated state.
     fn record_changes(&mut self, has_joined: bool, turn: &mut Turn<Self>) {
         let (view, now_ms) = (self.wiring.view.load_full(), unix_ms(turn));
         if let Some(revision) = self.incidents.on_view(&view, has_joined, now_ms) {
@@ -277,9 +289,6 @@ impl Monitor {
         for change in self.wiring.raft_status.recent_leader_changes().iter() {
             let age_ms = turn.now.saturating_duration_since(change.at).as_millis() as u64;
             self.incidents.on_leader_change(change, now_ms.saturating_sub(age_ms), &view.members);
-        }
-        for event in self.wiring.handle.events.1.try_iter() {
-            self.incidents.on_event(event, now_ms);
         }
     }
 
@@ -336,7 +345,7 @@ impl Monitor {
             is_disk_full: self.health.is_disk_full,
             paused_actors: load.paused_actors.clone(),
             certificates: self.certificates.clone(),
-            membership_problems: self.wiring.handle.membership_problems.load().to_vec(),
+            membership_problems: self.membership_problems.clone(),
             ..observed
         }
     }
@@ -391,17 +400,13 @@ impl Monitor {
         }
     }
 
-    fn await_exceeded_quota(&self, turn: &mut Turn<Self>) {
-        let handle = self.wiring.handle.clone();
-        turn.when(async move { handle.quota_exceeded.notified().await }, Message::QuotaExceeded);
-    }
-
     /// Raises this member's NOSPACE alarm, unless it is already active.
-    fn on_exceeded_quota(&self, turn: &mut Turn<Self>) {
-        let view = self.wiring.view.load();
-        if view.alarms.list(AlarmType::Nospace as i32).iter().any(|alarm| alarm.member_id == self.wiring.member_id) {
-            return self.await_exceeded_quota(turn);
+    fn on_exceeded_quota(&mut self, turn: &mut Turn<Self>) {
+        let alarms = self.wiring.view.load().alarms.list(AlarmType::Nospace as i32);
+        if self.is_raising_alarm || alarms.iter().any(|alarm| alarm.member_id == self.wiring.member_id) {
+            return;
         }
+        self.is_raising_alarm = true;
         tracing::warn!(
             quota = self.wiring.quota_bytes,
             "the store has reached its quota; raising the NOSPACE alarm: writes are refused until space is freed and the alarm is disarmed"

@@ -7,9 +7,9 @@ use actd_kit::actor::{self, placement::StopSignal};
 use actd_replica::raft::Inspection;
 
 use super::{
-    Period,
+    Found, Period,
     counters::EarlierCounters,
-    incidents::Log,
+    incidents::{Event, Log},
     load::Sample,
     problems::{DiskObservation, Observation},
 };
@@ -28,6 +28,8 @@ pub enum Timer {
 pub enum Message {
     Timer(Timer),
     QuotaExceeded,
+    Event(Event),
+    MembershipProblems(Found),
     RaftInspected(Option<Inspection>),
     LoadSampled(Option<Sample>),
     Observed(Box<Observation>),
@@ -51,13 +53,15 @@ pub enum Message {
 
 impl actor::Message for Message {
     /// Begins with the timers, in their order.
-    const KINDS: &'static [&'static str] = &["load", "disks", "counters", "history", "minute", "quota", "result"];
+    const KINDS: &'static [&'static str] =
+        &["load", "disks", "counters", "history", "minute", "quota", "report", "result"];
 
     fn kind(&self) -> usize {
         match self {
             Self::Timer(timer) => *timer as usize,
             Self::QuotaExceeded => 5,
-            _ => 6,
+            Self::Event(_) | Self::MembershipProblems(_) => 6,
+            _ => 7,
         }
     }
 }

@@ -1,12 +1,11 @@
 //! The actor `monitor`: measures the load, finds problems, guards the disks, and keeps the history of load and key sizes, and
 //! remembers [`incidents`].
-//! It makes a leader hand over if its disk is full, or if it is much slower than the others.
+//! It makes a leader hand over if its disk is full or its store is damaged, if it is much slower than the others, or if another
+//! voter reaches more members (`problems::successor`).
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
-//! Its messages are its own timers, the notice that a write has exceeded the quota, and the results of its effects.
-//!
-//! Others also write to the handle, and so bypass the inbox: requests and the applier report an exceeded quota, requests and
-//! `accounts` add events for the incidents, and `membership` sets the problems that it has found.
+//! Requests and the applier send it an exceeded quota, requests and `accounts` send events for the incidents, and `membership`
+//! sends the problems that it has found. If the inbox is full, they are dropped. The other messages are its timers and effects.
 //!
 //! | timer | interval | effects |
 //! |---|---|---|
@@ -41,10 +40,10 @@ mod tests;
 use std::sync::Arc;
 
 use actd_client::admin::problems::{Problem, ProblemKind};
+use actd_kit::actor::{Inbox, Sender};
 use actd_replica::peer::Speed;
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, Guard};
-use tokio::sync::Notify;
 
 pub use self::{
     core::{Monitor, Wiring},
@@ -106,28 +105,25 @@ impl Health {
 }
 
 /// Connects the monitor with the other parts of a member. It can be used before the actor has started.
-#[derive(Default)]
 pub struct Handle {
+    /// Only the actor writes this.
     health: ArcSwap<Health>,
-    /// Not a message, because thousands of refused writes must count as one notice.
-    quota_exceeded: Notify,
-    membership_problems: ArcSwap<Found>,
-    events: Events,
+    pub sender: Sender<Message, Control>,
 }
 
-/// The events that wait for the monitor's next observation.
-struct Events(flume::Sender<incidents::Event>, flume::Receiver<incidents::Event>);
+pub type MonitorInbox = Inbox<Message, Control>;
 
-impl Default for Events {
-    fn default() -> Self {
-        /// Events come from operators, and the monitor takes them once a second.
-        const EVENTS_MAX: usize = 256;
-        let (sender, receiver) = flume::bounded(EVENTS_MAX);
-        Self(sender, receiver)
-    }
-}
+/// Events come from operators, so there are few of them.
+const INBOX_MESSAGES_MAX: usize = 256;
+/// Thousands of writes can be refused in a second. Their notices must leave room for the other messages.
+const QUOTA_NOTICES_MAX: usize = 8;
 
 impl Handle {
+    pub fn new() -> (Self, MonitorInbox) {
+        let (sender, inbox) = Inbox::new("monitor", INBOX_MESSAGES_MAX, usize::MAX);
+        (Self { health: ArcSwap::default(), sender }, inbox)
+    }
+
     /// Returns the newest state. Takes no lock.
     pub fn health(&self) -> Guard<Arc<Health>> {
         self.health.load()
@@ -135,15 +131,17 @@ impl Handle {
 
     /// Reports that a write was refused because of the quota, or has exceeded it. The monitor then raises the NOSPACE alarm.
     pub fn report_exceeded_quota(&self) {
-        self.quota_exceeded.notify_one();
+        if self.sender.stats.depth() < QUOTA_NOTICES_MAX {
+            let _ = self.sender.try_send(Message::QuotaExceeded);
+        }
     }
 
-    /// Adds an event to the incidents. Never waits, and wakes nobody.
+    /// Adds an event to the incidents.
     pub fn report(&self, event: incidents::Event) {
-        let _ = self.events.0.try_send(event);
+        let _ = self.sender.try_send(Message::Event(event));
     }
 
     pub fn set_membership_problems(&self, found: Found) {
-        self.membership_problems.store(Arc::new(found));
+        let _ = self.sender.try_send(Message::MembershipProblems(found));
     }
 }

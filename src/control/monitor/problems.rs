@@ -15,14 +15,16 @@
 //!   then frees their space, for which it may use the reserve. A disk also counts as full if it lacks inodes, or room for
 //!   the store's full memory. A write or sync that has failed ends the process.
 
-mod damaged_leader;
+mod broken_link;
 mod detector;
 pub(crate) mod memory;
 pub(crate) mod silence;
 mod slow_leader;
 pub mod slowness;
+pub(crate) mod successor;
 #[cfg(test)]
 mod tests;
+mod unfit_leader;
 
 use std::time::Duration;
 

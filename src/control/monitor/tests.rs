@@ -82,8 +82,9 @@ struct Run {
 impl Run {
     /// The monitor has not had a turn yet.
     fn new(free_bytes: u64) -> Self {
-        let ((raft, raft_inbox), handle, now) =
-            (Inbox::new("raft", 10, 1 << 20), Arc::<Handle>::default(), Instant::now());
+        let (raft, raft_inbox) = Inbox::new("raft", 10, 1 << 20);
+        let (handle, inbox) = Handle::new();
+        let (handle, now) = (Arc::new(handle), Instant::now());
         let wiring = Wiring {
             member_id: 1,
             name: "a".to_owned(),
@@ -95,7 +96,7 @@ impl Run {
         };
         let world = Rc::new(RefCell::new(World { free_bytes, ..World::default() }));
         let monitor = Monitor::new(wiring, Default::default(), world.borrow().disks(), now, Duration::ZERO);
-        let actor = SteppedActor::with_effects(Inbox::new("monitor", 1, 1).1, monitor, world.clone());
+        let actor = SteppedActor::with_effects(inbox, monitor, world.clone());
         Self { actor, world, handle, raft_inbox, now }
     }
 
@@ -232,7 +233,7 @@ fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
 fn one_space_alarm_is_proposed_at_a_time() {
     let mut run = Run::new(100 * RESERVE);
     run.world.borrow_mut().hanging = vec!["alarm"];
-    for (millis, alarms) in [(0, 1), (1_000, 0), (120_000, 1)] {
+    for (millis, alarms) in [(0, 1), (1_000, 0), (120_000, 0), (0, 1)] {
         (0..3).for_each(|_| run.handle.report_exceeded_quota());
         run.pass(millis);
         assert_eq!(run.count("alarm"), alarms);

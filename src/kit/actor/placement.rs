@@ -90,7 +90,7 @@ pub const ACTORS: &[ActorInfo] = &[
     },
     ActorInfo {
         kind: "peer",
-        task: "sends log entries and messages to one other member",
+        task: "keeps the connections to one other member, and sends it log entries and messages",
         thread: Thread::Raft,
         ..DEFAULT_INFO
     },
@@ -117,6 +117,13 @@ pub const ACTORS: &[ActorInfo] = &[
         kind: "membership",
         task: "replaces lost voters, sets the cluster version, and notices a removal, recovery or split",
         reason_against_pause: Some("it would later change the cluster because of outdated answers"),
+        ..HOUSEKEEPING
+    },
+    ActorInfo {
+        kind: "peers",
+        task: "starts and stops a peer actor for each other member, and checks this member's own peer URLs",
+        thread: Thread::Raft,
+        reason_against_pause: Some("a member that has missed a membership change could not find its leader"),
         ..HOUSEKEEPING
     },
     ActorInfo {
@@ -193,7 +200,7 @@ impl ActorThreads {
         make: impl FnOnce() -> A + Send + 'static,
     ) {
         let thread = self.register(&inbox, true);
-        shell::spawn_shell(&thread, inbox, environment, || (make(), None));
+        shell::spawn(&thread, inbox, environment, make);
     }
 
     /// Starts an actor that survives a panic: it keeps its inbox, and `make` creates a new core.

@@ -16,7 +16,7 @@ use futures_util::{FutureExt, future::LocalBoxFuture};
 use tokio::{sync::Semaphore, task::JoinHandle, time::Sleep};
 
 use super::{
-    Environment, Inbox, Message, NoEffect, Turn,
+    Environment, Inbox, Message, Turn,
     inbox::{Queued, WakeUp},
     timers,
     turn::{Event, Request},
@@ -32,6 +32,9 @@ pub trait Actor: Sized + Unpin + 'static {
 
     /// Number of effects that run at the same time. Further ones wait, and this time counts towards their timeout.
     const EFFECTS_MAX: usize = 16;
+
+    /// Whether the results of timers, notices and effects are exempt from a pause, like the control lane.
+    const HANDLES_RESULTS_WHILE_PAUSED: bool = false;
 
     /// Called at the beginning of the first turn of this core, even if the actor is paused. Sets the first timers.
     fn on_start(&mut self, _turn: &mut Turn<Self>) {}
@@ -71,14 +74,14 @@ pub enum Flow {
     Stop,
 }
 
-/// Starts an actor without effects on the thread `arbiter`. A panic of the actor ends the process, so that nothing is
-/// acknowledged afterwards.
-pub fn spawn<A, F>(arbiter: &actix_rt::ArbiterHandle, inbox: Inbox<A::Message, A::Control>, make: F)
-where
-    A: Actor<Effect = NoEffect>,
-    F: FnOnce() -> A + Send + 'static,
-{
-    spawn_shell(arbiter, inbox, (), || (make(), None));
+/// Starts an actor on the thread `arbiter`. A panic of the actor ends the process, so that nothing is acknowledged afterwards.
+pub fn spawn<A: Actor>(
+    arbiter: &actix_rt::ArbiterHandle,
+    inbox: Inbox<A::Message, A::Control>,
+    environment: impl Environment<A> + Send,
+    make: impl FnOnce() -> A + Send + 'static,
+) {
+    spawn_shell(arbiter, inbox, environment, || (make(), None));
 }
 
 pub(super) type MakeCore<A> = Box<dyn Fn() -> A + Send>;
@@ -294,6 +297,13 @@ impl<A: Actor> Shell<A> {
 
         let batch_max = stats.controls.next_batch_max();
         let mut batch = BatchTimer::new(now);
+        while A::HANDLES_RESULTS_WHILE_PAUSED
+            && flow == Flow::Continue
+            && let Some(Queued { message, queued_at }) = self.results.pop_front()
+        {
+            batch.begin_message(&stats, message.kind(), queued_at.unwrap_or(now));
+            self.core.on_message(message, &mut turn);
+        }
         let mut has_more_messages = false;
         if batch_max > 0 && flow == Flow::Continue && self.core.takes_messages() {
             let turn_max = Duration::from_micros(stats.controls.turn_micros_max.load(Ordering::Relaxed));

@@ -63,7 +63,7 @@ fn an_actor_receives_messages_that_were_queued_before_it_started() {
             sender.try_send(Work(i)).unwrap();
         }
         sender.control(TestControl::Ping);
-        shell::spawn(&arbiter, inbox, || Recorder(seen_tx));
+        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
         let first: Vec<_> = (0..21).map(|_| seen.recv_timeout(TIMEOUT).unwrap()).collect();
         assert_eq!(first[0], "control");
         assert_eq!(first[1..], (0..20).map(|i| i.to_string()).collect::<Vec<_>>());
@@ -100,7 +100,7 @@ fn other_tasks_run_between_the_turns_of_a_busy_actor() {
     with_arbiter(|arbiter| {
         let (turn_tx, turns) = flume::bounded(1);
         let (_sender, inbox) = Inbox::new("busy", 1, 1);
-        shell::spawn(&arbiter, inbox, || BusyActor(turn_tx));
+        shell::spawn(&arbiter, inbox, (), || BusyActor(turn_tx));
         turns.recv_timeout(TIMEOUT).expect("the actor has started");
         let (task_tx, task) = flume::bounded(1);
         arbiter.spawn(async move { task_tx.send(()).unwrap() });
@@ -222,7 +222,7 @@ fn paused_actor_serves_only_its_control_lane() {
         let (seen_tx, seen) = flume::unbounded();
         let (sender, inbox) = Inbox::new("paused", 100, 10_000);
         sender.stats.set_state(ActorState::Paused);
-        shell::spawn(&arbiter, inbox, || Recorder(seen_tx));
+        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
         sender.try_send(Work(1)).unwrap();
         sender.control(TestControl::Ping);
         assert_eq!(seen.recv_timeout(TIMEOUT).unwrap(), "control");
@@ -240,7 +240,7 @@ fn times_are_recorded_for_each_kind_of_message() {
     with_arbiter(|arbiter| {
         let (seen_tx, seen) = flume::unbounded();
         let (sender, inbox) = Inbox::new("counted", 1000, 100_000);
-        shell::spawn(&arbiter, inbox, || Recorder(seen_tx));
+        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
         for i in 0..100 {
             sender.try_send(Work(i)).unwrap();
         }
@@ -267,7 +267,7 @@ fn stopped_actor_rejects_messages() {
     with_arbiter(|arbiter| {
         let (seen_tx, seen) = flume::unbounded();
         let (sender, inbox) = Inbox::new("stopped", 100, 10_000);
-        shell::spawn(&arbiter, inbox, || Recorder(seen_tx));
+        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
         sender.control(TestControl::Stop);
         sender.control(TestControl::Ping);
         assert_eq!(seen.recv_timeout(TIMEOUT).unwrap(), "control");

@@ -6,7 +6,7 @@
 use std::{
     io,
     pin::Pin,
-    sync::{Arc, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, PoisonError},
     task::{Context, Poll},
     time::Duration,
 };
@@ -21,12 +21,14 @@ use hyper::body::{self, Body as _, Frame};
 use tokio::{sync::mpsc, time::timeout};
 
 use super::{
-    actor::Control,
+    MemberConnections,
     codec::{self, SnapshotMessageDecoder, StreamKind},
     dial::run_on,
-    metrics::SnapshotTransfer,
-    probe,
+    messages::Control,
+    metrics::{PeerMetrics, SnapshotTransfer},
+    peers, probe,
     resume::{self, Reception},
+    state::PeerHandle,
     stream::{StreamBody, new_stream},
     transport::Transport,
     wire::{self, RefusalReason, STREAM_IO_TIMEOUT},
@@ -125,19 +127,19 @@ impl Transport {
     fn describe_self(&self, headers: &mut http::HeaderMap) {
         headers.insert(wire::PROTOCOL_HEADER, wire::PROTOCOL.into());
         headers.insert(wire::PROCESS_ID, self.shared.process_id.clone());
-        headers.insert(probe::REPORT_HEADER, self.shared.report_header());
+        headers.insert(probe::REPORT_HEADER, self.shared.report_header(&self.links()));
     }
 
     /// Handles a request under `/raft`. Must be called on the transport's arbiter, which is an actix thread.
     pub async fn handle(self: &Arc<Self>, request: Request<body::Incoming>) -> Result<Response<Body>, CloseConnection> {
         let path = request.uri().path();
         if path == probe::PATH {
-            let mut response = Response::new(Body::Complete(Full::from(probe::response_body())));
+            let mut response = Response::new(Body::Complete(Full::from(probe::response_body(request.headers()))));
             let content_type = HeaderValue::from_static("text/plain; charset=utf-8");
             response.headers_mut().insert(header::CONTENT_TYPE, content_type);
             response.headers_mut().insert(probe::SETTINGS_HEADER, self.shared.common_settings.clone());
             self.describe_self(response.headers_mut());
-            self.note_wrong_address(request.headers());
+            self.note_address_fault(request.headers());
             return Ok(response);
         }
         let is_stream = path.starts_with("/raft/stream/");
@@ -150,11 +152,11 @@ impl Transport {
             None if is_stream => self.accept_stream(&request),
             None => match self.check_sender(&request) {
                 Err(refusal) => *refusal,
-                Ok(sender) if path == "/raft" => self.receive_message(sender, request).await,
-                Ok(sender) if path == resume::POSITION_PATH => self.report_position(sender, request.headers()),
-                Ok(sender) => {
+                Ok((sender, peer)) if path == "/raft" => self.receive_message(sender, &peer.metrics, request).await,
+                Ok((sender, _)) if path == resume::POSITION_PATH => self.report_position(sender, request.headers()),
+                Ok((sender, peer)) => {
                     let (transport, failure) = (self.clone(), "cannot receive the database");
-                    let receive = async move { transport.receive_snapshot(sender, request).await };
+                    let receive = async move { transport.receive_snapshot(sender, peer.metrics, request).await };
                     let received = run_on(&self.shared.background_runtime, receive).await;
                     received.unwrap_or_else(|_| error_response(StatusCode::INTERNAL_SERVER_ERROR, failure))
                 }
@@ -173,13 +175,24 @@ impl Transport {
         Ok(response)
     }
 
-    /// Records whether the sender of a probe says that it is not the process at its peer URL.
-    fn note_wrong_address(&self, headers: &HeaderMap) {
+    /// Tells the peer actor what the sender of a probe says about its own peer URLs.
+    fn note_address_fault(&self, headers: &HeaderMap) {
+        let fault = probe::address_fault_in(headers);
         if wire::header_text(headers, wire::CLUSTER_ID_HEADER) == hex(self.shared.cluster_id)
             && let Some(peer) = wire::parse_id(wire::header_text(headers, wire::SENDER_ID)).and_then(|id| self.peer(id))
+            && (fault.is_some() || peer.state.load().address_fault.is_some())
         {
-            peer.metrics.wrong_address.set(headers.contains_key(probe::WRONG_ADDRESS_HEADER));
+            peer.actor.control(Control::AddressReported(fault));
         }
+    }
+
+    /// Returns the peer that has sent a request. If it is unknown, `peers` looks for it, and the sender will try again.
+    fn find_sender(&self, id: u64, headers: &HeaderMap) -> Option<PeerHandle> {
+        let peer = self.peer(id);
+        if peer.is_none() {
+            let _ = self.peers.try_send(peers::Message::UnknownSender { id, urls: wire::peer_urls(headers).collect() });
+        }
+        peer
     }
 
     /// Checks the version and the cluster ID of the sender. If the request must be refused, returns the error response.
@@ -204,34 +217,31 @@ impl Transport {
                     "refused a peer of another cluster"
                 );
             }
-            return Ok(Some(error_response(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch")));
+            return Ok(Some(error_response(StatusCode::PRECONDITION_FAILED, wire::OTHER_CLUSTER_ID)));
         }
         Ok(None)
     }
 
-    /// Returns the ID of the member that has sent a POST request. If the request must be refused, returns the error
-    /// response.
-    fn check_sender<B>(self: &Arc<Self>, request: &Request<B>) -> Result<u64, Box<HttpResponse>> {
+    /// Returns the member that has sent a POST request. If the request must be refused, returns the error response.
+    fn check_sender<B>(&self, request: &Request<B>) -> Result<(u64, PeerHandle), Box<HttpResponse>> {
         let sender = wire::parse_id(wire::header_text(request.headers(), wire::SENDER_ID)).unwrap_or(0);
         if self.shared.events.is_removed(sender) {
             return Err(Box::new(refused_message()));
         }
-        if !self.accepts_sender(sender, request.headers()) {
+        let Some(peer) = self.find_sender(sender, request.headers()) else {
             if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::UnknownSender) {
                 tracing::warn!(peer = hex(sender), suppressed, "refused a message of an unknown sender");
             }
             return Err(Box::new(error_response(StatusCode::NOT_FOUND, "error sender not found")));
-        }
-        self.refuse_copy(sender, request.headers()).map_or(Ok(sender), |refusal| Err(Box::new(refusal)))
+        };
+        self.refuse_copy(sender, &peer, request.headers()).map_or(Ok((sender, peer)), |refusal| Err(Box::new(refusal)))
     }
 
     /// Returns an error response if a request comes from another process than the one at the URL of the member `sender`.
     /// Both would vote and acknowledge entries under the same id.
-    fn refuse_copy(&self, sender: u64, headers: &HeaderMap) -> Option<HttpResponse> {
+    fn refuse_copy(&self, sender: u64, peer: &PeerHandle, headers: &HeaderMap) -> Option<HttpResponse> {
         let process_id = headers.get(wire::PROCESS_ID)?;
-        let peer = self.peer(sender)?;
-        let original = peer.metrics.process_id.lock().unwrap_or_else(PoisonError::into_inner);
-        original.as_ref().filter(|original| process_id != original.as_str())?;
+        peer.state.load().process_id.as_ref().filter(|original| process_id != original.as_str())?;
         if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::CopiedMember) {
             tracing::warn!(
                 peer = hex(sender),
@@ -242,7 +252,7 @@ impl Transport {
         Some(error_response(StatusCode::CONFLICT, "another process with this member id is connected"))
     }
 
-    fn accept_stream<B>(self: &Arc<Self>, request: &Request<B>) -> HttpResponse {
+    fn accept_stream<B>(&self, request: &Request<B>) -> HttpResponse {
         let path = request.uri().path();
         let tail = path.strip_prefix("/raft/stream/").unwrap_or_default();
         let kind = [StreamKind::Append, StreamKind::Message].into_iter().find_map(|kind| {
@@ -257,31 +267,29 @@ impl Transport {
             }
             return error_response(StatusCode::GONE, "removed member");
         }
-        let Some(peer) = self.peer(sender) else {
-            // The sender may be a new member that this member does not know yet. The sender will try again.
-            self.accepts_sender(sender, request.headers());
+        let Some(peer) = self.find_sender(sender, request.headers()) else {
             return error_response(StatusCode::NOT_FOUND, "error sender not found");
         };
         if wire::header_text(request.headers(), wire::RECIPIENT_ID) != hex(self.shared.member_id) {
-            return error_response(StatusCode::PRECONDITION_FAILED, "to field mismatch");
+            return error_response(StatusCode::PRECONDITION_FAILED, wire::OTHER_MEMBER_ID);
         }
-        if let Some(refusal) = self.refuse_copy(sender, request.headers()) {
+        if let Some(refusal) = self.refuse_copy(sender, &peer, request.headers()) {
             return refusal;
         }
-        let (actor, shared) = (peer.actor.clone(), self.shared.clone());
-        shared.accepted_streams.fetch_add(1, Relaxed);
-        let (queue, body) = new_stream(kind, peer.metrics.clone(), move || {
-            shared.accepted_streams.fetch_sub(1, Relaxed);
-            actor.control(Control::StreamClosed(kind));
-        });
+        let actor = peer.actor.clone();
+        let (queue, body) = new_stream(kind, peer.metrics, move || _ = actor.control(Control::StreamClosed(kind)));
         let is_actd = wire::protocol_in(request.headers()) > 0;
-        peer.actor.control(Control::StreamOpened { kind, queue, is_actd });
+        peer.actor.control(Control::StreamAccepted { kind, queue, is_actd });
         tracing::debug!(peer = hex(sender), stream = kind.path(), "a peer dialled a stream");
         Response::new(Body::Stream(body))
     }
 
-    async fn receive_message(&self, sender: u64, request: Request<body::Incoming>) -> HttpResponse {
-        let metrics = self.shared.metrics.of_peer(sender);
+    async fn receive_message(
+        &self,
+        sender: u64,
+        metrics: &PeerMetrics,
+        request: Request<body::Incoming>,
+    ) -> HttpResponse {
         let failure_response = |status, text| {
             metrics.received_failures.increment(1);
             error_response(status, text)
@@ -315,8 +323,12 @@ impl Transport {
         no_content()
     }
 
-    async fn receive_snapshot(&self, sender: u64, request: Request<body::Incoming>) -> HttpResponse {
-        let metrics = self.shared.metrics.of_peer(sender);
+    async fn receive_snapshot(
+        &self,
+        sender: u64,
+        metrics: Arc<PeerMetrics>,
+        request: Request<body::Incoming>,
+    ) -> HttpResponse {
         let resumable = resume::parse_header(request.headers());
         let resumed = resumable.and_then(|(id, _)| self.find_reception(sender, id));
         let transfer = resumed.is_none().then(|| metrics.snapshots_received.start());

@@ -29,6 +29,9 @@ use tokio::{
     time::{Instant, Sleep, sleep, timeout},
 };
 
+/// The error if no socket was connected in time. The text is that of etcd.
+pub(super) const CONNECT_TIMED_OUT: &str = "dial: i/o timeout";
+
 /// TLS settings, source address and timeouts of a connection.
 #[derive(Clone, Debug)]
 pub struct DialOptions {
@@ -104,7 +107,7 @@ async fn open_socket(
     connect_timeout: Duration,
     write_timeout: Option<Duration>,
 ) -> io::Result<AnySocket> {
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "dial: i/o timeout");
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, CONNECT_TIMED_OUT);
     if let Some(machine) = sim::machine() {
         return Ok(Box::new(timeout(connect_timeout, machine.connect(url.authority())).await.map_err(timed_out)??));
     }

@@ -4,34 +4,35 @@
 //! other messages on the second. A stream is an HTTP response whose body does not end. If no stream is open, messages
 //! are sent as POST requests. Database snapshots are always sent as POST requests.
 //!
-//! * [`transport`] holds one [`actor`] for each other member and hands raft's messages to them.
-//! * [`reader`] dials and reads streams, [`stream`] writes the streams that others dialled, [`post`] sends POST
-//!   requests.
-//! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`.
+//! ```text
+//! peers        owns the list of connections; the applier and `membership` send it messages
+//!   └─ peer    owns the URLs, streams, posts and the one transfer of one member, and its report, round trip and process id
+//! ```
+//!
+//! * [`transport`] is the handle of both actors. It passes raft's messages on, and reads what they publish ([`state`]).
+//! * [`peers`] and [`core`] decide. [`effects`] moves the bytes, with [`reader`], [`post`] and [`probe`].
+//! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`, and [`stream`] writes the accepted streams.
 //! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
-//! * [`unlisted`] finds members that are missing from this member's list.
 //! * [`resume`] continues a snapshot whose connection has broken.
 //! * [`hints`] tells members when their watchers need a progress notification.
 //! * [`codec`] encodes and decodes messages, [`wire`] reads and writes headers.
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
 //!   [`errors`] lists the errors that they return.
 //!
-//! **Ownership.** A peer actor owns the outgoing queues to one other member. It starts seven tasks on raft's thread: four
-//! post messages, two dial and read the streams, and one probes. The newest outgoing snapshot has a task on the main thread.
-//! Received messages go to raft without passing the actor. `raft` interprets the messages, and `snapshot` reads and writes
-//! the databases.
+//! **Ownership.** Both actors run on raft's thread. Only the core of a peer writes its state. Received messages go to raft
+//! without passing the actor. `raft` interprets the messages, and `snapshot` reads and writes the databases.
 //!
-//! **Shared state.** The tasks have no inbox. They share these values with the peer port and with other threads, each
-//! behind a mutex that is never held across an `await`:
+//! **Links.** A peer knows whether connections work in each direction, and why not (`admin::links`). This member's own ones work
+//! while its stream for messages is open and large probes pass. Those of the other member work while its stream is open. Each
+//! member reports its links, so a leader knows which voters reach each other.
+//!
+//! **Locks.** Six values have a mutex, which is never held across an `await`:
 //!
 //! | module | values |
 //! |---|---|
-//! | `status` | the URLs of a member, and which one is in use |
-//! | `metrics` | a member's latency, last report and process id; the table of members |
-//! | `transport` | the right to change the peers; the time of the last fetch of member lists; the snapshot that can be resumed |
 //! | `client` | the URLs that were called, and the idle connections to each |
-//! | `wire` | the limits on log lines about refusals |
-//! | `post`, `listener` | the chunks of one snapshot; the read half of one connection |
+//! | `transport`, `post` | the snapshot whose reception can be resumed; the chunks of a snapshot that is being sent |
+//! | `wire`, `listener` | the limits on log lines about refusals; the read half of one connection |
 //!
 //! **Inbox.** Raft's thread fills the inbox of each peer actor. The limit is 4,096 messages or 64 MiB. Messages without
 //! entries use the control lane, which has no limit, and overtake the others.
@@ -52,43 +53,51 @@
 //! 6. No request of a member of another cluster is served, even if both clusters have the same id.
 
 mod accept;
-mod actor;
 pub mod client;
 pub mod codec;
+mod core;
 pub mod dial;
+mod effects;
 pub mod errors;
 mod hints;
 pub mod identity;
 pub(crate) mod listener;
+mod messages;
 pub mod metrics;
+mod peers;
 mod post;
 mod probe;
 mod reader;
 mod resume;
-mod status;
+mod state;
 mod stream;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transport;
-mod unlisted;
 mod wire;
 pub mod without_data;
 
 use std::time::Instant;
 
 pub use accept::Body;
-use actd_client::pb::raftpb;
+use actd_client::{
+    admin::{
+        links::Link,
+        problems::{DISK_HANGS, DISK_SLOW, ProblemKind, STORE_DAMAGED, WRITES_PAUSED},
+    },
+    pb::raftpb,
+};
 use actd_store::{
     apply::RevisionMark,
-    cluster::{identity::Identity, version::ACTD_VERSION},
+    cluster::{Member, identity::Identity, version::ACTD_VERSION},
     watch::hints::{Hint, PrefixId},
 };
 use bytes::Bytes;
 pub use hints::ANNOUNCED_PREFIXES_MAX;
 pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler, TrustedCertificate};
-pub use metrics::Latency;
 pub use probe::PeerClock;
 use serde::{Deserialize, Serialize};
+pub use state::{AddressFault, Latency};
 pub use transport::{Transport, Wiring};
 
 use crate::{
@@ -114,6 +123,10 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn is_listed(&self, id: u64) -> bool;
     /// Returns true if the member `id` was removed from the cluster. Requests of removed members are refused.
     fn is_removed(&self, id: u64) -> bool;
+    /// Returns true if the member must not be connected before [`MemberConnections::admit`].
+    fn needs_admission(&self, _member: &Member) -> bool {
+        false
+    }
     /// Another member reports that this member was removed from the cluster.
     fn on_own_removal(&self);
     /// The member `reporter` is connected to another process that has this member's id.
@@ -169,6 +182,41 @@ pub struct MemberReport {
     /// `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
+    /// The member's links to the others. `None` if it runs etcd or release 0.1.0, which also answer no large probes.
+    pub links: Option<Vec<Link>>,
+    /// When this member asked for the report. So the report describes a later moment.
+    #[serde(skip)]
+    pub asked_at: Option<Instant>,
+}
+
+/// Why a member should not become the leader, from the least serious reason to the most serious one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    #[default]
+    None,
+    SlowDisk,
+    DamagedStore,
+    FullDisk,
+    /// Its disk hangs, or an operator has paused its writes.
+    Stuck,
+}
+
+impl Obstacle {
+    /// `problems` are those of a [`MemberReport`].
+    pub fn of(is_disk_full: bool, problems: &[String]) -> Self {
+        let has = |kind: &ProblemKind| problems.iter().any(|id| id == kind.id);
+        if has(&DISK_HANGS) || has(&WRITES_PAUSED) {
+            Self::Stuck
+        } else if is_disk_full {
+            Self::FullDisk
+        } else if has(&STORE_DAMAGED) {
+            Self::DamagedStore
+        } else if has(&DISK_SLOW) {
+            Self::SlowDisk
+        } else {
+            Self::None
+        }
+    }
 }
 
 /// How many bytes of new rows the disk of a member can take.
@@ -227,10 +275,18 @@ pub trait MemberConnections: Send + Sync + 'static {
         MemberReport::default()
     }
 
-    /// Returns whether the member `id`, which can be this one, runs but is not the process at its peer URL.
-    fn has_wrong_address(&self, _id: u64) -> bool {
-        false
+    /// Returns the links between this member and each other one.
+    fn links(&self) -> Vec<Link> {
+        Vec::new()
     }
+
+    /// Returns a fault if the member `id`, which can be this one, runs but is not the process at its peer URL.
+    fn address_fault(&self, _id: u64) -> Option<AddressFault> {
+        None
+    }
+
+    /// Connects to a member that has had to wait, see [`PeerEvents::needs_admission`].
+    fn admit(&self, _id: u64) {}
 
     /// Returns the secret with which this process shows other members that it is a member, if it has no certificate.
     fn own_secret(&self) -> &str {

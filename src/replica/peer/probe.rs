@@ -1,40 +1,35 @@
-//! Every few seconds, measures the round-trip time to another member, and how much its clock differs from the clock of
-//! this member. Also compares the settings that must be equal on all members, and learns what the other member reports
-//! about itself.
+//! Probes: their requests and responses, and the effects that send them.
 //!
-//! If this member reaches the other one, but no member reaches this one, it also probes its own peer URLs. If they do
-//! not lead to this process, the member has moved or runs on a copy of a data directory. Other members cannot call it
-//! then, so it reports the problem in its probes.
+//! A probe measures the round trip to another member and the difference of the clocks. Its response has the settings that must
+//! be equal on all members, and the member's report. A large probe asks for padding, and shows whether packets of full size pass.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, PoisonError, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use actd_client::admin::links::LinkCause;
 use actd_kit::{actor::timers::unix_time, go::Url, logs::timestamp};
-use actd_store::cluster::ids::hex;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use http::{HeaderName, Method, StatusCode};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::client::conn::http1::SendRequest;
+use http::{HeaderMap, HeaderName, Method, StatusCode};
+use http_body_util::{BodyExt, Empty, Full, Limited};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::timeout;
 
 use super::{
-    dial, identity,
-    metrics::PeerMetrics,
-    status::PeerUrls,
+    AddressFault,
+    dial::{self, DialOptions},
+    effects::{IdleConnections, Target},
+    identity,
+    messages::{Failure, LargeProbe, ProbeAnswer},
     wire::{self, TransportState},
 };
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 const OWN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A warning is logged if the clocks of two members differ by more than this.
-const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
+/// A large probe has stalled if no byte arrives for this time.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_BYTES_MAX: usize = 4096;
+/// More than a jumbo frame holds.
+const PADDING_BYTES: usize = 16 << 10;
 
 pub(crate) const PATH: &str = "/raft/probing";
 
@@ -46,11 +41,21 @@ pub(crate) const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-s
 /// JSON. Members that run etcd do not send it.
 pub(crate) const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
 
-/// Header of a probe whose sender is not the process at its peer URL.
-pub(crate) const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wrong-address");
+/// Header of a probe whose sender is not the process at its peer URL. Release 0.1.0 always sends `true`.
+const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wrong-address");
+const OTHER_PROCESS: &str = "other-process";
+
+/// Header of a large probe.
+const PADDING_HEADER: HeaderName = HeaderName::from_static("x-actd-padding");
+
+/// Returns what the sender of a probe has found at its own peer URLs.
+pub(super) fn address_fault_in(headers: &HeaderMap) -> Option<AddressFault> {
+    let value = headers.get(WRONG_ADDRESS_HEADER)?;
+    Some(if value == OTHER_PROCESS { AddressFault::OtherProcess } else { AddressFault::NoAnswer })
+}
 
 /// Returns the report in the headers of a response, or an empty one.
-pub(crate) fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
+pub(crate) fn report_in(headers: &HeaderMap) -> super::MemberReport {
     let protocol = wire::protocol_in(headers);
     let report = headers.get(REPORT_HEADER).filter(|_| protocol > 0);
     let report = report.and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
@@ -58,9 +63,10 @@ pub(crate) fn report_in(headers: &http::HeaderMap) -> super::MemberReport {
     super::MemberReport { protocol, identity, ..report.unwrap_or_default() }
 }
 
-/// Body of this member's response to a probe.
-pub(crate) fn response_body() -> String {
-    format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", timestamp(unix_time()))
+/// Body of this member's response to a probe with these headers.
+pub(crate) fn response_body(request: &HeaderMap) -> String {
+    let padding = " ".repeat(if request.contains_key(PADDING_HEADER) { PADDING_BYTES } else { 0 });
+    format!("{{\"OK\":true,\"Now\":\"{}\"}}{padding}\n", timestamp(unix_time()))
 }
 
 #[derive(Deserialize)]
@@ -85,125 +91,95 @@ pub struct PeerClock {
 }
 
 impl PeerClock {
+    /// The other member read its clock about half a round trip before the response arrived.
+    pub(super) fn new(seconds: f64, asked_at: Instant, round_trip: Duration) -> Self {
+        Self { seconds, read_at: asked_at + round_trip / 2, tolerance: round_trip / 2 }
+    }
+
     /// Returns by how much the member's clock differs from the local one, at least.
     pub fn difference(self) -> Duration {
         Duration::from_secs_f64(self.seconds_ahead(Instant::now(), unix_time()).abs()).saturating_sub(self.tolerance)
     }
 
-    fn seconds_ahead(self, now: Instant, unix_time: Duration) -> f64 {
+    pub(super) fn seconds_ahead(self, now: Instant, unix_time: Duration) -> f64 {
         self.seconds + now.saturating_duration_since(self.read_at).as_secs_f64() - unix_time.as_secs_f64()
     }
 }
 
-pub(crate) struct Prober {
-    pub shared: Arc<TransportState>,
-    pub metrics: Arc<PeerMetrics>,
-    pub urls: Arc<PeerUrls>,
-    pub id: u64,
+impl Target {
+    pub(super) async fn probe(&self, url: Url, idle: &IdleConnections) -> Result<ProbeAnswer, Failure> {
+        let mut connection = match idle.take(&url) {
+            Some(connection) => connection,
+            None => dial::connect(&url, self.shared.post_options()).await.map_err(|e| Failure::of_connection(&e))?,
+        };
+        let request = self.shared.probe_request(&url).body(Full::default()).map_err(Failure::other)?;
+        let began = Instant::now();
+        let (head, body) = connection.send_request(request).await.map_err(|e| Failure::of_connection(&e))?.into_parts();
+        let round_trip = began.elapsed();
+        if head.status != StatusCode::OK {
+            return Err(Failure::other(head.status));
+        }
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(Failure::other)?;
+        let response: ProbeResponse = serde_json::from_slice(&body.to_bytes()).map_err(Failure::other)?;
+        let seconds =
+            parse_time(&response.now).filter(|_| response.ok).ok_or_else(|| Failure::other("invalid response"))?;
+        idle.add(url, connection);
+        Ok(ProbeAnswer {
+            report: report_in(&head.headers),
+            round_trip,
+            clock: PeerClock::new(seconds, began, round_trip),
+            settings: head.headers.get(SETTINGS_HEADER).and_then(|value| value.to_str().ok()).map(str::to_owned),
+        })
+    }
+
+    /// Uses a connection of its own, because lost packets block everything behind them.
+    pub(super) async fn probe_large(&self, url: &Url) -> LargeProbe {
+        let options = DialOptions { read_timeout: Some(STALL_TIMEOUT), ..self.shared.post_options() };
+        let request = self.shared.probe_request(url).header(PADDING_HEADER, "true").body(Empty::<Bytes>::new());
+        let read = async {
+            let request = request.map_err(Failure::other)?;
+            let mut connection = dial::connect(url, options).await.map_err(|e| Failure::of_connection(&e))?;
+            let response = connection.send_request(request).await.map_err(|e| Failure::of_connection(&e))?;
+            let body = Limited::new(response.into_body(), PADDING_BYTES + RESPONSE_BYTES_MAX).collect().await;
+            body.map(|body| body.to_bytes().len()).map_err(|e| Failure::of_connection(&*e))
+        };
+        match read.await {
+            Ok(PADDING_BYTES..) => LargeProbe::Passed,
+            Err(failure) if failure.to_string() == dial::CONNECT_TIMED_OUT => LargeProbe::Unknown,
+            // With TLS, this happens in the handshake already, because certificates need packets of full size.
+            Err(failure) if failure.is(LinkCause::TimedOut) => LargeProbe::Stalled,
+            _ => LargeProbe::Unknown,
+        }
+    }
 }
 
-type Connection = SendRequest<Empty<Bytes>>;
-
-impl Prober {
-    pub(crate) async fn run(self) {
-        let mut connections: HashMap<Url, Connection> = HashMap::new();
-        let mut ticks = interval(PROBE_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        ticks.tick().await;
-        let mut clocks_differed = false;
-        let mut settings_differed = false;
-        let mut has_connected = false;
-        loop {
-            // Probe as soon as the member connects: the backup cannot confirm times until the clocks are compared.
-            let is_regular = tokio::select! {
-                _ = ticks.tick() => true,
-                _ = self.metrics.status.has_connected.wait(), if !has_connected => false,
-            };
-            has_connected |= !is_regular;
-            if is_regular && self.metrics.answers_at_url() {
-                let is_dialled = self.shared.accepted_streams.load(Relaxed) > 0;
-                self.shared.wrong_address.set(!is_dialled && !self.reaches_itself().await);
-            }
-            let urls = self.urls.all();
-            connections.retain(|url, _| urls.contains(url));
-            for url in urls {
-                let idle = connections.remove(&url);
-                match timeout(PROBE_INTERVAL, self.probe(&url, idle)).await {
-                    Ok(Ok((connection, difference, settings))) => {
-                        connections.insert(url, connection);
-                        let clocks_differ = difference.abs() > CLOCK_DIFFERENCE_SECONDS_MAX;
-                        if clocks_differ && !clocks_differed {
-                            let peer = hex(self.id);
-                            tracing::warn!(peer, "the clock of a peer differs from the local one by {difference:.3} s");
-                        }
-                        clocks_differed = clocks_differ;
-                        let own = self.shared.common_settings.to_str().unwrap_or_default();
-                        let other = settings.filter(|settings| *settings != own);
-                        if let Some(settings) = other.as_ref().filter(|_| !settings_differed) {
-                            tracing::warn!(
-                                peer = hex(self.id),
-                                "a peer has other settings, so the data can differ if a member runs etcd; give all \
-                                 members the same values. This member has {own}; the peer has {settings}"
-                            );
-                        }
-                        settings_differed = other.is_some();
-                    }
-                    failed => {
-                        let mut latency = self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner);
-                        // Either clock may change before the next probe succeeds.
-                        (latency.failures, latency.clock) = (latency.failures + 1, None);
-                        let reason = failed.map_or("no answer".to_owned(), |result| result.err().unwrap_or_default());
-                        tracing::debug!(peer = hex(self.id), "probe failed: {reason}");
-                    }
-                }
-            }
+impl TransportState {
+    /// Nobody can call a member whose peer URLs do not lead to it, so it says this in its own probes.
+    fn probe_request(&self, url: &Url) -> http::request::Builder {
+        let request = self.request(Method::GET, url, PATH);
+        match self.peers.load().own_address_fault() {
+            Some(AddressFault::OtherProcess) => request.header(WRONG_ADDRESS_HEADER, OTHER_PROCESS),
+            Some(AddressFault::NoAnswer) => request.header(WRONG_ADDRESS_HEADER, "true"),
+            None => request,
         }
     }
 
-    /// Returns whether one of this member's peer URLs leads to this process.
-    async fn reaches_itself(&self) -> bool {
+    /// Probes this member's own peer URLs. Returns `None` if one of them leads to this process.
+    pub(super) async fn probe_own_urls(&self) -> Option<AddressFault> {
         let ask = async |url: Url| {
-            let mut connection = dial::connect(&url, self.shared.post_options()).await.ok()?;
-            let request = self.shared.request(Method::GET, &url, PATH).body(Empty::<Bytes>::new()).ok()?;
-            connection.send_request(request).await.ok()?.headers_mut().remove(wire::PROCESS_ID)
+            let mut connection = dial::connect(&url, self.post_options()).await.ok()?;
+            let request = self.request(Method::GET, &url, PATH).body(Empty::<Bytes>::new()).ok()?;
+            Some(connection.send_request(request).await.ok()?.into_parts().0)
         };
-        let answers =
-            join_all(self.shared.own_urls().into_iter().map(|url| timeout(OWN_PROBE_TIMEOUT, ask(url)))).await;
-        answers.into_iter().flatten().flatten().any(|id| id == self.shared.process_id)
-    }
-
-    /// Sends one probe. Returns the connection for the next probe, how many seconds the other member's clock is ahead,
-    /// and its common settings.
-    async fn probe(&self, url: &Url, idle: Option<Connection>) -> Result<(Connection, f64, Option<String>), String> {
-        let mut connection = match idle {
-            Some(connection) if !connection.is_closed() => connection,
-            _ => dial::connect(url, self.shared.post_options()).await.map_err(|e| dial::error_chain(&e))?,
-        };
-        let mut request = self.shared.request(Method::GET, url, PATH);
-        if self.shared.wrong_address.is_recent() {
-            request = request.header(WRONG_ADDRESS_HEADER, "true");
+        let answers = join_all(self.own_urls().into_iter().map(|url| timeout(OWN_PROBE_TIMEOUT, ask(url)))).await;
+        let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
+        if answers.iter().any(|answer| answer.headers.get(wire::PROCESS_ID) == Some(&self.process_id)) {
+            return None;
         }
-        let request = request.body(Empty::new()).map_err(|e| e.to_string())?;
-        let began = Instant::now();
-        let response = connection.send_request(request).await.map_err(|e| dial::error_chain(&e))?;
-        let round_trip = began.elapsed();
-        if response.status() != StatusCode::OK {
-            return Err(response.status().to_string());
-        }
-        self.metrics.update_report(response.headers());
-        let settings = response.headers().get(SETTINGS_HEADER).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
-        let probe_response: ProbeResponse = serde_json::from_slice(&body.to_bytes()).map_err(|e| e.to_string())?;
-        if !probe_response.ok {
-            return Err("not OK".to_owned());
-        }
-        self.metrics.round_trip.record(round_trip);
-        self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).add(round_trip);
-        let their_time = parse_time(&probe_response.now).ok_or("invalid time in the response")?;
-        // The other member read its clock about half a round trip before the response arrived.
-        let clock = PeerClock { seconds: their_time, read_at: began + round_trip / 2, tolerance: round_trip / 2 };
-        self.metrics.latency.lock().unwrap_or_else(PoisonError::into_inner).clock = Some(clock);
-        Ok((connection, clock.seconds_ahead(Instant::now(), unix_time()), settings))
+        // Other errors may come from a proxy with nothing behind it.
+        let is_from_member = |status| matches!(status, StatusCode::OK | StatusCode::PRECONDITION_FAILED);
+        let has_other_process = answers.iter().any(|answer| is_from_member(answer.status));
+        Some(if has_other_process { AddressFault::OtherProcess } else { AddressFault::NoAnswer })
     }
 }
 
@@ -235,7 +211,7 @@ mod tests {
         ] {
             assert_eq!(parse_time(text), Some(seconds), "{text}");
         }
-        let own: ProbeResponse = serde_json::from_str(&response_body()).unwrap();
+        let own: ProbeResponse = serde_json::from_str(&response_body(&HeaderMap::new())).unwrap();
         assert!((parse_time(&own.now).unwrap() - unix_time().as_secs_f64()).abs() < 1.0);
         for bad in ["", "now", "2026-13-01T00:00:00Z", "2026-11-21T04:38:07", "2026-11-21T04:38:07+é", "-1-1-1T1:1:1Z"]
         {

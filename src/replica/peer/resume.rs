@@ -203,7 +203,7 @@ mod tests {
     use futures_util::stream;
 
     use super::*;
-    use crate::{metrics::Metrics, peer::metrics::MetricsByPeer};
+    use crate::metrics::Metrics;
 
     /// Returns a reception whose result is an error with the received text, and with the reason if it has failed.
     fn reception(idle_timeout: Duration) -> Reception {
@@ -220,7 +220,7 @@ mod tests {
             (2, 7),
             chunks_tx,
             collected,
-            MetricsByPeer::new(1, Metrics::default()).of_peer(2),
+            Arc::new(PeerMetrics::new(&Metrics::default(), "1", "2")),
             idle_timeout,
         )
     }

@@ -194,15 +194,12 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::{
-        metrics::Metrics,
-        peer::{codec::Decoder, metrics::MetricsByPeer},
-    };
+    use crate::{metrics::Metrics, peer::codec::Decoder};
 
     #[tokio::test]
     async fn heartbeat_responses_overtake_queued_proposals() {
-        let (queue, mut body) =
-            new_stream(StreamKind::Message, MetricsByPeer::new(1, Metrics::default()).of_peer(2), || ());
+        let metrics = Arc::new(PeerMetrics::new(&Metrics::default(), "1", "2"));
+        let (queue, mut body) = new_stream(StreamKind::Message, metrics, || ());
         let message = |kind: MessageType| Message { r#type: Some(kind as i32), from: Some(1), ..Message::default() };
         let entry = Entry { data: Some(vec![0; 1 << 20].into()), ..Entry::default() };
         let proposal = Message { entries: vec![entry], ..message(MessageType::MsgProp) };

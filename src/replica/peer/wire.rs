@@ -3,11 +3,12 @@
 
 use std::{
     net::IpAddr,
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicUsize},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use actd_client::{
+    admin::links::Link,
     pb::raftpb::{Message, MessageType},
     tls::Connector,
 };
@@ -22,8 +23,7 @@ use super::{
     MemberReport, PeerEvents, Wiring,
     dial::{self, DialOptions},
     identity::{self, Contact, IdentityCell},
-    metrics::MetricsByPeer,
-    status::WrongAddress,
+    peers::PeerList,
 };
 use crate::snapshot::DatabaseSnapshots;
 
@@ -49,6 +49,10 @@ pub(crate) const RECIPIENT_ID: &str = "x-raft-to";
 /// do not send it.
 pub(crate) const PROCESS_ID: &str = "x-actd-process";
 
+/// etcd's responses to a request that was meant for another cluster, or for another member.
+pub(super) const OTHER_CLUSTER_ID: &str = "cluster ID mismatch";
+pub(super) const OTHER_MEMBER_ID: &str = "to field mismatch";
+
 /// Longer peer URLs in a header are ignored. A host name has at most 253 bytes.
 const URL_BYTES_MAX: usize = 300;
 
@@ -63,7 +67,7 @@ pub(crate) const STREAM_IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of each write of a POST request. Waiting for the response has no timeout.
 pub(crate) const POST_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// State shared by all parts of one transport.
+/// The settings of one transport, and what the actor `peers` publishes.
 pub(crate) struct TransportState {
     pub cluster_id: u64,
     pub member_id: u64,
@@ -75,9 +79,8 @@ pub(crate) struct TransportState {
     /// This member's peer URLs, as the value of a header: at first the configured URLs, later this member's URLs in the
     /// member list.
     own_urls: ArcSwap<HeaderValue>,
-    /// Number of open streams that others have dialled. Each shows that a peer URL leads to this process.
-    pub accepted_streams: AtomicUsize,
-    pub wrong_address: WrongAddress,
+    /// Only the actor `peers` writes this, and `own_urls`.
+    pub(super) peers: ArcSwap<PeerList>,
     pub dial_timeout: Duration,
     /// [`Wiring::common_settings`] as the value of a header.
     pub common_settings: HeaderValue,
@@ -87,7 +90,6 @@ pub(crate) struct TransportState {
     tls: Option<Connector>,
     pub events: Arc<dyn PeerEvents>,
     pub databases: Arc<dyn DatabaseSnapshots>,
-    pub metrics: Arc<MetricsByPeer>,
     /// Runs work that would take too much time of raft's thread.
     pub background_runtime: Handle,
     /// Limits how often refusals are logged, separately for each [`RefusalReason`]. Otherwise the log would grow fast,
@@ -117,8 +119,7 @@ impl TransportState {
             process_id: HeaderValue::try_from(process_id_of(secret.as_bytes())).expect("hexadecimal digits"),
             secret,
             own_urls: ArcSwap::from_pointee(url_header(&own_urls)),
-            accepted_streams: AtomicUsize::new(0),
-            wrong_address: WrongAddress::default(),
+            peers: ArcSwap::default(),
             dial_timeout,
             common_settings: HeaderValue::try_from(wiring.common_settings).expect("the text is ASCII"),
             own_report: wiring.own_report,
@@ -126,7 +127,6 @@ impl TransportState {
             local_address: wiring.local_address,
             events: wiring.events,
             databases: wiring.databases,
-            metrics: Arc::new(MetricsByPeer::new(wiring.member_id, wiring.metrics)),
             background_runtime: wiring.background_runtime,
             refusal_log_limits: Default::default(),
         }
@@ -139,8 +139,9 @@ impl TransportState {
     }
 
     /// Returns what this member tells the others about itself, as the value of a header.
-    pub(crate) fn report_header(&self) -> HeaderValue {
-        let json = serde_json::to_string(&(self.own_report)()).expect("a struct of simple values is valid JSON");
+    pub(crate) fn report_header(&self, links: &[Link]) -> HeaderValue {
+        let report = MemberReport { links: Some(links.iter().map(Link::for_report).collect()), ..(self.own_report)() };
+        let json = serde_json::to_string(&report).expect("a struct of simple values is valid JSON");
         HeaderValue::try_from(json).expect("the text is ASCII")
     }
 
@@ -187,12 +188,6 @@ impl TransportState {
         }
     }
 
-    /// Returns whether a message from the member `id` may end this process. Only members in the list are trusted,
-    /// unless this member has no list yet.
-    pub(crate) fn trusts(&self, id: u64) -> bool {
-        self.events.is_listed(id) || !self.events.is_listed(self.member_id)
-    }
-
     /// Returns whether a request must be refused, because its sender has another cluster identity. Returns false if the
     /// cluster id differs, too, because the check of the cluster id refuses such requests.
     pub(crate) fn is_from_other_cluster(&self, headers: &HeaderMap) -> bool {
@@ -207,16 +202,6 @@ impl TransportState {
         true
     }
 
-    /// Called when the member `reporter` says that this member was removed from the cluster, which ends the process.
-    /// Returns whether `reporter` is trusted.
-    pub(crate) fn on_own_removal(&self, reporter: u64) -> bool {
-        let is_trusted = self.trusts(reporter);
-        if is_trusted {
-            self.events.on_own_removal();
-        }
-        is_trusted
-    }
-
     /// Passes a message from the member `sender` to raft. Rejects messages that are addressed to another member or were
     /// written by a removed member. Only requests of clients may come from a third member, which has forwarded them to
     /// `sender`.
@@ -229,6 +214,12 @@ impl TransportState {
         self.events.on_message(message);
         Ok(())
     }
+}
+
+/// Returns whether a message from the member `id` may end this process. Only members in the list are trusted, unless this
+/// member has no list yet.
+pub(super) fn trusts(events: &dyn PeerEvents, own_id: u64, id: u64) -> bool {
+    events.is_listed(id) || !events.is_listed(own_id)
 }
 
 /// Returns the id of the process that has this secret.

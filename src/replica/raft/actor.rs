@@ -262,6 +262,7 @@ impl Actor for RaftActor {
                 self.leader_changes.on_transfer_requested(cause);
                 self.core.transfer_leadership(to);
             }
+            Control::AvoidSuccessors(ids) => self.core.avoid_successors(ids),
             Control::LimitEntries(bytes) => self.core.entry_bytes_left = bytes,
             Control::Inspect(answer) => {
                 let _ = answer.send(self.core.inspect());
@@ -320,7 +321,8 @@ impl Actor for RaftActor {
         if has_ticked && state.is_leader && state.is_only_member && !self.wiring.status.has_pending_requests() {
             self.clock.be_quiet_until(turn.next_tick(QUIET_INTERVAL));
         }
-        if self.clock.update(&state, turn.now) {
+        self.clock.update(&state, turn.now);
+        if has_ticked && self.core.has_lost_leader_for_long() {
             self.wiring.status.no_leader.notify_waiters();
         }
     }

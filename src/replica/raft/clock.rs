@@ -1,11 +1,9 @@
-//! Decides when raft ticks, and when the cluster has been without a leader for too long.
+//! Decides when raft ticks.
 
 use std::time::{Duration, Instant};
 
 use super::CurrentState;
 
-/// If there is no leader for this number of election timeouts, the server ends streams that require a leader (W-48).
-const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 /// The first election is shortened only within this time after the start.
 const FIRST_ELECTION_TIME: Duration = Duration::from_secs(5);
 /// Until then, the connections to other members are counted at this interval.
@@ -15,7 +13,6 @@ const CONNECTIONS_INTERVAL: Duration = Duration::from_millis(50);
 pub struct ClockSettings {
     /// The time between two ticks.
     pub heartbeat: Duration,
-    pub election_timeout: Duration,
     /// The number of additional ticks when two other members are connected and no leader is known yet. A new cluster then
     /// elects its leader sooner.
     pub first_election_advance: u64,
@@ -29,13 +26,11 @@ pub(crate) struct Clock {
     is_quiet: bool,
     /// The time of the next count of connections, and the time when counting ends. `None` after the first election.
     first_election: Option<(Instant, Instant)>,
-    /// When the lack of a leader is reported. `None` while there is a leader.
-    report_no_leader_at: Option<Instant>,
 }
 
 impl Clock {
     pub(crate) fn new(settings: ClockSettings) -> Self {
-        Self { settings, tick_at: None, is_quiet: false, first_election: None, report_no_leader_at: None }
+        Self { settings, tick_at: None, is_quiet: false, first_election: None }
     }
 
     /// Returns whether raft must tick now. Missed ticks are not repeated.
@@ -72,27 +67,16 @@ impl Clock {
         (self.tick_at, self.is_quiet) = (self.tick_at.max(Some(at)), true);
     }
 
-    /// Must be called at the end of each turn. Returns true after several election timeouts without a leader, and again after
-    /// each further one.
-    pub(crate) fn update(&mut self, state: &CurrentState, now: Instant) -> bool {
+    /// Must be called at the end of each turn.
+    pub(crate) fn update(&mut self, state: &CurrentState, now: Instant) {
         if self.is_quiet && !(state.is_leader && state.is_only_member) {
             (self.tick_at, self.is_quiet) = (Some(now), false);
         }
-        if state.leader != 0 {
-            self.report_no_leader_at = None;
-            return false;
-        }
-        let timeout = self.settings.election_timeout;
-        let is_due = now >= *self.report_no_leader_at.get_or_insert(now + LEADERLESS_TIMEOUTS_MAX * timeout);
-        if is_due {
-            self.report_no_leader_at = Some(now + timeout);
-        }
-        is_due
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
         let count_at = self.first_election.map(|(count_at, _)| count_at);
-        [self.tick_at, count_at, self.report_no_leader_at].into_iter().flatten().min()
+        [self.tick_at, count_at].into_iter().flatten().min()
     }
 }
 
@@ -104,7 +88,7 @@ mod tests {
     /// Returns a clock, and a function that turns milliseconds into instants.
     fn new_clock() -> (Clock, impl Fn(u64) -> Instant) {
         let (start, ms) = (Instant::now(), Duration::from_millis);
-        let settings = ClockSettings { heartbeat: ms(100), election_timeout: ms(1000), first_election_advance: 8 };
+        let settings = ClockSettings { heartbeat: ms(100), first_election_advance: 8 };
         (Clock::new(settings), move |millis| start + ms(millis))
     }
 
@@ -139,14 +123,5 @@ mod tests {
         assert_eq!(advances([(0, false, 1), (50, false, 2), (100, false, 2)]), [0, 8, 0]);
         assert_eq!(advances([(0, false, 1), (10, true, 2), (100, false, 2)]), [0; 3]);
         assert_eq!(advances([(0, false, 1), (4950, false, 1), (5000, false, 2)]), [0; 3]);
-    }
-
-    #[test]
-    fn the_lack_of_a_leader_is_reported_after_three_timeouts() {
-        // Reference: semantics.md W-48
-        let (mut clock, at) = new_clock();
-        let mut reports = |leader, ms| clock.update(&CurrentState { leader, ..Status::default().read() }, at(ms));
-        assert_eq!([0, 2999, 3000, 3999, 4000].map(|ms| reports(0, ms)), [false, false, true, false, true]);
-        assert_eq!([reports(1, 4500), reports(0, 5000), reports(0, 7999)], [false; 3]);
     }
 }

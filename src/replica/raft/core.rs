@@ -28,7 +28,7 @@ use super::{
     reads::{PendingReads, ReadRequest},
     silence::Silence,
     snapshots::{self, OutgoingSnapshots, SnapshotRequest},
-    transfer::{self, Transfer},
+    transfer::Transfer,
     windows::{WINDOW_MESSAGES, Windows},
     writes::{LogWrites, add_messages},
 };
@@ -219,7 +219,7 @@ impl Core {
             self.unreachable_leader.take_if(|leader| *leader == message.from);
         }
         self.transfer.on_message(&message);
-        self.silence.on_message(&message);
+        self.silence.on_message(&message, self.node.raft.term);
         match message.msg_type {
             // A member with a backlog drops only messages with entries. It must still respond to heartbeats and vote
             // requests.
@@ -905,10 +905,19 @@ impl Core {
         if !self.is_leader() {
             return;
         }
-        let to = if to == 0 { transfer::best_successor(&self.node.raft).map(|(id, _)| id) } else { Some(to) };
+        let to = if to == 0 { self.transfer.best_successor(&self.node.raft, 0) } else { Some(to) };
         if let Some(to) = to {
             self.node.transfer_leader(to);
         }
+    }
+
+    pub(crate) fn avoid_successors(&mut self, ids: Vec<u64>) {
+        self.transfer.poor_successors = ids;
+    }
+
+    /// Whether streams that require a leader must end (W-48).
+    pub(crate) fn has_lost_leader_for_long(&self) -> bool {
+        !self.has_leader() && self.silence.has_no_leader_for_long(self.options.election_ticks as u64)
     }
 
     /// Number of proposals from this member's clients that are not committed yet.

@@ -216,6 +216,8 @@ pub enum Control {
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is 0. Has no effect if this
     /// member is not the leader. The new leader appears in [`Status`].
     TransferLeadership { to: u64, cause: ChangeCause },
+    /// These voters would be poor leaders. A leader whose disk stands still hands over to them only if it finds no other.
+    AvoidSuccessors(Vec<u64>),
     /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost full.
     /// `None` ends the limit.
     LimitEntries(Option<usize>),

@@ -6,7 +6,7 @@ use std::{
     sync::{
         Arc,
         atomic::{
-            AtomicBool, AtomicU64,
+            AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
         },
     },
@@ -25,23 +25,14 @@ const RECENT_CHANGES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Status {
-    term: AtomicU64,
-    leader: AtomicU64,
-    is_electing: AtomicBool,
+    role: ArcSwap<Role>,
+    /// These change with each write.
     commit: AtomicU64,
     last_index: AtomicU64,
     last_term: AtomicU64,
     durable_index: AtomicU64,
     durable_term: AtomicU64,
     durable_commit: AtomicU64,
-    is_disk_stalled: AtomicBool,
-    is_leader: AtomicBool,
-    is_learner: AtomicBool,
-    is_only_member: AtomicBool,
-    only_member_since_index: AtomicU64,
-    is_leadership_transferred: AtomicBool,
-    /// 0 stands for `None`.
-    lost_by_cluster: AtomicU64,
     pub leader_changes: AtomicU64,
     pub proposals_pending: AtomicU64,
     pub proposals_failed: AtomicU64,
@@ -62,11 +53,31 @@ pub struct Status {
     /// The last changes of the leader, the oldest first.
     recent_changes: ArcSwap<Vec<LeaderChange>>,
     leads_until: ArcSwapOption<Instant>,
-    /// Notified when there has been no leader for several election timeouts, and again after each further election
-    /// timeout without a leader. Streams that require a leader then end.
+    /// Notified at each tick once this member has had no leader for 3.5 election timeouts. Streams that require a leader then end.
     pub no_leader: Arc<Notify>,
-    /// Notified after every change of term, leader or role, and when the first other member joins or the last one leaves.
+    /// Notified after every change of `role`.
     changed: Notify,
+}
+
+/// The part of [`CurrentState`] that rarely changes. Readers always get all of it from the same moment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Role {
+    term: u64,
+    leader: u64,
+    is_electing: bool,
+    is_disk_stalled: bool,
+    is_leader: bool,
+    is_learner: bool,
+    is_only_member: bool,
+    only_member_since_index: u64,
+    is_leadership_transferred: bool,
+    lost_by_cluster: Option<u64>,
+}
+
+impl Role {
+    fn term_if_only_member(&self) -> Option<u64> {
+        (self.is_leader && self.is_only_member).then_some(self.term)
+    }
 }
 
 /// A copy of the values in [`Status`].
@@ -136,63 +147,56 @@ impl Status {
     }
 
     pub fn update(&self, state: &CurrentState, now: Instant) {
-        let changed = self.leader.load(Relaxed) != state.leader
-            || self.term.load(Relaxed) != state.term
-            || self.is_electing.load(Relaxed) != state.is_electing
-            || self.is_leader.load(Relaxed) != state.is_leader
-            || self.is_learner.load(Relaxed) != state.is_learner
-            || self.is_only_member.load(Relaxed) != state.is_only_member;
-        if self.leader.load(Relaxed) != state.leader && state.leader != 0 {
-            self.leader_changes.fetch_add(1, Relaxed);
-            self.leader_since.store(Some(Arc::new(now)));
-        }
         self.commit.store(state.commit, Relaxed);
         self.last_index.store(state.last_index, Relaxed);
         self.last_term.store(state.last_term, Relaxed);
         self.durable_index.store(state.durable_index, Relaxed);
         self.durable_term.store(state.durable_term, Relaxed);
         self.durable_commit.store(state.durable_commit, Release);
-        self.is_disk_stalled.store(state.is_disk_stalled, Relaxed);
-        self.is_learner.store(state.is_learner, Relaxed);
-        // Set `is_electing` before clearing the leader, and clear it after setting the new leader. See `read`.
-        if state.is_electing {
-            self.is_electing.store(true, Release);
+        let role = Role {
+            term: state.term,
+            leader: state.leader,
+            is_electing: state.is_electing,
+            is_disk_stalled: state.is_disk_stalled,
+            is_leader: state.is_leader,
+            is_learner: state.is_learner,
+            is_only_member: state.is_only_member,
+            only_member_since_index: state.only_member_since_index,
+            is_leadership_transferred: state.is_leadership_transferred,
+            lost_by_cluster: state.lost_by_cluster,
+        };
+        let old = **self.role.load();
+        if role == old {
+            return;
         }
-        self.leader.store(state.leader, Release);
-        self.is_electing.store(state.is_electing, Release);
-        self.is_leader.store(state.is_leader, Relaxed);
-        // A reader that sees the flag must also see its index. With an older one, it would skip its read round too early.
-        self.only_member_since_index.store(state.only_member_since_index, Release);
-        self.is_only_member.store(state.is_only_member, Release);
-        self.is_leadership_transferred.store(state.is_leadership_transferred, Relaxed);
-        self.lost_by_cluster.store(state.lost_by_cluster.unwrap_or(0), Relaxed);
-        self.term.store(state.term, Release);
-        if changed {
-            self.changed.notify_waiters();
+        if role.leader != old.leader && role.leader != 0 {
+            self.leader_changes.fetch_add(1, Relaxed);
+            self.leader_since.store(Some(Arc::new(now)));
         }
+        // Last, so that the indexes are never older than the role.
+        self.role.store(Arc::new(role));
+        self.changed.notify_waiters();
     }
 
     pub fn read(&self) -> CurrentState {
-        let term = self.term.load(Acquire);
-        // Read `is_electing` before and after the leader, so that a reader always sees a leader or the election.
-        let was_electing = self.is_electing.load(Acquire);
+        let role = self.role.load();
         CurrentState {
-            term,
-            leader: self.leader.load(Acquire),
-            is_electing: was_electing || self.is_electing.load(Acquire),
+            term: role.term,
+            leader: role.leader,
+            is_electing: role.is_electing,
             commit: self.commit.load(Relaxed),
             last_index: self.last_index.load(Relaxed),
             last_term: self.last_term.load(Relaxed),
             durable_index: self.durable_index.load(Relaxed),
             durable_term: self.durable_term.load(Relaxed),
             durable_commit: self.durable_commit.load(Acquire),
-            is_disk_stalled: self.is_disk_stalled.load(Relaxed),
-            is_leader: self.is_leader.load(Relaxed),
-            is_learner: self.is_learner.load(Relaxed),
-            is_only_member: self.is_only_member.load(Acquire),
-            only_member_since_index: self.only_member_since_index.load(Acquire),
-            is_leadership_transferred: self.is_leadership_transferred.load(Relaxed),
-            lost_by_cluster: Some(self.lost_by_cluster.load(Relaxed)).filter(|index| *index > 0),
+            is_disk_stalled: role.is_disk_stalled,
+            is_leader: role.is_leader,
+            is_learner: role.is_learner,
+            is_only_member: role.is_only_member,
+            only_member_since_index: role.only_member_since_index,
+            is_leadership_transferred: role.is_leadership_transferred,
+            lost_by_cluster: role.lost_by_cluster,
         }
     }
 
@@ -202,15 +206,15 @@ impl Status {
 
     /// Returns the current term if this member is the leader and the only member.
     pub fn term_if_only_member(&self) -> Option<u64> {
-        let term = self.term.load(Acquire);
-        (self.is_leader.load(Relaxed) && self.is_only_member.load(Acquire)).then_some(term)
+        self.role.load().term_if_only_member()
     }
 
     /// Whether a linearizable read may use the view with this applied term and index without a read round. The
     /// conditions: this member is the leader and the only member, it has applied an entry of its own term, and it has
     /// applied all writes whose success a removed member may have reported to a client.
     pub fn can_skip_read_round(&self, applied_term: u64, applied_index: u64) -> bool {
-        self.term_if_only_member() == Some(applied_term) && applied_index >= self.only_member_since_index.load(Acquire)
+        let role = self.role.load();
+        role.term_if_only_member() == Some(applied_term) && applied_index >= role.only_member_since_index
     }
 
     /// Returns the term in which this member leads, if it has applied all entries of earlier terms.

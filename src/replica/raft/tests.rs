@@ -410,11 +410,7 @@ fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
         answer_queues: AnswerQueues::new(1).0,
         status: Arc::default(),
         applied: Arc::new(AtomicU64::new(1)),
-        clock: ClockSettings {
-            heartbeat: Duration::from_millis(100),
-            election_timeout: Duration::from_secs(1),
-            first_election_advance: 0,
-        },
+        clock: ClockSettings { heartbeat: Duration::from_millis(100), first_election_advance: 0 },
         count_connected: Box::new(|| 0),
     };
     let raft = SteppedActor::new(inbox, RaftActor::new(restarted_core(Vec::new()), wiring));

@@ -12,6 +12,8 @@ use super::log::MemLog;
 pub(crate) struct Transfer {
     /// The newest term in which a leader has asked another member to take over. 0 if there was none.
     pub term: u64,
+    /// See [`super::Control::AvoidSuccessors`].
+    pub poor_successors: Vec<u64>,
     request: Option<Request>,
 }
 
@@ -54,11 +56,12 @@ impl Transfer {
             let _ = raft.step(request.message);
         }
     }
-}
 
-/// Returns the other voter that has most of this leader's log, and the index up to which it has it.
-pub(crate) fn best_successor(raft: &Raft<MemLog>) -> Option<(u64, u64)> {
-    let voters = raft.prs().conf().voters().ids();
-    let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
-    others.map(|(id, progress)| (*id, progress.matched)).max_by_key(|(_, matched)| *matched)
+    /// Returns the best of the other voters that have this leader's log up to `index`.
+    pub(crate) fn best_successor(&self, raft: &Raft<MemLog>, index: u64) -> Option<u64> {
+        let voters = raft.prs().conf().voters().ids();
+        let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
+        let able = others.filter(|(_, progress)| progress.matched >= index);
+        able.max_by_key(|(id, progress)| (!self.poor_successors.contains(id), progress.matched)).map(|(id, _)| *id)
+    }
 }

@@ -271,6 +271,7 @@ impl StatusReport<'_> {
                 role: role(node, member, raft.leader),
                 is_self,
                 connected: is_self || node.replica.connected_since(member.id).is_some(),
+                links: node.replica.links_of(member.id),
                 lag_entries: matched.map(|matched| raft.last_index.saturating_sub(matched)),
             }
         });

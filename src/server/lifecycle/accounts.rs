@@ -27,7 +27,10 @@ use actd_kit::{
     disk::{RealDisk, replace_file},
     logs::{RotatingFile, Rotation},
 };
-use actd_store::auth::{Logins, ROOT, TokenProvider};
+use actd_store::{
+    apply::{self, ApplySender},
+    auth::{Logins, ROOT, TokenProvider},
+};
 use anyhow::{Context, anyhow};
 use serde_json::{Value, json};
 
@@ -43,6 +46,7 @@ struct ServerEnvironment {
     replica: Arc<Replica>,
     registry: Registry,
     logins: Arc<Logins>,
+    apply: ApplySender,
     limits_path: PathBuf,
     /// Empty while a job uses the files, and if they could not be opened.
     author_files: Cell<Option<Files>>,
@@ -69,6 +73,7 @@ pub(crate) fn start(
     (handles, replica): (&Handles, &Arc<Replica>),
     Unstarted(inbox, queues, audit_file): Unstarted,
     file: Tuning,
+    apply: ApplySender,
 ) -> anyhow::Result<()> {
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
     let audit_worker =
@@ -91,6 +96,7 @@ pub(crate) fn start(
         replica: replica.clone(),
         registry: handles.registry.clone(),
         logins: handles.logins.clone(),
+        apply,
         limits_path,
         author_files: Cell::new(open_authors(&config.member_path().join("authors"))),
         audit_file: Cell::new(audit_file),
@@ -110,6 +116,25 @@ impl ServerEnvironment {
         self.registry.set_limits(budgets.limits().values());
         prefixes.set_budgets(&budgets.current().prefixes);
         owners.set_budgets(budgets.current().owners.clone());
+    }
+
+    async fn remove_expired_tokens(&self) {
+        /// The applier needs about a millisecond for these. Requests go on in between.
+        const TOKENS_PER_MESSAGE: usize = 1000;
+        const PAUSE: Duration = Duration::from_millis(10);
+        // Without this check, an idle member would start a thread each time.
+        if !matches!(&self.logins.tokens, TokenProvider::Simple(tokens) if !tokens.is_empty()) {
+            return;
+        }
+        let logins = self.logins.clone();
+        let find = move || match &logins.tokens {
+            TokenProvider::Simple(tokens) => tokens.find_expired(Instant::now()),
+            _ => Vec::new(),
+        };
+        for expired in self.tokens_worker.run(find).await.chunks(TOKENS_PER_MESSAGE) {
+            self.apply.control(apply::Control::RemoveTokens(expired.to_vec()));
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 
     fn report(&self, Difference { setting, old, new, author, member }: Difference) {
@@ -173,16 +198,7 @@ impl Environment<Core> for ServerEnvironment {
                 Message::Done
             }
             Effect::RemoveExpiredTokens => {
-                let logins = self.logins.clone();
-                // Without this check, an idle member would start a thread each time.
-                if matches!(&logins.tokens, TokenProvider::Simple(tokens) if !tokens.is_empty()) {
-                    let remove = move || {
-                        if let TokenProvider::Simple(tokens) = &logins.tokens {
-                            tokens.remove_expired(Instant::now());
-                        }
-                    };
-                    self.tokens_worker.run(remove).await;
-                }
+                self.remove_expired_tokens().await;
                 Message::Done
             }
         }

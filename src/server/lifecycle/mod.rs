@@ -52,7 +52,7 @@ use std::{
 };
 
 use actd_config::Config;
-use actd_control::{backup::recorder::BackupSender, membership::identity_file::OwnIdentity};
+use actd_control::backup::recorder::BackupSender;
 use actd_kit::{
     actor::{
         self, Worker,
@@ -300,7 +300,8 @@ fn start_actors(
     let (leases, lease_inbox) = lease::actor::inbox();
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
     let (store_writer, store_writer_inbox) = StoreWriter::new();
-    let senders = wiring::Senders { raft, leases, snapshotter, store_writer };
+    let (monitor, monitor_inbox) = actd_control::monitor::Handle::new();
+    let senders = wiring::Senders { raft, leases, snapshotter, store_writer, monitor };
     let backup = prepared.backup.as_ref();
     let handles = wiring::handles(config, &opened, senders, prepared.logins.clone(), backup);
     actor::threads::measure_thread(&handles.registry, "main");
@@ -312,7 +313,7 @@ fn start_actors(
     let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, opened.ids, answer_receivers);
     let pipeline = Pipeline {
         answer_queues,
-        identity: OwnIdentity::new(&config.member_path(), opened.identity.clone()),
+        identity: Arc::new(Arc::new(opened.identity.clone()).into()),
         backup: backup.map(|backup| backup.sender.clone()),
         applied: Arc::new(opened.apply_core.applied_index().into()),
         store_options,
@@ -320,18 +321,18 @@ fn start_actors(
         membership: membership.clone(),
         hubs: hub_clients.clone(),
     };
-    let StartedPipeline { wal, apply, transport, admission, writer_wiring, store_files } =
+    let StartedPipeline { wal, apply, transport, writer_wiring, store_files } =
         pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
     let identity = pipeline.identity;
-    let peer_client = peer_client.with_identity(identity.current.clone()).with_handshakes_on(Handle::current());
+    let peer_client = peer_client.with_identity(identity.clone()).with_handshakes_on(Handle::current());
     let (accounts, unstarted_accounts) = accounts::open(config, &handles)?;
 
     // Start the node, and everything that sends requests through it.
-    let node = wiring::node(config, &handles, (apply, hub_clients), transport.clone(), peer_client, accounts)?;
+    let node = wiring::node(config, &handles, (apply.clone(), hub_clients), transport.clone(), peer_client, accounts)?;
     let file_limits = prepared.file_limits.clone();
-    accounts::start(&mut actor_threads, config, (&handles, &node.replica), unstarted_accounts, file_limits)?;
+    accounts::start(&mut actor_threads, config, (&handles, &node.replica), unstarted_accounts, file_limits, apply)?;
     // IMPORTANT: the disk guard must be in effect before other members can send log entries.
-    let monitor = monitor::start(&mut actor_threads, config, &handles, &node);
+    let monitor = monitor::start(&mut actor_threads, config, &handles, &node, monitor_inbox);
     let started = handles.store_writer.start(&mut actor_threads, store_writer_inbox, writer_wiring, store_files);
     started.context("cannot start a thread for checkpoints")?;
     let (storage, metrics) = (handles.storage.clone(), handles.metrics.replica.clone());
@@ -346,7 +347,7 @@ fn start_actors(
     compactor::start(&mut actor_threads, config, &node)?;
     actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
     startup::defragment_at_start(&node, config);
-    let for_membership = ((membership, membership_inbox), identity, admission);
+    let for_membership = ((membership, membership_inbox), identity);
     Ok(Actors { peer_port, monitor, node, transport, wal, actor_threads, handles, runtime_parts, for_membership })
 }
 

@@ -10,7 +10,7 @@ use actd_config::Config;
 use actd_control::{
     accounts::owners,
     monitor::{
-        Control, Effect, Message, Monitor, Period, Wiring,
+        Control, Effect, Message, Monitor, MonitorInbox, Period, Wiring,
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
@@ -23,7 +23,7 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Environment, Inbox, Sender, Worker,
+        Environment, Sender, Worker,
         placement::{ActorThreads, stop_actor},
         threads::{CpuWaits, ThreadStats},
         timers::unix_time,
@@ -75,6 +75,7 @@ pub(crate) fn start(
     config: &Config,
     handles: &Handles,
     node: &Arc<Node>,
+    inbox: MonitorInbox,
 ) -> RunningMonitor {
     let replica = &node.replica;
     let wiring = Wiring {
@@ -92,9 +93,8 @@ pub(crate) fn start(
     let (incidents_file, log) = IncidentsFile::open(config.member_path().join("incidents"));
     let monitor = Monitor::new(wiring, (history, log), files.read_disks(), Instant::now(), unix_time());
     let (incidents_file, workers) = (Arc::new(incidents_file), Workers::new());
-    let (actor, inbox) = Inbox::new("monitor", 1, usize::MAX);
     let running = RunningMonitor {
-        actor,
+        actor: handles.monitor.sender.clone(),
         history_file: history_file.clone(),
         incidents_file: incidents_file.clone(),
         incidents_worker: workers.incidents.clone(),
@@ -321,10 +321,12 @@ fn observe(node: &Node) -> Observation {
             round_trip: latency.clock.map(|_| Duration::from_secs_f64(latency.last / 1e3)),
             speed: report.speed,
             matched: None,
-            wrong_urls: replica
+            address_fault: replica
                 .member_connections()
-                .has_wrong_address(member.id)
-                .then(|| member.peer_urls.join(" and ")),
+                .address_fault(member.id)
+                .map(|fault| (fault, member.peer_urls.join(" and "))),
+            reaches: replica.reached_by(member.id),
+            report_age: report.asked_at.map(|at| now.saturating_duration_since(at)),
             revision_difference: replica.view().revisions.difference(&report.revisions),
             release: report.release,
             is_disk_full: report.is_disk_full,
@@ -347,7 +349,6 @@ fn observe(node: &Node) -> Observation {
     Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
-        successor: replica.successor(|_| ()),
         store_damage: store.damage(),
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
         needs_write_to_compact: replica.needs_write_to_compact(),

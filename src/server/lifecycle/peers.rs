@@ -15,6 +15,7 @@ use actd_replica::{
 };
 use actd_store::{
     apply::ViewCell,
+    cluster::Member,
     watch::{
         HubClient,
         hints::{Hint, PrefixId},
@@ -109,6 +110,10 @@ impl PeerEvents for RaftForwarder {
 
     fn is_removed(&self, id: u64) -> bool {
         self.view.load().members.is_removed(id)
+    }
+
+    fn needs_admission(&self, member: &Member) -> bool {
+        membership::must_show_v2_support(&self.view.load(), member)
     }
 
     fn on_own_removal(&self) {

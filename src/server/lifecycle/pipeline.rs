@@ -7,13 +7,10 @@ use std::sync::{
 
 use actd_client::{pb::raftpb::MessageType, tls::Connector};
 use actd_config::Config;
-use actd_control::{
-    backup::recorder::BackupSender,
-    membership::{MembershipSender, V2Admission, identity_file::OwnIdentity},
-};
+use actd_control::{backup::recorder::BackupSender, membership::MembershipSender};
 use actd_kit::{actor::placement::ActorThreads, sim};
 use actd_replica::{
-    peer::{MemberConnections, Transport},
+    peer::{MemberConnections, Transport, identity::IdentityCell},
     raft::{self, RaftInbox},
     snapshot::transfer,
     wal::{self, writer::WalSender},
@@ -29,7 +26,7 @@ use crate::node::Handles;
 /// The inputs of the actors, besides the configuration, the handles and the opened data.
 pub(crate) struct Pipeline {
     pub answer_queues: AnswerQueues,
-    pub identity: OwnIdentity,
+    pub identity: IdentityCell,
     /// `None` if there is no continuous backup.
     pub backup: Option<BackupSender>,
     /// Index of the newest entry whose effects are visible.
@@ -38,7 +35,7 @@ pub(crate) struct Pipeline {
     pub store_options: storage::Options,
     /// TLS for connections to other members.
     pub tls: Option<Connector>,
-    /// Receives the contacts with other clusters.
+    /// Receives the contacts with other clusters, and the first request of the cluster.
     pub membership: MembershipSender,
     /// Receive the hints of other members.
     pub hubs: Vec<watch::HubClient>,
@@ -48,7 +45,6 @@ pub(crate) struct StartedPipeline {
     pub wal: WalSender,
     pub apply: ApplySender,
     pub transport: Arc<Transport>,
-    pub admission: Arc<V2Admission>,
     /// For the store writer, which starts later.
     pub writer_wiring: writer::Wiring,
     pub store_files: writer::Files,
@@ -68,10 +64,9 @@ impl Pipeline {
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, first_peers, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());
         let transport = wiring::transport(config, actor_threads, handles, &stores, self);
-        let peers = transport.clone();
-        let admission =
-            Arc::new(V2Admission::new(handles.view.clone(), ids.member, move |members| peers.set_members(members)));
         let (snapshot_index, _) = recovered.last_compacted;
+        // The entries with which a cluster is created have the term 1.
+        let replay_end = recovered.entries.last().filter(|entry| entry.term() > 1).map_or(0, |entry| entry.index());
         let recovered_bytes = recovered.entries.iter().map(|entry| entry.data().len() as u64).sum();
         let log_bytes = Arc::new(AtomicU64::new(recovered_bytes));
         let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
@@ -81,9 +76,9 @@ impl Pipeline {
         let install =
             transfer::installer(handles.storage.clone(), stores.clone(), self.store_options.clone(), apply_settings);
         let apply = apply::start(actor_threads, &handles.raft, apply_core, |apply| {
-            wiring::applier_wiring(config, handles, apply, admission.clone(), self, hubs, install)
+            wiring::applier_wiring(config, handles, apply, transport.clone(), self, hubs, install)
         });
-        admission.set_members(&members);
+        transport.set_members(members.iter());
         // A new member needs these addresses until it has applied the member list from the log.
         // Otherwise it would refuse members that have started a moment earlier.
         for (id, peer_urls) in &first_peers {
@@ -110,9 +105,9 @@ impl Pipeline {
             }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
-        let writer_wiring = wiring::store_writer(config, handles, snapshot_index, log_bytes);
+        let writer_wiring = wiring::store_writer(config, handles, snapshot_index, replay_end, log_bytes);
         let store_files =
             writer::Files { store: handles.storage.clone(), dir: stores, metrics: handles.metrics.store.clone() };
-        Ok(StartedPipeline { wal, apply, transport, admission, writer_wiring, store_files })
+        Ok(StartedPipeline { wal, apply, transport, writer_wiring, store_files })
     }
 }

@@ -12,7 +12,7 @@ use actd_config::Config;
 use actd_control::{
     accounts::Accounts,
     backup::{BackupState, recorder::Recorder},
-    membership::V2Admission,
+    membership, monitor,
 };
 use actd_kit::{
     actor::{
@@ -77,6 +77,7 @@ pub(crate) struct Senders {
     pub leases: LeaseSender,
     pub snapshotter: Snapshotter,
     pub store_writer: StoreWriter,
+    pub monitor: monitor::Handle,
 }
 
 pub(crate) fn handles(
@@ -86,7 +87,7 @@ pub(crate) fn handles(
     logins: Arc<Logins>,
     backup: Option<&PreparedBackup>,
 ) -> Handles {
-    let Senders { raft, leases, snapshotter, store_writer } = senders;
+    let Senders { raft, leases, snapshotter, store_writer, monitor } = senders;
     Handles {
         settings: node_settings(config, opened.ids),
         view: ViewCell::new(opened.apply_core.view()),
@@ -96,7 +97,7 @@ pub(crate) fn handles(
         leases,
         snapshotter,
         store_writer,
-        monitor: Arc::default(),
+        monitor: Arc::new(monitor),
         backup: Arc::new(BackupState {
             url: config.backup_url.clone(),
             target: backup.map(|backup| backup.target.clone()),
@@ -179,7 +180,6 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
 pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
     raft::ClockSettings {
         heartbeat: Duration::from_millis(config.heartbeat_interval_ms),
-        election_timeout: Duration::from_millis(config.election_timeout_ms),
         first_election_advance: match config.initial_election_tick_advance {
             true => config.election_ticks().saturating_sub(2),
             false => 0,
@@ -255,7 +255,7 @@ pub(crate) fn transport(
         }),
         cluster_id: handles.settings.cluster_id,
         member_id: handles.settings.member_id,
-        identity: pipeline.identity.current.clone(),
+        identity: pipeline.identity.clone(),
         own_peer_urls: config.initial_advertise_peer_urls.clone(),
         local_address: config.local_address(),
         tls: pipeline.tls.clone(),
@@ -280,13 +280,13 @@ pub(crate) fn applier_wiring(
     config: &Config,
     handles: &Handles,
     apply: &ApplySender,
-    admission: Arc<V2Admission>,
+    transport: Arc<Transport>,
     pipeline: &Pipeline,
     hubs: Vec<watch::PublishedViewSender>,
     install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,
 ) -> apply::Wiring {
     let (leases, monitor) = (handles.leases.clone(), handles.monitor.clone());
-    let (logins, identity) = (handles.logins.clone(), pipeline.identity.clone());
+    let (logins, membership) = (handles.logins.clone(), pipeline.membership.clone());
     let (removed, member_id) = (handles.removed.clone(), handles.settings.member_id);
     apply::Wiring {
         notify_raft: raft::notifier(&handles.raft),
@@ -312,9 +312,9 @@ pub(crate) fn applier_wiring(
             pause: config.compaction_pause(),
             share: apply.stats.knob("compaction_percent"),
         },
-        on_first_request: Box::new(move |id| identity.learn(|own| own.after_first_request(id))),
+        on_first_request: Box::new(move |id| _ = membership.control(membership::Control::FirstRequest(id))),
         on_members_changed: Box::new(move |members| {
-            admission.set_members(members);
+            transport.set_members(members.iter());
             if members.is_removed(member_id) {
                 let _ = removed.set(());
             }
@@ -326,6 +326,7 @@ pub(crate) fn store_writer(
     config: &Config,
     handles: &Handles,
     snapshot_index: u64,
+    replay_end: u64,
     log_bytes: Arc<AtomicU64>,
 ) -> writer::Wiring {
     let (monitor, raft_status) = (handles.monitor.clone(), handles.raft_status.clone());
@@ -335,6 +336,7 @@ pub(crate) fn store_writer(
         notify_raft: raft::notifier(&handles.raft),
         snapshot_count: config.snapshot_count,
         snapshot_index,
+        replay_end,
         log_bytes,
         is_space_short: Box::new(move || monitor.health().is_space_short()),
     }

@@ -62,7 +62,7 @@ impl Membership {
         }
         // The last reports are too old, because members often stop at the same time.
         let reports = self.current_reports().await;
-        let Some((to, _)) = self.replica.successor(|id| Plan::of(id, &reports)) else { return };
+        let Some(to) = self.replica.successor(|id| Plan::of(id, &reports)) else { return };
         tracing::info!(to = ids::hex(to), "transferring leadership");
         self.replica.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Stop });
         let transferred = status.until(|now| !now.is_leader && now.leader != 0);

@@ -9,14 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::{
-    admin::problems::{DISK_HANGS, STORE_DAMAGED},
-    pb::etcdserverpb::ResponseHeader,
-};
+use actd_client::{admin::links::Link, pb::etcdserverpb::ResponseHeader};
 use actd_control::{accounts::Accounts, backup::BackupState, monitor};
 use actd_kit::actor::placement::stop_actor;
 use actd_replica::{
-    peer::{MemberConnections, client::Client},
+    peer::{MemberConnections, Obstacle, client::Client},
     raft::{self, RaftSender},
 };
 use actd_store::{
@@ -221,19 +218,34 @@ impl Replica {
         self.limits.proposals.slot_usage().0 > 0
     }
 
-    /// Returns the member that should take over the leadership, and whether its disk is full. Prefers the voters with the
-    /// lowest `rank`, then those whose disk is not full, then those without damage, and of these the one that has been
-    /// connected longest.
-    pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<(u64, bool)> {
+    /// Returns the voter that should take over when this leader stops. Unless it is stuck, one with the lowest `rank` is chosen.
+    /// Of these, the one with the least [`Obstacle`], then with the most links, then the one that has been connected longest.
+    pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<u64> {
         let view = self.view.load();
         let voters = view.members.iter().filter(|member| !member.is_learner);
-        let connected = voters.filter_map(|member| {
-            let report = self.member_connections.report(member.id);
-            let is_damaged = report.problems.iter().any(|id| id == STORE_DAMAGED.id);
-            let hangs = report.problems.iter().any(|id| id == DISK_HANGS.id);
-            Some((hangs, rank(member.id), report.is_disk_full, is_damaged, self.connected_since(member.id)?, member.id))
+        let connected = voters.filter_map(|member| Some((member.id, self.connected_since(member.id)?)));
+        let best = connected.min_by_key(|&(id, connected_since)| {
+            let report = self.member_connections.report(id);
+            let obstacle = Obstacle::of(report.is_disk_full, &report.problems);
+            let broken_links = self.links_of(id).iter().flatten().filter(|link| !link.works()).count();
+            (obstacle == Obstacle::Stuck, rank(id), obstacle, broken_links, connected_since)
         });
-        connected.min().map(|(_, _, is_disk_full, .., id)| (id, is_disk_full))
+        best.map(|(id, _)| id)
+    }
+
+    /// Returns the links of a member, which can be this one. `None` if it reports none, or has not answered its last probe.
+    pub(crate) fn links_of(&self, id: u64) -> Option<Vec<Link>> {
+        let connections = &self.member_connections;
+        if id == self.settings.member_id {
+            return Some(connections.links());
+        }
+        connections.latency(id).clock.and_then(|_| connections.report(id).links)
+    }
+
+    /// Returns the members to which the member `id` has a link that works in both directions.
+    pub(crate) fn reached_by(&self, id: u64) -> Option<Vec<u64>> {
+        let working = self.links_of(id)?.into_iter().filter(Link::works);
+        Some(working.filter_map(|link| u64::from_str_radix(&link.peer, 16).ok()).collect())
     }
 
     /// Returns true if a member could be running a release older than `release`. In this case, do not propose entries

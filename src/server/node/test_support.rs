@@ -79,7 +79,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         raft_status: Arc::default(),
         backup: Arc::default(),
         metrics: Metrics::default(),
-        monitor: Arc::default(),
+        monitor: Arc::new(actd_control::monitor::Handle::new().0),
         is_stopping: Arc::default(),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
         leases: Inbox::new("leases", 1, 1).0,

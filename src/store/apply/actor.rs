@@ -493,6 +493,10 @@ impl Actor for ApplyActor {
                 self.install(snapshot);
                 Flow::Continue
             }
+            Control::RemoveTokens(expired) => {
+                (self.wiring.change_tokens)(vec![TokenChange::Expired(expired)]);
+                Flow::Continue
+            }
             Control::Hashed(hash) => {
                 self.core.finish_hash_job(hash);
                 Flow::Continue

@@ -89,6 +89,8 @@ pub enum Control {
     /// The result of a [`crate::mvcc::hash::CompactionHashJob`] that the applier has passed to
     /// [`Wiring::start_hash_job`]. `None` if the job has failed.
     Hashed(Option<HashKv>),
+    /// The letters of simple tokens that have expired. The applier frees their memory.
+    RemoveTokens(Vec<std::sync::Arc<str>>),
     /// Tells the applier to stop. Queued entries are applied after the next start, and their callers get an error. The
     /// applier drops this sender when it has ended, so that the other side can wait for the end.
     Stop(StopSignal),

@@ -94,6 +94,8 @@ pub enum TokenChange {
     },
     /// All tokens become invalid.
     Cleared,
+    /// Frees the memory of tokens from [`SimpleTokens::find_expired`]. No log entry causes this.
+    Expired(Vec<Arc<str>>),
 }
 
 /// Number of random letters in a simple token.
@@ -101,15 +103,13 @@ const LETTERS_PER_TOKEN: usize = 16;
 /// A member that lacks more log entries than this rejects the newest tokens. Their users log in again. Without this
 /// limit, a member would have to ask the leader about every forged token with a high index.
 const MISSING_ENTRIES_MAX: u64 = 100_000;
-/// Number of expired tokens that are removed in one step. A step takes much less than a millisecond.
-const REMOVALS_PER_STEP: usize = 50;
 
 /// Simple tokens consist of random letters, a dot, and the index of a log entry. Each member keeps all tokens and their
 /// users in memory.
 ///
 /// A login is a log entry. Every member adds the token when it applies this entry, so the token is valid on all
 /// members. A token expires on a member if no call with this token arrives there within the TTL. Looking up a token
-/// takes no lock.
+/// takes no lock. Only the applier adds and removes tokens.
 pub struct SimpleTokens {
     ttl_ms: u64,
     start_time: Instant,
@@ -143,52 +143,43 @@ impl SimpleTokens {
     }
 
     fn update(&self, changes: &[TokenChange], now: Instant) {
-        let expires_ms = self.millis_since_start(now) + self.ttl_ms;
-        self.logins.rcu(|logins| {
-            let mut logins = OrdMap::clone(logins);
-            for change in changes {
-                match change {
-                    TokenChange::Issued { token, user } => {
-                        if let Some((letters, _)) = split_token(token) {
-                            let login = Login { user: user.as_str().into(), expires_ms: expires_ms.into() };
-                            logins.insert(letters.into(), Arc::new(login));
+        let now_ms = self.millis_since_start(now);
+        let mut logins = OrdMap::clone(&self.logins.load());
+        for change in changes {
+            match change {
+                TokenChange::Issued { token, user } => {
+                    if let Some((letters, _)) = split_token(token) {
+                        let login = Login { user: user.as_str().into(), expires_ms: (now_ms + self.ttl_ms).into() };
+                        logins.insert(letters.into(), Arc::new(login));
+                    }
+                }
+                TokenChange::Revoked { user } => {
+                    for letters in find_tokens(&logins, |login| *login.user == **user) {
+                        logins.remove(&letters);
+                    }
+                }
+                TokenChange::Cleared => logins.clear(),
+                TokenChange::Expired(expired) => {
+                    for letters in expired {
+                        // Check again, because a call may have postponed the expiry since the search.
+                        if logins.get(letters).is_some_and(|login| login.expires_ms.load(Relaxed) <= now_ms) {
+                            logins.remove(letters);
                         }
                     }
-                    TokenChange::Revoked { user } => {
-                        for letters in find_tokens(&logins, |login| *login.user == **user) {
-                            logins.remove(&letters);
-                        }
-                    }
-                    TokenChange::Cleared => logins.clear(),
                 }
             }
-            logins
-        });
+        }
+        self.logins.store(Arc::new(logins));
     }
 
     pub fn is_empty(&self) -> bool {
         self.logins.load().is_empty()
     }
 
-    /// Frees the memory of expired tokens.
-    ///
-    /// Works in small steps. Each step replaces the map of logins. If a new login changes the map during a step, this
-    /// step starts again. With hundreds of logins per second, a single large step would never succeed.
-    pub fn remove_expired(&self, now: Instant) {
+    /// Returns the letters of the expired tokens. Reads all tokens, so the applier leaves this to others.
+    pub fn find_expired(&self, now: Instant) -> Vec<Arc<str>> {
         let now_ms = self.millis_since_start(now);
-        let is_expired = |login: &Login| login.expires_ms.load(Relaxed) <= now_ms;
-        for letters in find_tokens(&self.logins.load(), is_expired).chunks(REMOVALS_PER_STEP) {
-            self.logins.rcu(|logins| {
-                let mut logins = OrdMap::clone(logins);
-                for letters in letters {
-                    // Check again, because a call may have postponed the expiry since the search for expired tokens.
-                    if logins.get(letters).is_some_and(|login| is_expired(login)) {
-                        logins.remove(letters);
-                    }
-                }
-                logins
-            });
-        }
+        find_tokens(&self.logins.load(), |login| login.expires_ms.load(Relaxed) <= now_ms)
     }
 
     fn millis_since_start(&self, now: Instant) -> u64 {
@@ -219,7 +210,6 @@ pub fn random_letters(random: impl FnMut() -> u8) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
 
     use super::*;
 
@@ -241,7 +231,7 @@ mod tests {
         assert_eq!(user("aaa.5", 598).as_deref(), Some("alice"), "each use postpones the expiry");
         assert_eq!(user("bbb.5", 300), None);
         assert_eq!(user("bbb.5", 0).as_deref(), Some("bob"));
-        tokens.remove_expired(time_at(599));
+        tokens.update(&[TokenChange::Expired(tokens.find_expired(time_at(599)))], time_at(599));
         assert_eq!(tokens.logins.load().len(), 1);
         assert_eq!(user("bbb.5", 0), None, "the token was removed");
 
@@ -250,35 +240,6 @@ mod tests {
         assert_eq!(user("ddd.7", 600).as_deref(), Some("bob"));
         tokens.update(&[TokenChange::Cleared], time_at(600));
         assert_eq!(user("ddd.7", 600), None);
-    }
-
-    #[test]
-    fn expired_tokens_are_removed_during_many_logins() {
-        let start = Instant::now();
-        let tokens = SimpleTokens::new(TTL, start);
-        let expired: Vec<_> = (0..50_000).map(|n| issued(&format!("a{n}.5"), "alice")).collect();
-        tokens.update(&expired, start);
-        let later = start + TTL;
-        let is_done = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                let mut next = Instant::now();
-                for n in 0.. {
-                    while Instant::now() < next {
-                        std::hint::spin_loop();
-                    }
-                    if is_done.load(Relaxed) {
-                        return;
-                    }
-                    assert!(start.elapsed() < Duration::from_secs(60), "no step has succeeded");
-                    tokens.update(&[issued(&format!("b{n}.6"), "bob")], later);
-                    next = Instant::now() + Duration::from_millis(2);
-                }
-            });
-            tokens.remove_expired(later);
-            is_done.store(true, Relaxed);
-        });
-        assert!(tokens.logins.load().values().all(|login| *login.user == *"bob"));
     }
 
     #[test]

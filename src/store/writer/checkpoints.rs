@@ -5,7 +5,7 @@
 //!
 //! | changes | wait |
 //! |---|---|
-//! | enough for a piece; 64 MiB of log; the first ones after a start | not at all |
+//! | enough for a piece; 64 MiB of log; the first ones after a start, and the entries that it has replayed | not at all |
 //! | [many](Backlog::Large) | until writes pause, at most [`SHORT_WAIT`] |
 //! | a finished compaction; an entry without a mark; `--snapshot-count` entries; [`FEW_LOG_BYTES_MAX`] | [`SHORT_WAIT`] |
 //! | few | [`LONG_WAIT`] |
@@ -69,6 +69,7 @@ struct Checkpoint {
 #[derive(Default)]
 pub(super) struct Checkpoints {
     snapshot_count: u64,
+    replay_end: u64,
     /// `None` until this process has written one.
     last: Option<Checkpoint>,
     /// Where the log was last truncated.
@@ -86,9 +87,9 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub(super) fn new(snapshot_count: u64, snapshot_index: u64) -> Self {
+    pub(super) fn new(snapshot_count: u64, snapshot_index: u64, replay_end: u64) -> Self {
         let truncated = Position { applied_index: snapshot_index, ..Position::default() };
-        Self { snapshot_count, truncated, ..Self::default() }
+        Self { snapshot_count, replay_end, truncated, ..Self::default() }
     }
 
     /// Returns the time until the next tick.
@@ -113,6 +114,10 @@ impl Checkpoints {
     /// Whether to write a checkpoint after a tick.
     pub(super) fn is_due(&self, position: Position, backlog: Backlog, now: Instant) -> bool {
         let Some(last) = self.last else { return true };
+        // The first checkpoint may have begun before the applier had replayed the log.
+        if last.position.applied_index < self.replay_end && position.applied_index >= self.replay_end {
+            return true;
+        }
         let is_truncation_forced = self.has_many_bytes(position)
             || self.has_many_entries(position) && self.snapshot_count < SNAPSHOT_COUNT_DEFAULT;
         match backlog {

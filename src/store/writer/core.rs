@@ -124,7 +124,7 @@ impl Core {
         status: Arc<Status>,
     ) -> Self {
         Self {
-            checkpoints: Checkpoints::new(wiring.snapshot_count, wiring.snapshot_index),
+            checkpoints: Checkpoints::new(wiring.snapshot_count, wiring.snapshot_index, wiring.replay_end),
             rewrites: Rewrites::new(status.clone()),
             index: IndexSchedule::new(),
             known_store: Arc::downgrade(&current_store()),

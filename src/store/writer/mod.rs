@@ -103,7 +103,9 @@ pub struct Wiring {
     pub snapshot_count: u64,
     /// The index of the log's last snapshot record when the process started.
     pub snapshot_index: u64,
-    /// Bytes written to the log after that index, also by earlier processes.
+    /// The last entry that an earlier process has left in the log. 0 at the first start.
+    pub replay_end: u64,
+    /// Bytes written to the log after `snapshot_index`, also by earlier processes.
     pub log_bytes: Arc<AtomicU64>,
     /// While this returns true, the index is saved only at a stop.
     pub is_space_short: Box<dyn Fn() -> bool + Send>,

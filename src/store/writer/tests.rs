@@ -38,6 +38,10 @@ struct Member {
 impl Member {
     /// Starts a member, and lets it write its first checkpoint.
     fn new() -> Self {
+        Self::with_log_up_to(0)
+    }
+
+    fn with_log_up_to(replay_end: u64) -> Self {
         let store = Arc::new(CurrentStore::new(MemStorage::new()));
         let view = ViewCell::new(View::empty());
         let (log_bytes, status) = (Arc::<AtomicU64>::default(), Arc::<Status>::default());
@@ -50,6 +54,7 @@ impl Member {
             notify_raft: Box::new(move |notice| notice_tx.send(notice).unwrap()),
             snapshot_count: 10_000,
             snapshot_index: 0,
+            replay_end,
             log_bytes: log_bytes.clone(),
             is_space_short: Box::new(|| false),
         };
@@ -197,6 +202,17 @@ fn member_with_large_pieces() -> Member {
     member.store.replace(Arc::new(MemStorage::with_piece_bytes(8 * MIB)));
     member.run_for(1);
     member
+}
+
+#[test]
+fn entries_that_a_start_replays_do_not_wait_although_the_first_checkpoint_lacks_them() {
+    let mut member = Member::with_log_up_to(2);
+    member.store.replace(Arc::new(MemStorage::with_piece_bytes(8 * MIB)));
+    member.run_for(1);
+    for checkpoints in [0, 1, 0] {
+        member.write(1, 0);
+        assert_eq!(count(&member.run_for(5), "checkpoint"), checkpoints);
+    }
 }
 
 #[test]

@@ -38,6 +38,7 @@ static OF_CLUSTER: &[&ProblemKind] = &[
     &kinds::NO_LEADER,
     &kinds::DIFFERENT_REVISIONS,
     &kinds::WRONG_ADDRESS,
+    &kinds::URL_UNREACHABLE,
     &kinds::CORRUPT,
     &kinds::STORE_FULL,
     &kinds::SPACE_ALARM_LEFT,

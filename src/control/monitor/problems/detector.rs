@@ -13,15 +13,14 @@ use actd_client::admin::{
     problems::{Cause, PROBLEM_KINDS, Problem, ProblemKind, Severity},
 };
 use actd_kit::disk::Space;
-use actd_replica::peer::Speed;
+use actd_replica::peer::{AddressFault, Speed};
 use actd_store::cluster::repair::Replacement;
 
 use super::{
-    IndexHistory, LeaderChanges,
-    damaged_leader::DamagedLeader,
-    format_time, silence,
+    IndexHistory, LeaderChanges, format_time, silence,
     slow_leader::SlowLeader,
     slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
+    unfit_leader::UnfitLeader,
 };
 use crate::monitor::Found;
 
@@ -30,7 +29,7 @@ const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
 /// A single wrong password is no problem, but this number of refusals in [`REFUSAL_PERIOD`] is.
 const REFUSALS_MIN: u64 = 5;
 /// The disk is slow if the average sync of the log takes longer than this, in several observations in a row.
-const SYNC_TIME_MAX: Duration = Duration::from_millis(50);
+pub(super) const SYNC_TIME_MAX: Duration = Duration::from_millis(50);
 const SLOW_OBSERVATIONS_MIN: u32 = 2;
 /// If there was no sync for this time, it is unknown whether the disk is slow.
 const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
@@ -73,8 +72,6 @@ pub struct Observation {
     /// Whether the current leader was chosen by the previous one, for example because that one stopped.
     pub is_leadership_transferred: bool,
     pub members: Vec<MemberObservation>,
-    /// The member that should take over the leadership from this one, and whether its disk is full.
-    pub successor: Option<(u64, bool)>,
     /// Number of voters that were removed, and whose place no standby has taken yet.
     pub missing_voters: usize,
     pub replacements: Vec<Replacement>,
@@ -166,8 +163,12 @@ pub struct MemberObservation {
     pub speed: Speed,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
-    /// The member's peer URLs, if it runs but they do not lead to its process.
-    pub wrong_urls: Option<String>,
+    /// Set if the member runs, but its peer URLs do not lead to its process. With these URLs.
+    pub address_fault: Option<(AddressFault, String)>,
+    /// The members that this one reaches, and that reach it. `None` if that is unknown.
+    pub reaches: Option<Vec<u64>>,
+    /// The member's last report is at most this old.
+    pub report_age: Option<Duration>,
     /// How many revisions the member had more than this one after the same log entry. `None` if that is unknown now.
     pub revision_difference: Option<i32>,
     /// The member's release of actd. `None` if it is unknown, or if the member runs etcd.
@@ -236,7 +237,7 @@ pub struct Detector {
     observed: BTreeMap<usize, Observed>,
     leader_changes: LeaderChanges,
     pub(crate) slow_leader: SlowLeader,
-    pub(crate) damaged_leader: DamagedLeader,
+    pub(crate) unfit_leader: UnfitLeader,
     slowness: Slowness,
     /// The last finding about slow requests.
     finding: Option<Finding>,
@@ -268,7 +269,7 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
         "no_quorum" | "no_leader" => 1_000,
         "member_away" => 2_000,
         // After a partition, connections in the two directions do not open at the same moment.
-        "wrong_address" => 3_000,
+        "wrong_address" | "url_unreachable" => 3_000,
         // A replacement takes a moment, and so does the first report of a leader.
         "voter_missing" | "leader_runs_etcd" => 5_000,
         // Rates are there to spread a burst over some time.
@@ -599,10 +600,17 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
         let details = format!("{} has entries {index} to {}", now.name_of(now.own_id), now.commit);
         found.push((&kinds::ENTRIES_LOST, details));
     }
-    let elsewhere = now.members.iter().filter_map(|m| Some(format!("{} is not at {}", m.name, m.wrong_urls.as_ref()?)));
-    let elsewhere: Vec<_> = elsewhere.collect();
-    if !elsewhere.is_empty() {
-        found.push((&kinds::WRONG_ADDRESS, elsewhere.join(", ")));
+    for (kind, fault) in
+        [(&kinds::WRONG_ADDRESS, AddressFault::OtherProcess), (&kinds::URL_UNREACHABLE, AddressFault::NoAnswer)]
+    {
+        let describe = |member: &MemberObservation| {
+            let (_, urls) = member.address_fault.as_ref().filter(|(found, _)| *found == fault)?;
+            Some(format!("{} is not at {urls}", member.name))
+        };
+        let elsewhere: Vec<_> = now.members.iter().filter_map(describe).collect();
+        if !elsewhere.is_empty() {
+            found.push((kind, elsewhere.join(", ")));
+        }
     }
     let with_full_disk: Vec<_> =
         now.members.iter().filter(|member| member.is_disk_full && member.id != now.own_id).collect();

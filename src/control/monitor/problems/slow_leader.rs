@@ -1,4 +1,4 @@
-//! Decides when a slow leader hands over to another voter.
+//! Decides when a leader hands over because it is slow, or has a [broken link](super::broken_link). Both share one pause.
 //!
 //! Each member measures its [`Speed`] once a second, and the others get it with its report every 4 s. A leader hands over if
 //! one of its delays has been several times that of a quorum of other voters for some seconds. This time is longer than the age
@@ -11,10 +11,18 @@
 
 use std::time::Duration;
 
-use actd_client::admin::problems::{LEADER_WAS_SLOW, ProblemKind, STORE_DAMAGED, WRITES_PAUSED};
-use actd_replica::peer::Speed;
+use actd_client::admin::problems::{LEADER_WAS_SLOW, ProblemKind};
+use actd_replica::{
+    peer::{Obstacle, Speed},
+    raft::ChangeCause,
+};
 
-use super::{MemberObservation, Observation, detector::STORE_SYNC_TIME_MAX};
+use super::{
+    MemberObservation, Observation,
+    broken_link::{BrokenLink, unreached_voters},
+    detector::{STORE_SYNC_TIME_MAX, SYNC_TIME_MAX},
+    successor::{HandOver, candidates, other_voters, reaches_fewer},
+};
 
 /// A leader counts as slow if its delay is at least this many times that of the others.
 const SLOWER_TIMES: u64 = 4;
@@ -78,21 +86,22 @@ pub(crate) struct SlowLeader {
     commit: u64,
     /// For each of [`CAUSES`], the number of observations in a row in which this leader was slow.
     slow_observations: [u32; CAUSES.len()],
+    broken_link: BrokenLink,
     last_attempt: Option<Attempt>,
 }
 
 struct Attempt {
     uptime: Duration,
     to: u64,
-    details: String,
+    /// How slow this member was. `None` if the reason was a broken link.
+    details: Option<String>,
     has_succeeded: bool,
 }
 
 impl SlowLeader {
-    /// Returns the member to which this one should hand over now.
-    pub(crate) fn update(&mut self, now: &Observation) -> Option<u64> {
+    pub(crate) fn update(&mut self, now: &Observation) -> Option<HandOver> {
         let measured = self.measure(now);
-        let mut must_wait = now.members.iter().any(|member| member.is_connected && member.speed.has_handed_over);
+        let mut must_wait = now.members.iter().any(has_handed_over);
         self.speed = Speed { log_ms: measured.log_ms.or(self.speed.log_ms), ..measured };
         if let Some(attempt) = &mut self.last_attempt {
             let age = now.uptime.saturating_sub(attempt.uptime);
@@ -102,32 +111,62 @@ impl SlowLeader {
         }
         let commit = std::mem::replace(&mut self.commit, now.commit);
         let hangs = applier_delay(now) >= STORE_SYNC_TIME_MAX;
-        let fast_min = if hangs { 1 } else { quorum(now) };
+        self.broken_link.observe(now);
+        let worst = match self.speed.log_ms.map(Duration::from_millis) > Some(SYNC_TIME_MAX) {
+            _ if hangs => Obstacle::DamagedStore,
+            true => Obstacle::SlowDisk,
+            false => Obstacle::None,
+        };
+        let able: Vec<_> = candidates(now, commit, worst).collect();
+        if let Some(hand_over) = self.work_around_link(now, &able, must_wait) {
+            return Some(hand_over);
+        }
         if now.leader != now.own_id || must_wait && !hangs {
             self.slow_observations = Default::default();
             return None;
         }
+        let fast_min = if hangs { 1 } else { quorum(now) };
         for (cause, count) in CAUSES.iter().zip(&mut self.slow_observations) {
             let Some(own_ms) = (cause.delay_ms)(&measured) else { continue };
-            let delays = other_voters(now).filter_map(|member| Some((member, (cause.delay_ms)(&member.speed)?)));
-            let fast: Vec<_> = delays.filter(|(_, ms)| *ms <= own_ms / SLOWER_TIMES).collect();
-            *count = if own_ms >= cause.delay_ms_min && fast.len() >= fast_min { *count + 1 } else { 0 };
-            let able =
-                fast.into_iter().filter(|(member, _)| can_lead(member, commit) && (hangs || !is_damaged(member)));
+            let fast_ms =
+                |member: &MemberObservation| (cause.delay_ms)(&member.speed).filter(|ms| *ms <= own_ms / SLOWER_TIMES);
+            let is_slow = own_ms >= cause.delay_ms_min && other_voters(now).filter_map(fast_ms).count() >= fast_min;
+            *count = if is_slow { *count + 1 } else { 0 };
+            let reach_enough = able.iter().filter(|member| hangs || !reaches_fewer(now, member));
+            let fast = reach_enough.filter_map(|member| Some((member, fast_ms(member)?)));
             let observations = if (cause.delays_clients)(now) { cause.observations } else { UNNOTICED_OBSERVATIONS };
             if *count >= observations
-                && let Some((best, best_ms)) = able.min_by_key(|(member, _)| total_ms(&member.speed))
+                && let Some((best, best_ms)) = fast.min_by_key(|(member, _)| total_ms(&member.speed))
                 && total_ms(&best.speed) < total_ms(&self.speed)
             {
                 let (own, other) = (now.name_of(now.own_id), &best.name);
                 let details = format!("{own} needed {own_ms} ms for {}, {other} only {best_ms} ms", cause.name);
                 tracing::warn!(to = other, "transferring leadership, because this member is slow: {details}");
+                let details = Some(details);
                 self.last_attempt = Some(Attempt { uptime: now.uptime, to: best.id, details, has_succeeded: false });
                 *count = 0;
-                return Some(best.id);
+                return Some(HandOver { to: best.id, cause: ChangeCause::SlowLeader });
             }
         }
         None
+    }
+
+    fn work_around_link(
+        &mut self,
+        now: &Observation,
+        able: &[&MemberObservation],
+        must_wait: bool,
+    ) -> Option<HandOver> {
+        let best = self.broken_link.choose(now, able.iter().copied())?;
+        let handed_over_at =
+            self.last_attempt.as_ref().filter(|attempt| attempt.has_succeeded).map(|attempt| attempt.uptime);
+        if must_wait && !handed_over_at.is_some_and(|time| self.broken_link.mends_lasting_fault(best, time)) {
+            return None;
+        }
+        let unreached = Vec::from_iter(unreached_voters(now).map(|member| member.name.as_str())).join(" and ");
+        tracing::warn!(to = best.name, "transferring leadership, because this member's link to {unreached} is broken");
+        self.last_attempt = Some(Attempt { uptime: now.uptime, to: best.id, details: None, has_succeeded: false });
+        Some(HandOver { to: best.id, cause: ChangeCause::Transfer })
     }
 
     /// Returns the delays since the last observation.
@@ -149,27 +188,19 @@ impl SlowLeader {
 
     pub(crate) fn problem(&self, now: &Observation) -> Option<(&'static ProblemKind, String)> {
         let attempt = self.last_attempt.as_ref().filter(|attempt| attempt.has_succeeded)?;
-        (now.uptime < attempt.uptime + SHOWN_TIME).then(|| (&LEADER_WAS_SLOW, attempt.details.clone()))
+        let details = attempt.details.clone().filter(|_| now.uptime < attempt.uptime + SHOWN_TIME)?;
+        Some((&LEADER_WAS_SLOW, details))
     }
 }
 
-/// Returns the other voters that have answered their last probe.
-pub(super) fn other_voters(now: &Observation) -> impl Iterator<Item = &MemberObservation> {
-    let others = now.members.iter().filter(|member| member.id != now.own_id && !member.is_learner);
-    others.filter(|member| member.is_connected && member.round_trip.is_some())
+/// A recent report counts even without a connection, because the link to the former leader may be the one that flaps.
+fn has_handed_over(member: &MemberObservation) -> bool {
+    let is_recent = member.is_connected || member.report_age.is_some_and(|age| age < HAND_OVER_PAUSE);
+    member.speed.has_handed_over && is_recent
 }
 
 fn quorum(now: &Observation) -> usize {
     now.members.iter().filter(|member| !member.is_learner).count() / 2 + 1
-}
-
-/// Whether the member has the log up to `commit`, and accepts writes.
-pub(super) fn can_lead(member: &MemberObservation, commit: u64) -> bool {
-    member.matched >= Some(commit) && !member.is_disk_full && !member.problems.iter().any(|id| id == WRITES_PAUSED.id)
-}
-
-pub(super) fn is_damaged(member: &MemberObservation) -> bool {
-    member.problems.iter().any(|id| id == STORE_DAMAGED.id)
 }
 
 fn total_ms(speed: &Speed) -> u64 {
@@ -178,6 +209,8 @@ fn total_ms(speed: &Speed) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use actd_client::admin::problems::{DISK_SLOW, STORE_DAMAGED};
+
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
@@ -191,6 +224,7 @@ mod tests {
             is_connected: true,
             matched: Some(9),
             round_trip: Some(MS),
+            reaches: Some((1..=3).filter(|other| *other != id).collect()),
             speed: Speed { log_ms: Some(5 - id), store_ms: Some(0), network_ms: Some(1), has_handed_over: false },
             ..Default::default()
         };
@@ -198,8 +232,9 @@ mod tests {
         for second in 1..=seconds {
             let (uptime, members) = (1000 * second * MS, (1..=3).map(member).collect());
             let mut now = Observation { uptime, own_id: 1, leader: 1, commit: 9, members, ..Default::default() };
+            now.members.iter_mut().for_each(|member| member.report_age = Some(second % 4 * 1000 * MS));
             change(&mut now, second);
-            hand_overs.extend(core.update(&now).map(|to| (second, to)));
+            hand_overs.extend(core.update(&now).map(|hand_over| (second, hand_over.to)));
             problem = core.problem(&now).map(|(_, details)| details);
         }
         (hand_overs, problem)
@@ -262,6 +297,62 @@ mod tests {
             (now.members[1].speed.has_handed_over, now.members[2].is_connected) = (true, false);
         };
         assert_eq!(run(12, hangs).0, [(6, 2), (12, 2)]);
+    }
+
+    /// Cuts the link between two members, as far as member 1 can know it.
+    fn cut(now: &mut Observation, one: u64, other: u64) {
+        for (id, lost) in [(one, other), (other, one)] {
+            let member = &mut now.members[id as usize - 1];
+            member.reaches.iter_mut().for_each(|reaches| reaches.retain(|id| *id != lost));
+            member.is_connected &= lost != 1;
+        }
+    }
+
+    #[test]
+    fn a_leader_with_a_broken_link_hands_over_to_a_voter_that_reaches_more() {
+        let hand_overs = |change: fn(&mut Observation, u32)| {
+            let with_cut = |now: &mut Observation, second| {
+                cut(now, 1, 2);
+                change(now, second);
+            };
+            run(30, with_cut)
+        };
+        assert_eq!(hand_overs(|_, _| ()), (vec![(4, 3)], None));
+        type Change = fn(&mut Observation, u32);
+        let reasons_to_stay: [(&str, Change); 8] = [
+            ("a crash is reported later", |now, second| (4..=second).for_each(|_| cut(now, 3, 2))),
+            ("the report is old", |now, second| now.members[2].report_age = Some(second * 1000 * MS)),
+            ("it reports no links", |now, _| now.members[2].reaches = None),
+            ("it is behind", |now, _| now.members[2].matched = Some(8)),
+            ("its disk is full", |now, _| now.members[2].is_disk_full = true),
+            ("its disk is slow", |now, _| now.members[2].problems = vec![DISK_SLOW.id.to_owned()]),
+            ("a learner is cut off", |now, _| now.members[1].is_learner = true),
+            ("the former leader is cut off", |now, _| now.members[1].speed.has_handed_over = true),
+        ];
+        for (reason, change) in reasons_to_stay {
+            assert_eq!(hand_overs(change).0, [], "{reason}");
+        }
+        assert_eq!(run(30, |now, _| cut(now, 2, 3)).0, [], "the link is between two followers");
+    }
+
+    #[test]
+    fn a_leader_that_returns_hands_over_again_only_if_its_link_has_stayed_broken() {
+        for (has_flapped, hand_overs) in [(false, vec![(4, 3), (24, 3)]), (true, vec![(4, 3)])] {
+            let returns = |now: &mut Observation, second| {
+                now.leader = if (5..20).contains(&second) { 3 } else { 1 };
+                if !has_flapped || second != 10 {
+                    cut(now, 1, 2);
+                }
+            };
+            assert_eq!(run(60, returns).0, hand_overs);
+        }
+    }
+
+    #[test]
+    fn a_slow_leader_does_not_hand_over_to_a_voter_that_reaches_fewer() {
+        assert_eq!(with_slow_log(|now, _| now.members[2].reaches = Some(vec![1])), [(6, 2)]);
+        assert_eq!(with_slow_log(|now, _| cut(now, 2, 3)), []);
+        assert_eq!(with_slow_log(|now, _| now.members[2].reaches = None), [(6, 3)], "unknown is not broken");
     }
 
     #[test]

@@ -392,8 +392,11 @@ fn different_revisions_are_reported_until_they_are_known_to_be_equal() {
 
 #[test]
 fn a_member_that_is_not_at_its_peer_url() {
-    let text = check(&["wrong_address"], |now| now.members[1].wrong_urls = Some("http://b:2380".to_owned()));
-    assert_eq!(text, "A member is not the process at its peer URL: b is not at http://b:2380");
+    use actd_replica::peer::AddressFault::{NoAnswer, OtherProcess};
+    let at_url = |fault| Some((fault, "http://b:2380".to_owned()));
+    check(&["url_unreachable"], |now| now.members[1].address_fault = at_url(NoAnswer));
+    let text = check(&["wrong_address"], |now| now.members[1].address_fault = at_url(OtherProcess));
+    assert_eq!(text, "Another process answers at the peer URL of a member: b is not at http://b:2380");
 }
 
 #[test]

@@ -4,5 +4,5 @@
 mod calls;
 mod codec;
 mod refusals;
-mod support;
+pub(super) mod support;
 mod transports;

@@ -28,7 +28,7 @@ fn refusals_have_the_same_status_and_text_as_in_etcd() {
             peer_urls: vec!["http://127.0.0.1:1".to_owned()],
             ..Default::default()
         };
-        a.transport.set_members(&[a.member(), unreachable_member]);
+        a.set_members(&[a.member(), unreachable_member]).await;
         a.events.removed.lock().unwrap().push(3);
         let valid_headers = format!("{VERSION_HEADERS}{CLUSTER_HEADER}X-Raft-To: 1\r\n");
         let version = |v: &str, min: &str| {
@@ -163,7 +163,7 @@ fn messages_from_another_cluster_are_refused() {
         let a = TestNode::start(1).await;
         let b = TestNode::start_in_cluster(2, "http://127.0.0.1:0", 0xbad).await;
         for node in [&a, &b] {
-            node.transport.set_members(&[a.member(), b.member()]);
+            node.set_members(&[a.member(), b.member()]).await;
         }
         b.transport.send(vec![message(MessageType::MsgVote, 2, 1)]);
         wait_until("the message is refused", || b.metric("etcd_network_peer_sent_failures_total{To=\"1\"}") >= 1.0)
@@ -178,7 +178,7 @@ fn a_copy_of_a_member_is_refused_while_the_original_is_connected() {
     run_test(async {
         let (a, original) = connected_pair().await;
         let copy = TestNode::start(original.id).await;
-        copy.transport.set_members(&[a.member(), original.member()]);
+        copy.set_members(&[a.member(), original.member()]).await;
         let send_vote = || copy.transport.send(vec![message(MessageType::MsgVote, copy.id, a.id)]);
         let has_vote = || a.events.messages.lock().unwrap().iter().any(|m| m.r#type() == MessageType::MsgVote);
         send_vote();

@@ -44,6 +44,10 @@ pub(crate) struct RecordedEvents {
     pub snapshots_sent: Mutex<Vec<(u64, bool)>>,
     /// The members that this node considers removed. Tests set this list.
     pub removed: Mutex<Vec<u64>>,
+    /// The members that need admission. Tests set this list.
+    pub waiting: Mutex<Vec<u64>>,
+    /// The members that seem to have crashed.
+    pub crashed: Mutex<Vec<u64>>,
     /// How often this node has found a member in `removed`.
     pub removed_found: Mutex<u32>,
     /// The member list that this node returns to others.
@@ -83,6 +87,14 @@ impl PeerEvents for RecordedEvents {
         let is_removed = self.removed.lock().unwrap().contains(&id);
         *self.removed_found.lock().unwrap() += u32::from(is_removed);
         is_removed
+    }
+
+    fn needs_admission(&self, member: &Member) -> bool {
+        self.waiting.lock().unwrap().contains(&member.id)
+    }
+
+    fn on_connection_refused(&self, id: u64) {
+        self.crashed.lock().unwrap().push(id);
     }
 
     fn on_own_removal(&self) {
@@ -215,6 +227,17 @@ impl TestNode {
         Member { id: self.id, peer_urls: vec![self.url.clone()], ..Member::default() }
     }
 
+    /// Waits until the transport has the list.
+    pub(crate) async fn set_members(&self, members: &[Member]) {
+        self.transport.set_members(members);
+        let has_urls = |member: &Member| {
+            self.transport.peer(member.id).is_some_and(|peer| {
+                peer.state.load().urls.iter().all(|url| member.peer_urls.contains(&url.to_string()))
+            })
+        };
+        wait_until("the peers exist", || members.iter().all(|member| member.id == self.id || has_urls(member))).await;
+    }
+
     /// Closes the peer port and its connections.
     pub(crate) fn stop_listening(&mut self) {
         self.listener_guard = None;
@@ -265,8 +288,8 @@ pub(crate) async fn connected_pair() -> (TestNode, TestNode) {
 
 pub(crate) async fn connect(a: &TestNode, b: &TestNode) {
     let members = [a.member(), b.member()];
-    a.transport.set_members(&members);
-    b.transport.set_members(&members);
+    a.set_members(&members).await;
+    b.set_members(&members).await;
     wait_connected(a, b).await;
 }
 

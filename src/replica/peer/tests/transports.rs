@@ -6,6 +6,7 @@ use std::{
 };
 
 use actd_client::pb::raftpb::{Entry, Message, MessageType};
+use actd_kit::actor::tuning::ActorState;
 use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -13,7 +14,7 @@ use tokio::{
 };
 
 use super::support::*;
-use crate::peer::{MemberConnections, post::RETRY_DELAY, wire::STREAM_IO_TIMEOUT};
+use crate::peer::{AddressFault, MemberConnections, core::RETRY_DELAY, wire::STREAM_IO_TIMEOUT};
 
 #[test]
 fn all_message_types_arrive_unchanged_and_in_order() {
@@ -156,8 +157,8 @@ fn the_next_url_is_tried_when_one_fails() {
         let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         member.peer_urls.insert(0, format!("http://{}", unused.local_addr().unwrap()));
         drop(unused);
-        a.transport.set_members(&[a.member(), member]);
-        b.transport.set_members(&[a.member(), b.member()]);
+        a.set_members(&[a.member(), member]).await;
+        b.set_members(&[a.member(), b.member()]).await;
         wait_connected(&a, &b).await;
     });
 }
@@ -178,10 +179,10 @@ fn changed_peer_urls_are_used() {
         let (a, b) = connected_pair().await;
         // Node `c` is the same member as `b`, at a new URL.
         let c = TestNode::start(2).await;
-        c.transport.set_members(&[a.member(), c.member()]);
+        c.set_members(&[a.member(), c.member()]).await;
         let mut b = b;
         b.stop_listening();
-        a.transport.set_members(&[a.member(), c.member()]);
+        a.set_members(&[a.member(), c.member()]).await;
         wait_connected(&a, &c).await;
     });
 }
@@ -196,7 +197,7 @@ fn requests_contain_the_current_peer_urls() {
         let mut current_member = a.member();
         for urls in [vec![a.url.clone()], vec!["http://127.0.0.1:7".to_owned(), "http://127.0.0.1:8".to_owned()]] {
             current_member.peer_urls = urls.clone();
-            a.transport.set_members(&[current_member.clone(), b.clone()]);
+            a.set_members(&[current_member.clone(), b.clone()]).await;
             let expected = format!("x-peerurls: {}\r\n", urls.join(","));
             let deadline = Instant::now() + Duration::from_secs(10);
             loop {
@@ -243,7 +244,7 @@ fn unreachable_member() -> actd_store::cluster::Member {
 fn a_new_stream_replaces_the_old_one() {
     run_test(async {
         let a = TestNode::start(1).await;
-        a.transport.set_members(&[a.member(), unreachable_member()]);
+        a.set_members(&[a.member(), unreachable_member()]).await;
         let mut old = dial_stream(&a, "message").await;
         let mut new = dial_stream(&a, "message").await;
         let mut rest = Vec::new();
@@ -261,7 +262,7 @@ fn a_new_stream_replaces_the_old_one() {
 fn link_heartbeats_are_sent_before_the_read_timeout() {
     run_test(async {
         let a = TestNode::start(1).await;
-        a.transport.set_members(&[a.member(), unreachable_member()]);
+        a.set_members(&[a.member(), unreachable_member()]).await;
         let mut append = dial_stream(&a, "msgapp").await;
         let began = Instant::now();
         for _ in 0..2 {
@@ -277,7 +278,7 @@ fn link_heartbeats_are_sent_before_the_read_timeout() {
 fn messages_to_a_slow_reader_are_dropped_without_blocking() {
     run_test(async {
         let a = TestNode::start(1).await;
-        a.transport.set_members(&[a.member(), unreachable_member()]);
+        a.set_members(&[a.member(), unreachable_member()]).await;
         let _append = dial_stream(&a, "msgapp").await;
         let mut messages = dial_stream(&a, "message").await;
         let data = Bytes::from(vec![1; 64 << 10]);
@@ -310,7 +311,7 @@ fn messages_to_a_slow_reader_are_dropped_without_blocking() {
 fn messages_to_an_unreachable_member_are_dropped() {
     run_test(async {
         let a = TestNode::start(1).await;
-        a.transport.set_members(&[a.member(), unreachable_member()]);
+        a.set_members(&[a.member(), unreachable_member()]).await;
         for n in 0..20_000 {
             a.transport.send(vec![append(1, 2, n, Bytes::from_static(b"x"))]);
         }
@@ -361,9 +362,12 @@ fn records_are_not_posted_to_the_path_at_which_etcd_would_install_them() {
     run_test(async {
         let (a, listener) = (TestNode::start(1).await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
         let peer_urls = vec![format!("http://{}", listener.local_addr().unwrap())];
-        a.transport.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..unreachable_member() }]);
-        // The member has reported this before it was replaced by etcd.
-        a.transport.peer(2).unwrap().metrics.report.lock().unwrap().protocol = 1;
+        a.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..unreachable_member() }]).await;
+        // The member reports this before it is replaced by etcd.
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let _ = stream.read_u8().await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.1\r\nX-Actd-Protocol: 1\r\n\r\n").await.unwrap();
+        wait_until("the report has arrived", || a.transport.report(2).runs_actd()).await;
         *a.events.database_to_send.lock().unwrap() = (3, 100);
         a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
         let mut line = String::new();
@@ -399,7 +403,7 @@ fn a_snapshot_for_an_unknown_member_fails() {
     run_test(async {
         let a = TestNode::start(1).await;
         a.transport.send(vec![message(MessageType::MsgSnap, 1, 2)]);
-        assert_eq!(*a.events.snapshots_sent.lock().unwrap(), [(2, false)]);
+        wait_until("it has failed", || *a.events.snapshots_sent.lock().unwrap() == [(2, false)]).await;
     });
 }
 
@@ -420,7 +424,7 @@ fn a_removed_member_is_notified_and_disconnected() {
     run_test(async {
         let (a, b) = connected_pair().await;
         a.events.removed.lock().unwrap().push(2);
-        a.transport.set_members(&[a.member()]);
+        a.set_members(&[a.member()]).await;
         wait_until("node b knows that it was removed", || *b.events.own_removals.lock().unwrap() > 0).await;
         a.transport.send(vec![message(MessageType::MsgHeartbeat, 1, 2)]);
         b.transport.send(vec![message(MessageType::MsgHeartbeat, 2, 1)]);
@@ -428,7 +432,7 @@ fn a_removed_member_is_notified_and_disconnected() {
         wait_until("node b's requests fail", || b.metric("etcd_network_peer_sent_failures_total{To=\"1\"}") >= 1.0)
             .await;
         assert!(a.events.messages.lock().unwrap().is_empty() && b.events.messages.lock().unwrap().is_empty());
-        assert!(a.registry.actors().is_empty());
+        assert!(a.registry.actors().iter().all(|actor| actor.name == "peers"));
         assert!(a.transport.connected_since(2).is_none());
     });
 }
@@ -440,7 +444,7 @@ fn a_removal_is_noticed_when_the_peer_that_reports_it_is_listed_later() {
         a.events.removed.lock().unwrap().push(2);
         // Node `b` has applied only the first entry of its log.
         *b.events.listed.lock().unwrap() = vec![b.member()];
-        b.transport.set_members(&[a.member(), b.member()]);
+        b.set_members(&[a.member(), b.member()]).await;
         wait_until("both streams are refused several times", || *a.events.removed_found.lock().unwrap() >= 6).await;
         assert_eq!(*b.events.own_removals.lock().unwrap(), 0);
         b.events.listed.lock().unwrap().push(a.member());
@@ -453,7 +457,7 @@ fn a_member_that_is_missing_from_the_list_is_connected() {
     run_test(async {
         let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
         // Node `b` has `a` in its member list, but `a` has no list yet.
-        b.transport.set_members(&[a.member(), b.member()]);
+        b.set_members(&[a.member(), b.member()]).await;
         *b.events.listed.lock().unwrap() = vec![a.member(), b.member()];
         let vote = message(MessageType::MsgVote, 2, 1);
         wait_until("node b's vote request arrived", || {
@@ -467,7 +471,7 @@ fn a_member_that_is_missing_from_the_list_is_connected() {
             b.events.messages.lock().unwrap().contains(&answer)
         })
         .await;
-        a.transport.set_members(&[a.member(), b.member()]);
+        a.set_members(&[a.member(), b.member()]).await;
         wait_connected(&a, &b).await;
     });
 }
@@ -480,7 +484,7 @@ fn senders_that_no_member_knows_are_refused() {
         *a.events.listed.lock().unwrap() = vec![a.member(), b.member()];
         *b.events.listed.lock().unwrap() = vec![a.member(), b.member(), new.member()];
         for node in [&new, &stranger] {
-            node.transport.set_members(&[a.member(), node.member()]);
+            node.set_members(&[a.member(), node.member()]).await;
             // The stranger claims to be a member, but only the lists of known members count.
             *node.events.listed.lock().unwrap() = vec![a.member(), node.member()];
         }
@@ -494,7 +498,7 @@ fn senders_that_no_member_knows_are_refused() {
         // The only member of a cluster does not ask others.
         let single = TestNode::start(1).await;
         *single.events.listed.lock().unwrap() = vec![single.member()];
-        stranger.transport.set_members(&[single.member(), stranger.member()]);
+        stranger.set_members(&[single.member(), stranger.member()]).await;
         wait_until("the stranger's messages are refused", || {
             stranger.transport.send(vec![vote_from(4)]);
             stranger.metric("etcd_network_peer_sent_failures_total{To=\"1\"}") >= 20.0
@@ -512,7 +516,7 @@ fn misdirected_messages_are_dropped() {
         // The member list of node `a` has the URL of `b` under another ID.
         let mut wrong = b.member();
         wrong.id = 9;
-        a.transport.set_members(&[a.member(), wrong]);
+        a.set_members(&[a.member(), wrong]).await;
         a.transport.send(vec![message(MessageType::MsgVote, 1, 9)]);
         wait_until("the request is refused", || a.metric("etcd_network_peer_sent_failures_total{To=\"9\"}") >= 1.0)
             .await;
@@ -526,10 +530,7 @@ fn a_stopped_transport_does_not_connect_again() {
         let (a, b) = connected_pair().await;
         a.transport.stop();
         a.transport.set_members(&[a.member(), b.member()]);
-        wait_until("node a has disconnected", || {
-            b.transport.connected_since(1).is_none() || a.registry.actors().is_empty()
-        })
-        .await;
+        wait_until("node a has disconnected", || b.transport.connected_since(1).is_none()).await;
         a.transport.send(vec![Message { entries: vec![Entry::default()], ..message(MessageType::MsgProp, 1, 2) }]);
         assert!(a.transport.connected_since(2).is_none());
     });
@@ -600,7 +601,7 @@ fn a_post_that_fails_after_the_member_has_returned_does_not_disconnect_it() {
         let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
         let old_address = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_urls = vec![format!("http://{}", old_address.local_addr().unwrap())];
-        a.transport.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..b.member() }]);
+        a.set_members(&[a.member(), actd_store::cluster::Member { peer_urls, ..b.member() }]).await;
         a.transport.send(vec![message(MessageType::MsgHeartbeat, 1, 2)]);
         let post = loop {
             let (mut socket, _) = old_address.accept().await.unwrap();
@@ -615,5 +616,61 @@ fn a_post_that_fails_after_the_member_has_returned_does_not_disconnect_it() {
         drop(post);
         wait_until("the post has failed", || a.events.unreachable.lock().unwrap().contains(&2)).await;
         assert!(since.is_some() && a.transport.connected_since(2) == since);
+    });
+}
+
+#[test]
+fn a_message_for_a_member_that_was_just_added_arrives() {
+    run_test(async {
+        let (a, b) = (TestNode::start(1).await, TestNode::start(2).await);
+        b.set_members(&[a.member(), b.member()]).await;
+        let vote = message(MessageType::MsgVote, 1, 2);
+        a.transport.set_members(&[a.member(), b.member()]);
+        a.transport.send(vec![vote.clone()]);
+        wait_until("the message has arrived", || b.events.messages.lock().unwrap().contains(&vote)).await;
+    });
+}
+
+#[test]
+fn a_member_that_needs_admission_is_connected_only_after_it() {
+    run_test(async {
+        let (a, b, c) = (TestNode::start(1).await, TestNode::start(2).await, TestNode::start(3).await);
+        a.events.waiting.lock().unwrap().push(2);
+        a.transport.set_members(&[a.member(), b.member(), c.member()]);
+        wait_until("the list is in use", || a.transport.peer(3).is_some()).await;
+        assert!(a.transport.peer(2).is_none());
+        a.transport.admit(2);
+        wait_until("the member is admitted", || a.transport.peer(2).is_some()).await;
+    });
+}
+
+#[test]
+fn both_sides_know_in_which_direction_a_link_is_broken_and_why() {
+    run_test(async {
+        let (a, mut b) = connected_pair().await;
+        let causes = |node: &TestNode| {
+            let link = node.transport.links().remove(0);
+            (link.outgoing.map(|fault| fault.cause), link.incoming.map(|fault| fault.cause))
+        };
+        wait_until("the link works", || [&a, &b].map(causes) == [(None, None); 2]).await;
+        b.stop_listening();
+        let refused = Some(actd_client::admin::links::LinkCause::Refused);
+        wait_until("both know the cause", || [&a, &b].map(causes) == [(refused, None), (None, refused)]).await;
+        assert_eq!(a.metric("actd_peer_link_up{direction=\"outgoing\",peer=\"2\"}"), 0.0);
+        assert_eq!(a.metric("actd_peer_link_up{direction=\"incoming\",peer=\"2\"}"), 1.0);
+        let faults = || [&a, &b].map(|node| node.transport.address_fault(2));
+        wait_until("nothing answers at the URL", || faults() == [Some(AddressFault::NoAnswer); 2]).await;
+        let _other = TestNode::start_at(3, &b.url).await;
+        wait_until("another process answers", || faults() == [Some(AddressFault::OtherProcess); 2]).await;
+    });
+}
+
+#[test]
+fn a_paused_peer_still_accepts_a_member_that_has_restarted() {
+    run_test(async {
+        let (a, b) = connected_pair().await;
+        a.transport.peer(2).unwrap().actor.stats.set_state(ActorState::Paused);
+        drop(b);
+        wait_until("the process id is forgotten", || a.transport.signs_of_life(2).is_none()).await;
     });
 }

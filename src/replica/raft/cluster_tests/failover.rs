@@ -462,3 +462,21 @@ fn the_election_starts_again_if_the_best_candidate_crashes() {
         assert_eq!(cluster.leader(), Some(followers[1]));
     }
 }
+
+#[test]
+fn streams_end_three_and_a_half_election_timeouts_after_the_last_contact() {
+    // Reference: semantics.md W-48
+    for is_leader in [false, true] {
+        let (mut cluster, leader) = Cluster::with_leader(3);
+        let member = if is_leader { leader } else { find_other_member(&cluster, leader) };
+        cluster.run_ticks(3);
+        cluster.isolate(member);
+        cluster.run_ticks(35);
+        assert!(!cluster.node(member).core.has_lost_leader_for_long());
+        cluster.run_ticks(1);
+        assert!(cluster.node(member).core.has_lost_leader_for_long());
+        cluster.blocked_links.clear();
+        cluster.run_ticks(3);
+        assert!(!cluster.node(member).core.has_lost_leader_for_long());
+    }
+}

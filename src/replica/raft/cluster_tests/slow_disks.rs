@@ -235,3 +235,17 @@ fn leader_with_a_slow_disk_keeps_leading() {
     let now = cluster.nodes[&leader].core.current_state();
     assert_eq!((now.is_leader, now.term), (true, before.term));
 }
+
+#[test]
+fn a_leader_with_a_stuck_disk_avoids_a_poor_successor_if_it_can() {
+    for avoids_first in [false, true] {
+        let (mut cluster, leader) = without_unsynced_bytes();
+        let mut others = Vec::from_iter((1..=3).filter(|id| *id != leader));
+        let avoided = others.remove(usize::from(!avoids_first));
+        cluster.node(leader).core.avoid_successors(vec![avoided]);
+        cluster.node(leader).is_disk_stuck = true;
+        cluster.propose(leader, "a");
+        cluster.run_ticks(13);
+        assert_eq!(cluster.leader(), Some(others[0]));
+    }
+}

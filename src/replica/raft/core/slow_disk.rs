@@ -34,7 +34,7 @@ use actd_kit::sim::{self, Bug};
 use raft::eraftpb::{self as rs, MessageType};
 
 use super::{Core, Output};
-use crate::raft::{CommittedEntry, transfer};
+use crate::raft::CommittedEntry;
 
 /// The default of the knob `unsynced_bytes`. It also limits the queue of the log writer if the knob is 0.
 pub(super) const UNSYNCED_BYTES_DEFAULT: usize = 64 << 20;
@@ -237,7 +237,7 @@ impl Core {
         let Some(index) = self.writes.oldest_index_in_flight().filter(|_| !has_handed_over) else {
             return;
         };
-        if let Some((to, _)) = transfer::best_successor(&self.node.raft).filter(|(_, matched)| *matched >= index) {
+        if let Some(to) = self.transfer.best_successor(&self.node.raft, index) {
             tracing::warn!(
                 to = format!("{to:x}"),
                 "handing over the leadership, because this member's disk stands still"

@@ -8,7 +8,7 @@ use std::{
 
 use actd_client::pb::membershippb::DowngradeInfoSetRequest;
 use actd_config::Config;
-use actd_control::membership::{Core, Effect, Failure, Message, identity_file::OwnIdentity, recovery_file};
+use actd_control::membership::{Core, Effect, Failure, Message, identity_file, recovery_file};
 use actd_kit::{
     actor::{Environment, Worker, jobs},
     logs::PerCauseLogLimiter,
@@ -32,7 +32,6 @@ static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 
 pub(crate) struct Effects {
     pub node: Arc<Node>,
-    pub identity: OwnIdentity,
     pub config: Config,
     pub root: Option<Root>,
 }
@@ -65,11 +64,13 @@ impl Environment<Core> for Effects {
                 let view = replica.linearizable_view(&Caller::MEMBER).await;
                 Message::MembersRead(view.ok().map(|view| view.members.clone()))
             }
-            Effect::SaveIdentity { old, new } => {
-                let identity = self.identity.clone();
-                // Use a new worker, because this effect could become outdated while it waits behind another job. Each
-                // effect waits for its own job, so the number of threads is limited.
-                Worker::default().run(move || identity.learn(|now| (*now == old).then_some(new))).await;
+            Effect::SaveIdentity(identity) => {
+                let member_dir = self.config.member_path();
+                if let Err(e) = Worker::default().run(move || identity_file::write(&member_dir, &identity)).await {
+                    tracing::warn!(
+                        "{e:#}; after a restart, this member copies the identity of the cluster from the leader"
+                    );
+                }
                 Message::IdentitySaved
             }
             Effect::AcceptRecoveryRequest { last_index } => {

@@ -8,11 +8,9 @@ use std::{
 };
 
 use actd_config::Config;
-use actd_control::membership::{
-    Control, Core, MembershipInbox, MembershipSender, Settings, State, V2Admission, Wiring, identity_file::OwnIdentity,
-};
+use actd_control::membership::{Control, Core, MembershipInbox, MembershipSender, Settings, State, Wiring};
 use actd_kit::actor::placement::ActorThreads;
-use actd_replica::peer::identity::random;
+use actd_replica::peer::identity::{IdentityCell, random};
 use actd_store::cluster::{bootstrap::InitialCluster, repair::Repair};
 use tokio::sync::SetOnce;
 
@@ -23,7 +21,7 @@ use crate::{
 };
 
 /// The parts of the actor that others need before it starts.
-pub(crate) type Parts = ((MembershipSender, MembershipInbox), OwnIdentity, Arc<V2Admission>);
+pub(crate) type Parts = ((MembershipSender, MembershipInbox), IdentityCell);
 
 pub(crate) struct RunningMembership {
     sender: MembershipSender,
@@ -36,7 +34,7 @@ impl RunningMembership {
         actor_threads: &mut ActorThreads,
         config: &Config,
         (handles, node): (&Handles, &Arc<Node>),
-        ((sender, inbox), identity, v2_admission): Parts,
+        ((sender, inbox), identity): Parts,
         root: Option<Root>,
     ) -> Self {
         let (replica, monitor, final_state) = (&node.replica, handles.monitor.clone(), Arc::new(SetOnce::new()));
@@ -59,8 +57,7 @@ impl RunningMembership {
             view: replica.view().clone(),
             raft_status: replica.raft_status().clone(),
             connections: replica.member_connections().clone(),
-            identity: identity.current.clone(),
-            v2_admission,
+            identity,
             is_leaving: handles.is_stopping.clone(),
             removed: node.removed.clone(),
             final_state: final_state.clone(),
@@ -68,7 +65,7 @@ impl RunningMembership {
             report_problems: Box::new(move |found| monitor.set_membership_problems(found)),
         };
         let has_asked_stranger = wiring.has_asked_stranger.clone();
-        let effects = Effects { node: node.clone(), identity, config: config.clone(), root };
+        let effects = Effects { node: node.clone(), config: config.clone(), root };
         actor_threads.start(inbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
         Self { sender, final_state, has_asked_stranger }
     }

@@ -1,0 +1,92 @@
+//! Which members reach each other. These types are part of the admin API, and of the reports that members send each other.
+
+use serde::{Deserialize, Serialize};
+
+/// A report has to stay small, so that it passes a link with a wrong MTU.
+const REPORTED_REASON_CHARS_MAX: usize = 120;
+
+/// The connections between one member and its peer, as the member sees them. A direction without a fault works.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Link {
+    /// The id of the other member.
+    pub peer: String,
+    /// The member's connections to the URL of the peer. It hears the peer on these.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outgoing: Option<LinkFault>,
+    /// The peer's connections to the URL of the member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incoming: Option<LinkFault>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkFault {
+    /// Why the connections fail.
+    pub cause: LinkCause,
+    /// The text of the error, if it is known.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reason: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LinkCause {
+    /// There is no connection, and only the side that dials could say why.
+    NotConnected,
+    /// Nothing listens at the URL.
+    Refused,
+    /// Packets are lost, or the process is frozen.
+    TimedOut,
+    /// One side does not accept the certificate of the other.
+    Certificate,
+    /// The process at one end is not the member that the other end expects.
+    OtherProcess,
+    /// Small messages pass and large ones do not, as with a wrong MTU.
+    LargeMessages,
+    /// Also stands for the causes that later releases add.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl Link {
+    pub fn works(&self) -> bool {
+        self.outgoing.is_none() && self.incoming.is_none()
+    }
+
+    /// Returns the link with only those reasons that say more than their cause, as short texts that fit into an HTTP header.
+    #[must_use]
+    pub fn for_report(&self) -> Self {
+        let shorten = |fault: &LinkFault| {
+            let length = if fault.cause == LinkCause::Certificate { REPORTED_REASON_CHARS_MAX } else { 0 };
+            let printable = fault.reason.chars().filter(|c| *c == ' ' || c.is_ascii_graphic());
+            LinkFault { cause: fault.cause, reason: printable.take(length).collect() }
+        };
+        Self {
+            peer: self.peer.clone(),
+            outgoing: self.outgoing.as_ref().map(shorten),
+            incoming: self.incoming.as_ref().map(shorten),
+        }
+    }
+}
+
+impl LinkFault {
+    pub const NOT_CONNECTED: Self = Self { cause: LinkCause::NotConnected, reason: String::new() };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_has_short_reasons_and_tolerates_new_causes() {
+        let fault = |cause, reason: &str| Some(LinkFault { cause, reason: reason.to_owned() });
+        let outgoing = fault(LinkCause::Certificate, "bad\u{7f} certificate\n");
+        let link = Link { peer: "2".to_owned(), outgoing, incoming: fault(LinkCause::Refused, "os error 111") };
+        let json = r#"{"peer":"2","outgoing":{"cause":"certificate","reason":"bad certificate"},"incoming":{"cause":"refused"}}"#;
+        assert_eq!(serde_json::to_string(&link.for_report()).unwrap(), json);
+        let later: Link = serde_json::from_str(r#"{"peer":"2","incoming":{"cause":"solar_storm"}}"#).unwrap();
+        assert_eq!((later.outgoing, later.incoming), (None, fault(LinkCause::Other, "")));
+    }
+}

@@ -1,0 +1,88 @@
+//! Decides when a leader with a full disk or a damaged store hands over. The first accepts no writes. The second cannot send
+//! snapshots, so no member that needs one catches up.
+
+use std::{cmp::Reverse, time::Duration};
+
+use actd_replica::{peer::Obstacle, raft::ChangeCause};
+
+use super::{
+    Observation,
+    slow_leader::ATTEMPT_PAUSE,
+    successor::{HandOver, candidates, obstacle, reaches_fewer},
+};
+
+#[derive(Default)]
+pub(crate) struct UnfitLeader {
+    /// The commit index at the last observation.
+    commit: Option<u64>,
+    /// The uptime before which there is no further attempt because of damage. Writes wait during each one.
+    paused_until: Duration,
+}
+
+impl UnfitLeader {
+    pub(crate) fn update(&mut self, now: &Observation) -> Option<HandOver> {
+        let commit = self.commit.replace(now.commit)?;
+        let is_damaged = now.store_damage.is_some() && now.uptime >= self.paused_until;
+        let (worst, cause, reason) = match now.leader == now.own_id {
+            true if now.is_disk_full => (Obstacle::DamagedStore, ChangeCause::DiskFull, "the disk is almost full"),
+            // The causes are part of the format of incidents, so this one has no name. The damage is an incident itself.
+            true if is_damaged => (Obstacle::SlowDisk, ChangeCause::Transfer, "this member's store is damaged"),
+            _ => return None,
+        };
+        let best = candidates(now, commit, worst)
+            .min_by_key(|member| (obstacle(member), reaches_fewer(now, member), Reverse(member.matched)))?;
+        tracing::warn!(to = best.name, "transferring leadership, because {reason}");
+        self.paused_until = now.uptime + ATTEMPT_PAUSE;
+        Some(HandOver { to: best.id, cause })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_client::admin::problems::STORE_DAMAGED;
+
+    use super::*;
+    use crate::monitor::problems::MemberObservation;
+
+    /// Observes a damaged leader with one follower for 150 s. Returns the seconds of its attempts.
+    fn attempts(change: impl Fn(&mut Observation)) -> Vec<u64> {
+        let (matched, round_trip) = (Some(9), Some(Duration::ZERO));
+        let member = |id| MemberObservation { id, is_connected: true, matched, round_trip, ..Default::default() };
+        let mut now = Observation { own_id: 1, leader: 1, commit: 9, ..Default::default() };
+        now.members = vec![member(1), member(2)];
+        now.store_damage = Some("a wrong checksum".to_owned());
+        change(&mut now);
+        let mut core = UnfitLeader::default();
+        let hands_over = |second: &u64| {
+            now.uptime = Duration::from_secs(*second);
+            core.update(&now).is_some()
+        };
+        (0..150).filter(hands_over).collect()
+    }
+
+    #[test]
+    fn a_full_leader_does_not_pause_and_accepts_a_damaged_voter() {
+        let full = |change: fn(&mut MemberObservation)| {
+            let attempts = attempts(|now| {
+                now.is_disk_full = true;
+                change(&mut now.members[1]);
+            });
+            attempts.len()
+        };
+        assert_eq!(full(|voter| voter.problems = vec![STORE_DAMAGED.id.to_owned()]), 149);
+        assert_eq!(full(|voter| voter.is_disk_full = true), 0);
+        assert_eq!(full(|voter| voter.matched = Some(8)), 0);
+    }
+
+    #[test]
+    fn it_tries_once_a_minute_and_only_with_a_healthy_voter() {
+        assert_eq!(attempts(|_| ()), [1, 61, 121]);
+        assert!(attempts(|now| now.store_damage = None).is_empty());
+        assert!(attempts(|now| now.leader = 2).is_empty());
+        assert!(attempts(|now| now.members[1].matched = Some(8)).is_empty());
+        assert!(attempts(|now| now.members[1].is_learner = true).is_empty());
+        assert!(attempts(|now| now.members[1].is_connected = false).is_empty());
+        assert!(attempts(|now| now.members[1].is_disk_full = true).is_empty());
+        assert!(attempts(|now| now.members[1].problems = vec![STORE_DAMAGED.id.to_owned()]).is_empty());
+    }
+}

@@ -1,0 +1,253 @@
+//! Keeps open the two streams on which this member receives messages, and notices that the other member has crashed.
+
+use std::time::{Duration, Instant};
+
+use actd_client::admin::links::{LinkCause, LinkFault};
+use actd_kit::{
+    actor::Turn,
+    go::Url,
+    sim::{self, Bug},
+};
+use actd_store::cluster::ids::hex;
+
+use super::Core;
+use crate::peer::{
+    codec::StreamKind,
+    identity::Contact,
+    messages::{Failure, OpenedStream, Task},
+    wire::STREAM_IO_TIMEOUT,
+};
+
+/// Time between two attempts to open a stream.
+const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// After the end of a stream, the interval begins with this value, and grows by a quarter with each attempt. An exiting process
+/// may still accept a connection, and a short fault should be over before the leader counts as silent.
+const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
+/// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copied disk. A
+/// restarted member is refused, too, but only until its old stream times out, which takes half as long.
+const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
+
+pub(super) struct Dialler {
+    kind: StreamKind,
+    stage: Stage,
+    /// Why the stream is not open.
+    pub fault: Option<LinkFault>,
+    /// The time from the next attempt to the one after it.
+    interval: Duration,
+    /// The URL of the last stream, until it has refused a connection.
+    stream_url: Option<Url>,
+    refusals_as_copy: u128,
+    log_filter: StreamLogFilter,
+}
+
+enum Stage {
+    Waiting {
+        until: Instant,
+    },
+    Dialling(Attempt),
+    /// The number is that of the effect that reads.
+    Open(Attempt),
+    /// The actor has stopped, or this member was removed from the cluster.
+    Ended,
+}
+
+#[derive(Clone)]
+struct Attempt {
+    number: u64,
+    url: Url,
+    began_at: Instant,
+}
+
+impl Dialler {
+    pub(super) fn new(kind: StreamKind, now: Instant) -> Self {
+        Self {
+            kind,
+            stage: Stage::Waiting { until: now },
+            fault: Some(LinkFault::NOT_CONNECTED),
+            interval: REDIAL_INTERVAL,
+            stream_url: None,
+            refusals_as_copy: 0,
+            log_filter: StreamLogFilter::default(),
+        }
+    }
+
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        if let Stage::Waiting { until } = self.stage { Some(until) } else { None }
+    }
+
+    /// An open stream stays, as in etcd.
+    pub(super) fn on_new_urls(&mut self, now: Instant) {
+        if matches!(self.stage, Stage::Waiting { .. } | Stage::Dialling(_)) {
+            self.stage = Stage::Waiting { until: now };
+        }
+    }
+
+    pub(super) fn end(&mut self) {
+        self.stage = Stage::Ended;
+        self.fault = Some(LinkFault::NOT_CONNECTED);
+    }
+}
+
+impl Core {
+    pub(super) fn dial_if_due(&mut self, turn: &mut Turn<Self>) {
+        for index in 0..self.diallers.len() {
+            if self.diallers[index].due_at().is_some_and(|at| turn.now >= at)
+                && let Some(url) = self.state.urls.first().cloned()
+            {
+                let number = self.start(Task::Dial(self.diallers[index].kind, url.clone()), turn);
+                self.diallers[index].stage = Stage::Dialling(Attempt { number, url, began_at: turn.now });
+            }
+        }
+    }
+
+    /// Returns the index of the dialler that waits for this effect, and its attempt.
+    fn find_attempt(&self, number: u64) -> Option<(usize, Attempt)> {
+        self.diallers.iter().enumerate().find_map(|(index, dialler)| match &dialler.stage {
+            Stage::Dialling(attempt) | Stage::Open(attempt) if attempt.number == number => {
+                Some((index, attempt.clone()))
+            }
+            _ => None,
+        })
+    }
+
+    pub(super) fn on_dialled(
+        &mut self,
+        number: u64,
+        result: Result<Box<OpenedStream>, Failure>,
+        turn: &mut Turn<Self>,
+    ) {
+        let Some((index, attempt)) = self.find_attempt(number) else { return };
+        let failure = match result {
+            Ok(stream) => return self.on_stream_opened(index, attempt, *stream, turn),
+            Err(failure) => failure,
+        };
+        let dialler = &mut self.diallers[index];
+        dialler.stage = Stage::Waiting { until: attempt.began_at + dialler.interval };
+        dialler.interval = REDIAL_INTERVAL.min(dialler.interval * 5 / 4);
+        // Only a refusal at the stream's own URL suggests a crash: other URLs may never have worked.
+        if failure.is(LinkCause::Refused) && dialler.stream_url.take_if(|url| *url == attempt.url).is_some() {
+            self.is_refused = true;
+            self.report_if_crashed();
+        }
+        self.on_stream_failed(index, &attempt.url, &failure, turn.now);
+    }
+
+    fn on_stream_opened(&mut self, index: usize, attempt: Attempt, stream: OpenedStream, turn: &mut Turn<Self>) {
+        let kind = self.diallers[index].kind;
+        self.set_report(stream.report, attempt.began_at);
+        self.mark_connected(turn.now);
+        self.posts.on_new_stream();
+        self.is_refused = false;
+        if kind == StreamKind::Message {
+            self.state.process_id = Some(stream.process_id);
+            self.probes.on_new_stream(turn.now);
+        }
+        let number = self.start(Task::Read(kind, stream.bytes), turn);
+        let dialler = &mut self.diallers[index];
+        if dialler.log_filter.should_log_connected() {
+            let (peer, url) = (hex(self.wiring.id), attempt.url.as_str());
+            tracing::info!(peer, stream = kind.path(), url, "stream to a peer connected");
+        }
+        dialler.fault = None;
+        dialler.stage = Stage::Open(Attempt { number, ..attempt });
+    }
+
+    pub(super) fn on_stream_ended(&mut self, number: u64, failure: &Failure, now: Instant) {
+        let Some((index, attempt)) = self.find_attempt(number) else { return };
+        let dialler = &mut self.diallers[index];
+        dialler.stage = Stage::Waiting { until: attempt.began_at + REDIAL_INTERVAL };
+        dialler.interval = FIRST_REDIAL_INTERVAL;
+        dialler.stream_url = Some(attempt.url.clone());
+        if dialler.kind == StreamKind::Message {
+            self.state.process_id.take_if(|_| !sim::has(Bug::ProcessIdOutlivesStream));
+            self.wiring.handle.hints.set_prefixes([]);
+        }
+        if failure.is(LinkCause::TimedOut) {
+            self.probes.on_stream_timed_out(now);
+        }
+        self.on_stream_failed(index, &attempt.url, failure, now);
+    }
+
+    fn on_stream_failed(&mut self, index: usize, url: &Url, failure: &Failure, now: Instant) {
+        self.mark_disconnected();
+        self.on_url_failed(url);
+        if let Failure::OtherCluster(identity) = failure {
+            let contact = Contact { url: url.to_string(), identity: identity.clone(), is_trusted: self.is_trusted() };
+            self.wiring.events.on_other_cluster(contact);
+        }
+        let is_removed = matches!(failure, Failure::OwnRemoval) && self.on_own_removal();
+        let dialler = &mut self.diallers[index];
+        dialler.fault = Some(failure.fault());
+        dialler.refusals_as_copy = if matches!(failure, Failure::OwnCopy) { dialler.refusals_as_copy + 1 } else { 0 };
+        let (peer, stream) = (hex(self.wiring.id), dialler.kind.path());
+        match failure {
+            Failure::OwnCopy => {
+                if dialler.refusals_as_copy == REFUSALS_AS_COPY_MAX && dialler.kind == StreamKind::Message {
+                    self.wiring.events.on_own_copy(self.wiring.id);
+                }
+            }
+            _ if is_removed => {
+                dialler.stage = Stage::Ended;
+                tracing::warn!(peer, stream, "{failure}");
+            }
+            _ if !dialler.log_filter.should_log_failure(&failure.to_string(), now) => {}
+            // Dial again, because the list is incomplete during a first start.
+            Failure::OwnRemoval => tracing::warn!(peer, stream, "{failure}, but that peer is not in the member list"),
+            _ => tracing::warn!(peer, stream, url = url.as_str(), "stream to a peer failed: {failure}"),
+        }
+    }
+}
+
+/// Decides what is logged about a stream: when it connects, when it disconnects, and new error texts at a limited rate.
+#[derive(Debug, Default)]
+struct StreamLogFilter {
+    connected: bool,
+    first_failure: Option<Instant>,
+    last_logged: Option<(String, Instant)>,
+}
+
+/// While a stream is down, at least this time passes between two logged errors.
+const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// If a stream was never connected, errors are not logged for this time. The other member may just be starting, too.
+const START_TIME: Duration = Duration::from_secs(5);
+
+impl StreamLogFilter {
+    /// Records that the stream is connected. Returns true if this should be logged.
+    fn should_log_connected(&mut self) -> bool {
+        self.last_logged = None;
+        !std::mem::replace(&mut self.connected, true)
+    }
+
+    /// Records that the stream failed. Returns true if this should be logged.
+    fn should_log_failure(&mut self, reason: &str, now: Instant) -> bool {
+        let first_failure = *self.first_failure.get_or_insert(now);
+        let should_log = match &self.last_logged {
+            _ if self.connected => true,
+            None => now.saturating_duration_since(first_failure) >= START_TIME,
+            Some((last_text, time)) => last_text != reason && now.saturating_duration_since(*time) >= LOG_INTERVAL_MIN,
+        };
+        self.connected = false;
+        if should_log {
+            self.last_logged = Some((reason.to_owned(), now));
+        }
+        should_log
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_of_a_stream_are_logged_unless_the_members_are_just_starting() {
+        let (mut filter, start) = (StreamLogFilter::default(), Instant::now());
+        let fails_at = |filter: &mut StreamLogFilter, second| {
+            filter.should_log_failure("connection refused", start + Duration::from_secs(second))
+        };
+        assert_eq!([0, 4, 5, 6].map(|second| fails_at(&mut filter, second)), [false, false, true, false]);
+        assert!(filter.should_log_connected());
+        assert!(fails_at(&mut filter, 7), "the end of a connection is logged at once");
+        let mut filter = StreamLogFilter::default();
+        assert!(!fails_at(&mut filter, 0) && filter.should_log_connected() && fails_at(&mut filter, 1));
+    }
+}

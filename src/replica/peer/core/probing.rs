@@ -1,0 +1,160 @@
+//! Decides when the other member is probed, and whether large messages pass.
+//!
+//! With a wrong MTU, connections open and heartbeats arrive, but every packet of full size is lost. A large probe finds this. It
+//! follows a small one that was answered quickly, and fails only if no byte at all arrives. So a slow link does not fail it.
+
+use std::time::{Duration, Instant};
+
+use actd_client::admin::links::{LinkCause, LinkFault};
+use actd_kit::{actor::Turn, go::Url};
+use actd_store::cluster::ids::hex;
+
+use super::Core;
+use crate::peer::messages::{Failure, LargeProbe, ProbeAnswer, Task};
+
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// After a stream has timed out, and while large probes fail, each small probe is followed by a large one.
+pub(super) const LARGE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// On a slower link, a large probe would prove nothing.
+const ROUND_TRIP_MAX_FOR_LARGE_PROBE: Duration = Duration::from_millis(500);
+/// A single one can also stall because the link was cut just then.
+const STALLS_MIN: u32 = 2;
+/// A warning is logged if the clocks of two members differ by more than this.
+const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
+
+pub(super) struct Probes {
+    running: Option<Running>,
+    next_at: Instant,
+    /// The number of the large probe that runs.
+    large: Option<u64>,
+    next_large_at: Instant,
+    /// Large probes in a row that have stalled.
+    stalls: u32,
+    clocks_differed: bool,
+    settings_differed: bool,
+}
+
+struct Running {
+    number: u64,
+    url: Url,
+    began_at: Instant,
+}
+
+impl Probes {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            running: None,
+            next_at: now + PROBE_INTERVAL,
+            large: None,
+            next_large_at: now + PROBE_INTERVAL,
+            stalls: 0,
+            clocks_differed: false,
+            settings_differed: false,
+        }
+    }
+
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        self.running.is_none().then_some(self.next_at)
+    }
+
+    /// Probes at once: the backup cannot confirm times until the clocks are compared.
+    pub(super) fn on_new_stream(&mut self, now: Instant) {
+        self.running = None;
+        self.next_at = now;
+    }
+
+    pub(super) fn on_stream_timed_out(&mut self, now: Instant) {
+        self.next_large_at = now;
+    }
+
+    pub(super) fn large_message_fault(&self) -> Option<LinkFault> {
+        let reason = "small messages pass and large ones do not; check the MTU";
+        (self.stalls >= STALLS_MIN).then(|| LinkFault { cause: LinkCause::LargeMessages, reason: reason.to_owned() })
+    }
+}
+
+impl Core {
+    pub(super) fn probe_if_due(&mut self, turn: &mut Turn<Self>) {
+        if self.probes.due_at().is_some_and(|at| turn.now >= at)
+            && let Some(url) = self.state.urls.first().cloned()
+        {
+            let number = self.start(Task::Probe(url.clone()), turn);
+            self.probes.running = Some(Running { number, url, began_at: turn.now });
+            self.probes.next_at = turn.now + PROBE_INTERVAL;
+        }
+    }
+
+    pub(super) fn on_probed(&mut self, number: u64, result: Result<Box<ProbeAnswer>, Failure>, turn: &mut Turn<Self>) {
+        let Some(probe) = self.probes.running.take_if(|probe| probe.number == number) else { return };
+        let answer = match result {
+            Ok(answer) => *answer,
+            Err(failure) => return self.on_probe_failed(&probe.url, &failure),
+        };
+        self.warn_about_differences(&answer, turn);
+        self.wiring.handle.metrics.round_trip.record(answer.round_trip);
+        self.state.latency.add(answer.round_trip);
+        self.state.latency.clock = Some(answer.clock);
+        // A member that reports its links also answers large probes.
+        let answers_large_probes = answer.report.links.is_some();
+        self.set_report(answer.report, probe.began_at);
+        if !answers_large_probes {
+            self.probes.stalls = 0;
+        } else if self.probes.large.is_none()
+            && turn.now >= self.probes.next_large_at
+            && answer.round_trip <= ROUND_TRIP_MAX_FOR_LARGE_PROBE
+        {
+            self.probes.large = Some(self.start(Task::ProbeLarge(probe.url), turn));
+        }
+    }
+
+    fn on_probe_failed(&mut self, url: &Url, failure: &Failure) {
+        self.state.latency.failures += 1;
+        // Either clock may change before the next probe succeeds.
+        self.state.latency.clock = None;
+        // Small messages do not pass either.
+        self.probes.large = None;
+        self.probes.stalls = 0;
+        self.on_url_failed(url);
+        tracing::debug!(peer = hex(self.wiring.id), "probe failed: {failure}");
+    }
+
+    pub(super) fn on_probed_large(&mut self, number: u64, result: LargeProbe, now: Instant) {
+        let (probes, peer) = (&mut self.probes, hex(self.wiring.id));
+        if probes.large.take_if(|large| *large == number).is_none() {
+            return;
+        }
+        if result == LargeProbe::Stalled {
+            probes.stalls = probes.stalls.saturating_add(1);
+            if probes.stalls == STALLS_MIN {
+                tracing::warn!(peer, "small messages of a peer arrive and large ones do not; check the MTU");
+            }
+            return;
+        }
+        if result == LargeProbe::Passed && std::mem::take(&mut probes.stalls) >= STALLS_MIN {
+            tracing::info!(peer, "large messages of a peer arrive again");
+        }
+        if probes.stalls == 0 {
+            probes.next_large_at = now + LARGE_PROBE_INTERVAL;
+        }
+    }
+
+    fn warn_about_differences(&mut self, answer: &ProbeAnswer, turn: &Turn<Self>) {
+        let peer = hex(self.wiring.id);
+        let difference = answer.clock.seconds_ahead(turn.now, turn.unix_time);
+        let clocks_differ = difference.abs() > CLOCK_DIFFERENCE_SECONDS_MAX;
+        if clocks_differ && !self.probes.clocks_differed {
+            tracing::warn!(peer, "the clock of a peer differs from the local one by {difference:.3} s");
+        }
+        self.probes.clocks_differed = clocks_differ;
+        let own = &self.wiring.common_settings;
+        let other = answer.settings.as_ref().filter(|settings| *settings != own);
+        if let Some(settings) = other.filter(|_| !self.probes.settings_differed) {
+            tracing::warn!(
+                peer,
+                "a peer has other settings, so the data can differ if a member runs etcd; give all members the same \
+                 values. This member has {own}; the peer has {settings}"
+            );
+        }
+        self.probes.settings_differed = other.is_some();
+    }
+}

@@ -1,0 +1,186 @@
+//! The messages and effects of a peer actor.
+
+use std::time::Duration;
+
+use actd_client::{
+    admin::links::{LinkCause, LinkFault},
+    pb::raftpb::{self, MessageType},
+};
+use actd_kit::{actor, go::Url};
+use actd_store::{cluster::identity::Identity, watch::hints::PrefixId};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use tokio::sync::oneshot;
+
+use super::{
+    AddressFault, MemberReport, PeerClock, codec::StreamKind, dial, identity, message_bytes, stream::StreamQueue,
+};
+use crate::{raft::SnapshotRequest, snapshot::Format};
+
+// Nearly all messages are the large ones, so a box would only add an allocation.
+#[allow(clippy::large_enum_variant)]
+pub(super) enum Message {
+    /// A raft message with entries, or a `MsgSnap`. With `MsgSnap`, raft requests that a database snapshot is sent.
+    Send(raftpb::Message),
+    /// The effect with this number has ended.
+    Done(u64, Outcome),
+}
+
+impl actor::Message for Message {
+    const KINDS: &'static [&'static str] = &["append", "snapshot", "proposal", "result"];
+
+    fn kind(&self) -> usize {
+        let Self::Send(message) = self else { return 3 };
+        match message.r#type() {
+            MessageType::MsgApp => 0,
+            MessageType::MsgSnap => 1,
+            _ => 2,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Send(message) => message_bytes(message),
+            Self::Done(..) => 0,
+        }
+    }
+}
+
+pub(super) enum Control {
+    /// Sends a message without entries.
+    Send(Box<raftpb::Message>),
+    SetUrls(Vec<Url>),
+    /// The other member has opened a stream, which this member can now use to send messages.
+    StreamAccepted {
+        kind: StreamKind,
+        queue: StreamQueue,
+        is_actd: bool,
+    },
+    /// The connection of an accepted stream was closed.
+    StreamClosed(StreamKind),
+    /// In a probe, the other member has said this about its own peer URLs.
+    AddressReported(Option<AddressFault>),
+    /// The other member wants hints for these prefixes.
+    PrefixesAnnounced(Vec<PrefixId>),
+    /// [`super::state::PeerHandle::hints`] has a hint for this prefix.
+    Hint(PrefixId),
+    /// The prefixes that are watched on this member have changed.
+    PrefixesChanged,
+    Stop,
+}
+
+pub(super) struct Effect {
+    pub number: u64,
+    pub task: Task,
+}
+
+pub(super) enum Task {
+    Dial(StreamKind, Url),
+    /// Passes the messages of a stream to raft, until the stream ends.
+    Read(StreamKind, StreamBytes),
+    Probe(Url),
+    /// Asks for a response that needs several packets of full size.
+    ProbeLarge(Url),
+    Post(Url, raftpb::Message),
+    SendSnapshot {
+        request: SnapshotRequest,
+        message: raftpb::Message,
+        format: Format,
+        /// The transfer ends when the sender of this channel is dropped.
+        cancelled: oneshot::Receiver<()>,
+    },
+}
+
+pub(super) type StreamBytes = BoxStream<'static, Result<Bytes, Failure>>;
+
+pub(super) enum Outcome {
+    Dialled(Result<Box<OpenedStream>, Failure>),
+    StreamEnded(Failure),
+    Probed(Result<Box<ProbeAnswer>, Failure>),
+    ProbedLarge(LargeProbe),
+    Posted(Result<(), Failure>),
+    SnapshotSent(SnapshotRequest, Result<(), Failure>),
+}
+
+pub(super) struct OpenedStream {
+    pub process_id: String,
+    pub report: MemberReport,
+    pub bytes: StreamBytes,
+}
+
+pub(super) struct ProbeAnswer {
+    pub report: MemberReport,
+    pub round_trip: Duration,
+    pub clock: PeerClock,
+    /// The settings that must be equal on all members. `None` if the member runs etcd.
+    pub settings: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LargeProbe {
+    Passed,
+    /// The connection was open, but no byte arrived for some seconds.
+    Stalled,
+    /// It failed in a way that says nothing about large messages.
+    Unknown,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Failure {
+    /// The other member reports that this member was removed from the cluster.
+    OwnRemoval,
+    /// The other member is connected to another process that has this member's id.
+    OwnCopy,
+    /// The process at the URL belongs to another cluster with the same cluster id.
+    OtherCluster(Identity),
+    Link(LinkFault),
+}
+
+impl Failure {
+    pub(super) fn new(cause: LinkCause, reason: impl ToString) -> Self {
+        Self::Link(LinkFault { cause, reason: reason.to_string() })
+    }
+
+    pub(super) fn other(reason: impl ToString) -> Self {
+        Self::new(LinkCause::Other, reason)
+    }
+
+    /// Goes by the text, because the libraries for HTTP and TLS wrap the errors of the layers below them.
+    pub(super) fn of_connection(error: &dyn std::error::Error) -> Self {
+        let reason = dial::error_chain(error);
+        let text = reason.to_lowercase();
+        let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
+        let cause = if has(&["connection refused"]) {
+            LinkCause::Refused
+        } else if has(&["timeout", "timed out"]) {
+            LinkCause::TimedOut
+        } else if has(&["certificate", "unknownca"]) {
+            LinkCause::Certificate
+        } else {
+            LinkCause::Other
+        };
+        Self::new(cause, reason)
+    }
+
+    pub(super) fn fault(&self) -> LinkFault {
+        let (cause, reason) = match self {
+            Self::OwnRemoval => (LinkCause::Other, "a peer says that this member has been removed from the cluster"),
+            Self::OwnCopy => {
+                (LinkCause::OtherProcess, "the peer is connected to another process with this member's id")
+            }
+            Self::OtherCluster(_) => (LinkCause::OtherProcess, identity::MISMATCH),
+            Self::Link(fault) => return fault.clone(),
+        };
+        LinkFault { cause, reason: reason.to_owned() }
+    }
+
+    pub(super) fn is(&self, cause: LinkCause) -> bool {
+        matches!(self, Self::Link(fault) if fault.cause == cause)
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.fault().reason)
+    }
+}
