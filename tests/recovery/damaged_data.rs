@@ -366,16 +366,14 @@ fn a_stop_under_load_is_always_clean() {
                 while client.kv.put(put(i)).await.is_ok() {
                     i += 1;
                 }
-                i
             }));
         }
         let puts = || server.metric("etcd_mvcc_put_total").unwrap_or(0.0);
         let before = puts();
         eventually("the writers make progress", || puts() >= before + 100.0);
         assert_eq!(server.terminate().signal(), Some(Signal::TERM.as_raw()), "round {round}: {}", server.stderr_tail());
-        for writer in writers {
-            runtime.block_on(writer).expect("the task does not panic");
-        }
+        // A call without a deadline can wait for ever inside tonic, although its connection has closed.
+        writers.iter().for_each(tokio::task::JoinHandle::abort);
         server.restart();
     }
 }
