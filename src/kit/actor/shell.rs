@@ -98,7 +98,7 @@ pub(super) fn spawn_shell<A: Actor>(
         let _guard = PanicGuard(inbox.stats.name);
         let (core, make_after_panic) = make();
         let shell = Shell::new(inbox, core, environment);
-        Running { shell, make_after_panic, restarts: 0, waits: Vec::new(), wake_timer: None }
+        Running { shell, make_after_panic, restarts: 0, waits: Vec::new(), wake_timer: None, is_busy: false }
     };
     let addr = <Running<A> as actix::Actor>::start_in_arbiter(arbiter, start);
     // Messages that were queued before this point could not wake the actor, so wake it now.
@@ -117,6 +117,8 @@ struct Running<A: Actor> {
     waits: Vec<Option<SpawnHandle>>,
     /// The timer for [`Actor::next_wake`].
     wake_timer: Option<Pin<Box<Sleep>>>,
+    /// Whether the next turn was already due when the last one ended. actix has then polled no timer or effect since.
+    is_busy: bool,
 }
 
 impl<A: Actor> actix::Actor for Running<A> {
@@ -129,7 +131,7 @@ impl<A: Actor> Handler<WakeUp> for Running<A> {
     fn handle(&mut self, _: WakeUp, ctx: &mut Context<Self>) {
         if let Some(delay) = sim::machine().and_then(|machine| machine.turn_delay(self.shell.inbox.stats.name)) {
             ctx.run_later(delay, Self::run_turn);
-        } else if self.waits.is_empty() {
+        } else if self.waits.is_empty() || !self.is_busy {
             self.run_turn(ctx);
         } else {
             // actix serves its mailbox first. Queue the turn behind timers and effects, so that they do not starve.
@@ -155,7 +157,8 @@ impl<A: Actor> Running<A> {
         }
         requests.into_iter().for_each(|request| self.begin(request, ctx));
         self.set_wake_timer();
-        if scheduled.load(Ordering::Acquire) {
+        self.is_busy = scheduled.load(Ordering::Acquire);
+        if self.is_busy {
             // actix would start the next turn at once. So a busy actor must yield, or nothing else would run on its
             // thread.
             ctx.wait(wrap_future(tokio::task::yield_now()));
