@@ -36,7 +36,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#etcdnoleader
               summary: "a: There is no leader"
-              description: "All writes and linearizable reads fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
+              description: "All writes and linearizable reads through this member fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
   - name: an actor that hangs while its inbox fills up
     interval: 30s
     input_series:
@@ -112,7 +112,7 @@ tests:
       - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="c", grpc_method="Put", grpc_type="unary", le="0.1"}', values: "0+950x60"}
       - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="c", grpc_method="Put", grpc_type="unary", le="1"}', values: "0+1000x60"}
       - {series: 'grpc_server_handling_seconds_bucket{job="actd", instance="c", grpc_method="Put", grpc_type="unary", le="+Inf"}', values: "0+1000x60"}
-      - {series: 'actd_problem{job="actd", instance="a", problem="budget_reached", severity="warning"}', values: "1x60"}
+      - {series: 'actd_problem{job="actd", instance="a", problem="budget_reached", severity="note"}', values: "1x60"}
     promql_expr_test:
       - expr: count by (instance, alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -122,3 +122,21 @@ tests:
           - {labels: '{instance="b", alertname="etcdGRPCRequestsSlow", severity="critical"}', value: 1}
           - {labels: '{instance="c", alertname="etcdHighNumberOfFailedGRPCRequests", severity="critical"}', value: 1}
           - {labels: '{instance="c", alertname="etcdGRPCRequestsSlow", severity="critical"}', value: 1}
+  - name: problems that come and go fire by their share of a window
+    interval: 30s
+    input_series:
+      # Slow for one minute in every two, and with another cause each time.
+      - {series: 'actd_problem{job="actd", instance="a", problem="slow_requests", severity="warning", cause="log"}', values: "1 1 stale _x5 1 1 stale _x5 1 1 stale _x5 1 1 stale"}
+      - {series: 'actd_problem{job="actd", instance="a", problem="slow_requests", severity="warning", cause="unknown"}', values: "_x4 1 1 stale _x5 1 1 stale _x5 1 1 stale"}
+      # Failures for half a minute in every two.
+      - {series: 'actd_problem{job="actd", instance="a", problem="requests_fail", severity="critical"}', values: "1 stale _x2 1 stale _x2 1 stale _x2 1 stale _x2 1 stale _x2 1 stale"}
+      # Each of them only once.
+      - {series: 'actd_problem{job="actd", instance="b", problem="slow_requests", severity="warning", cause="log"}', values: "_x10 1x4 stale"}
+      - {series: 'actd_problem{job="actd", instance="b", problem="requests_fail", severity="critical"}', values: "_x16 1 stale"}
+    promql_expr_test:
+      - expr: count by (instance, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{instance="a", alertname="actdSlowRequests"}', value: 1}
+          - {labels: '{instance="a", alertname="actdRequestsFail"}', value: 1}
+      - {expr: "count(ALERTS) or vector(0)", eval_time: 30m, exp_samples: [{labels: "{}", value: 0}]}

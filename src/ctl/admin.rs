@@ -299,7 +299,7 @@ pub(crate) fn name_of(member: &MemberConnection) -> String {
 }
 
 /// An endpoint can omit the scheme.
-fn is_same_endpoint(a: &str, b: &str) -> bool {
+pub(crate) fn is_same_endpoint(a: &str, b: &str) -> bool {
     let adds_scheme = |url: &str, address| url.split_once("://").is_some_and(|(_, rest)| rest == address);
     a == b || adds_scheme(a, b) || adds_scheme(b, a)
 }

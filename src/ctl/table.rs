@@ -3,6 +3,11 @@
 /// Formats a table. Headings are centred, cells are aligned to the right.
 pub(crate) fn render(headings: &[&str], rows: &[Vec<String>]) -> String {
     let headings: Vec<String> = headings.iter().map(|heading| heading.to_uppercase()).collect();
+    render_with_exact_headings(&headings, rows)
+}
+
+/// Like [`render`], for headings that contain names, and so must not become capitals.
+pub(crate) fn render_with_exact_headings(headings: &[String], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([headings[column].chars().count()]).max().unwrap_or(0)

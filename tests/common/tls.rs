@@ -45,7 +45,16 @@ impl Authority {
 
     /// Like [`Self::sign`], but the certificate expires at `end`.
     pub fn sign_until(&self, name: &str, end: OffsetDateTime) {
-        let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).unwrap();
+        self.sign_with(name, vec!["localhost".into(), "127.0.0.1".into()], end);
+    }
+
+    /// Like [`Self::sign`], for another machine.
+    pub fn sign_for_host(&self, name: &str, host: &str) {
+        self.sign_with(name, vec![host.into()], date_time_ymd(4096, 1, 1));
+    }
+
+    fn sign_with(&self, name: &str, hosts: Vec<String>, end: OffsetDateTime) {
+        let mut params = CertificateParams::new(hosts).unwrap();
         // Python 3.13 rejects certificates without this extension.
         params.use_authority_key_identifier_extension = true;
         params.distinguished_name = DistinguishedName::new();

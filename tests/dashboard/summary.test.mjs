@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import test from "node:test";
-import { headline, mergeLoad, roleOf, tiles } from "../../src/server/admin/dashboard/summary.mjs";
+import { headline, linkTable, mergeLoad, ownProblems, roleOf, tiles } from "../../src/server/admin/dashboard/summary.mjs";
 
 /** Returns the answers of `/actors` and `/cluster` for a healthy cluster of a, b and c, after `change` has changed them. */
 function cluster(change = () => {}) {
@@ -72,4 +72,17 @@ test("keys that one member names are not among the other keys", () => {
     b.prefixes = [{ prefix: "/b/", keys: 3 }, { prefix: "(other)", keys: 6 }];
   });
   assert.equal(mergeLoad(members, "prefixes", "prefix").find(row => row.prefix === "(other)").keys, 1);
+});
+
+test("the row of a member shows only its own problems", () => {
+  const problems = [["member_trouble", "warning"], ["disk_slow", "warning"], ["leader_changed", "note"]].map(([id, severity]) => ({ id, severity }));
+  assert.deepEqual(ownProblems({ problems }).map(problem => problem.id), ["disk_slow"]);
+});
+
+test("the table of links appears if one is broken", () => {
+  const states = change => linkTable(cluster(change)[1]).map(row => row.map(cell => cell.state));
+  const links = [{ peer: "b", outgoing: { cause: "timed_out" } }, { peer: "c" }];
+  assert.deepEqual(states(a => { a.links = links; }), []);
+  assert.deepEqual(states(a => Object.assign(a, { links, problems: [{ id: "link_broken" }] })),
+    [["", "timed out", "ok"], ["ok", "", "unknown"], ["ok", "unknown", ""]]);
 });

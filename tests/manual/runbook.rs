@@ -1,7 +1,7 @@
 //! Generates the alerts for problems from their texts in the source, and the runbook: one entry for each alert in `dashboards/rules.yml`. An entry begins with a quotation that is made
 //! from the alert. The text below the quotation is written by hand, and is kept.
 
-use actd_client::admin::problems::PROBLEM_KINDS;
+use actd_client::admin::problems::{PROBLEM_KINDS, ProblemKind, Severity};
 use serde_json::Value;
 
 use super::{cell, check_generated, check_generated_file, read, read_page, repository};
@@ -9,25 +9,50 @@ use super::{cell, check_generated, check_generated_file, read, read_page, reposi
 /// The condition and the waiting time of the alerts that differ from the default. Most of them must also fire for members that
 /// run etcd, or that are down.
 #[rustfmt::skip]
-const CONDITIONS: [(&str, &str, &str); 9] = [
+const CONDITIONS: [(&str, &str, &str); 8] = [
     ("etcdMembersDown", r#"count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0"#, "10m"),
     ("etcdInsufficientMembers", r#"sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1"#, "3m"),
     ("etcdNoLeader", "etcd_server_has_leader == 0", "1m"),
     ("etcdHighNumberOfLeaderChanges", r#"max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4"#, "5m"),
-    ("etcdHighFsyncDurations", r#"max by (job, instance) (actd_problem{problem="disk_slow"}) == 1 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5"#, "10m"),
+    ("etcdHighFsyncDurations", r#"count_over_time(max by (job, instance) (actd_problem{problem="disk_slow"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5"#, "10m"),
     ("etcdDatabaseQuotaLowSpace", r#"actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95"#, "10m"),
     ("actdActorStuck", "actd_actor_doing_seconds > 10", "30s"),
-    // A new cause must not begin the waiting time again.
-    ("actdSlowRequests", r#"max without (cause) (actd_problem{problem="slow_requests"}) == 1"#, "5m"),
     ("actdActorPaused", r#"actd_problem{problem="actor_paused"} == 1"#, "15m"),
 ];
+
+/// The problems that come and go. Each pause would begin the waiting time of `for` again, so their alerts count the samples
+/// with the problem in a window.
+const INTERMITTENT: [&str; 8] = [
+    "requests_fail",
+    "link_broken",
+    "member_crashes",
+    "slow_requests",
+    "member_trouble",
+    "member_behind",
+    "applier_behind",
+    "watchers_behind",
+];
+
+/// Returns the condition and the waiting time. Without pauses, an alert fires after one minute if it is critical, else after five.
+fn default_condition(kind: &ProblemKind) -> (String, &'static str) {
+    let series = format!(r#"actd_problem{{problem="{}"}}"#, kind.id);
+    // A new cause must not begin the count again.
+    let samples_in = |window| format!("count_over_time(max without (cause) ({series})[{window}:15s])");
+    match (INTERMITTENT.contains(&kind.id), kind.severity) {
+        (true, Severity::Critical) => (format!("{} >= 4", samples_in("5m")), "15s"),
+        (true, _) => (format!("{} >= 16", samples_in("15m")), "1m"),
+        (false, Severity::Critical) => (format!("{series} == 1"), "1m"),
+        (false, _) => (format!("{series} == 1"), "5m"),
+    }
+}
 
 fn check_alerts_of_problems() {
     let mut rules = "  - name: problems\n    rules:\n".to_owned();
     for kind in PROBLEM_KINDS.iter().filter(|kind| !kind.alert.is_empty()) {
-        let (name, severity) = (kind.alert, kind.severity.name());
-        let default = format!(r#"actd_problem{{problem="{}"}} == 1"#, kind.id);
-        let default = (name, &*default, if severity == "critical" { "1m" } else { "5m" });
+        // The mistakes of a client are only notes about the cluster, but somebody should hear of them.
+        let (name, severity) = (kind.alert, kind.severity.min(Severity::Warning).name());
+        let (condition, time) = default_condition(kind);
+        let default = (name, &*condition, time);
         let (_, condition, time) = CONDITIONS.into_iter().find(|row| row.0 == name).unwrap_or(default);
         let label = if condition.contains("by (job)") { "job" } else { "instance" };
         let lines = [

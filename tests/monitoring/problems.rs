@@ -145,9 +145,9 @@ fn refused_clients() {
         }
     });
     // The first report may have counted only some of the refusals.
-    let text = "Requests of clients are refused: etcdserver: user name is empty (10 in the last minute)";
+    let text = "Clients are denied access: etcdserver: user name is empty (10 in the last minute)";
     wait_for_problems(&server, text, |found| {
-        found.iter().any(|problem| problem.id == "requests_refused" && problem.text == text)
+        found.iter().any(|problem| problem.id == "access_denied" && problem.text == text)
     });
 }
 
@@ -164,4 +164,15 @@ fn certificates_that_expire_soon() {
     );
     let text = expect_problem(&server, "certificate_expires");
     assert!(text.contains(&format!("{cert} is valid until {}", days(10).date())), "{text}");
+    let expiry = server.metric(&format!(r#"actd_certificate_expiry_timestamp_seconds{{file="{cert}"}}"#));
+    assert!((days(9).unix_timestamp()..=days(10).unix_timestamp()).contains(&(expiry.expect("a series") as i64)));
+
+    // This client does not know the authority.
+    let refused = r#"actd_tls_handshakes_refused_total{port="client",reason="refused_by_other_side"}"#;
+    assert_eq!(server.metric(refused), Some(0.0));
+    Command::new(common::actdctl())
+        .args(["--endpoints", &server.tls_endpoint(), "doctor"])
+        .output()
+        .expect("actdctl runs");
+    common::eventually("a refused handshake", || server.metric(refused) > Some(0.0));
 }

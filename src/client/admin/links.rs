@@ -1,6 +1,10 @@
 //! Which members reach each other. These types are part of the admin API, and of the reports that members send each other.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
+
+use super::problems::LINK_BROKEN;
 
 /// A report has to stay small, so that it passes a link with a wrong MTU.
 const REPORTED_REASON_CHARS_MAX: usize = 120;
@@ -50,9 +54,54 @@ pub enum LinkCause {
     Other,
 }
 
+impl LinkCause {
+    /// The other causes also occur when the peer has crashed or is frozen.
+    pub fn needs_running_peer(self) -> bool {
+        matches!(self, Self::Certificate | Self::LargeMessages)
+    }
+
+    /// A few words for the cell of a table.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NotConnected => "not connected",
+            Self::Refused => "refused",
+            Self::TimedOut => "timed out",
+            Self::Certificate => "certificate",
+            Self::OtherProcess => "other process",
+            Self::LargeMessages => "large messages",
+            Self::Other => "failed",
+        }
+    }
+
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Certificate => {
+                "Replace the peer certificate. It must be valid now, be signed by --peer-trusted-ca-file, and name the host \
+                 of its member's peer URL."
+            }
+            Self::LargeMessages => {
+                "Check the MTU of all interfaces and tunnels between these members, for example with `ping -M do -s 1472`, \
+                 and that no firewall drops ICMP."
+            }
+            _ => LINK_BROKEN.advice,
+        }
+    }
+}
+
 impl Link {
     pub fn works(&self) -> bool {
         self.outgoing.is_none() && self.incoming.is_none()
+    }
+
+    pub fn faults(&self) -> impl Iterator<Item = &LinkFault> {
+        self.outgoing.iter().chain(&self.incoming)
+    }
+
+    /// Returns whether the peer is known to run: one direction works, or has a fault that only a running process can have.
+    pub fn shows_running_peer(&self) -> bool {
+        self.outgoing.is_none()
+            || self.incoming.is_none()
+            || self.faults().any(|fault| fault.cause.needs_running_peer())
     }
 
     /// Returns the link with only those reasons that say more than their cause, as short texts that fit into an HTTP header.
@@ -73,6 +122,27 @@ impl Link {
 
 impl LinkFault {
     pub const NOT_CONNECTED: Self = Self { cause: LinkCause::NotConnected, reason: String::new() };
+
+    /// One fault of a network often has several effects. Returns the one that says most about it.
+    pub fn clearest<'a>(faults: impl IntoIterator<Item = &'a Self>) -> Option<&'a Self> {
+        use LinkCause::*;
+        let order = [Certificate, LargeMessages, OtherProcess, TimedOut, Refused, Other, NotConnected];
+        let is_from_other_side = |fault: &Self| fault.reason.contains("remote error");
+        let rank = |fault: &&Self| (order.iter().position(|cause| *cause == fault.cause), is_from_other_side(fault));
+        faults.into_iter().min_by_key(rank)
+    }
+}
+
+impl fmt::Display for LinkFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.cause {
+            LinkCause::LargeMessages => "small packets pass and large ones do not; check the MTU",
+            LinkCause::Certificate | LinkCause::OtherProcess | LinkCause::Other if !self.reason.is_empty() => {
+                &self.reason
+            }
+            cause => cause.name(),
+        })
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,15 @@ pub struct LoadReport {
     pub prefixes: Vec<PrefixLoad>,
 }
 
+impl LoadReport {
+    /// Returns the name of an actor for people: a peer has the name of its member instead of the id.
+    pub fn actor_title(&self, actor: &str) -> String {
+        let member = self.members.iter().find(|member| actor.strip_prefix("peer-") == Some(&member.id));
+        let named = member.filter(|member| !member.name.is_empty());
+        named.map_or_else(|| actor.to_owned(), |member| format!("peer-{}", member.name))
+    }
+}
+
 /// The member that has answered the request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -9,6 +9,7 @@ pub mod links;
 pub mod load;
 pub mod problems;
 
+use links::Link;
 use load::{OwnerLoad, PrefixLoad};
 use problems::Problem;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ pub struct MemberStatus {
     pub id: String,
     pub name: String,
     pub client_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
     /// Whether this is the member that has answered the request.
     pub is_self: bool,
     /// False if the member did not answer. Then only the fields above, `role` and `error` are set.
@@ -39,12 +41,16 @@ pub struct MemberStatus {
     pub disk_free_bytes: Option<u64>,
     pub disk_sync_p99_seconds: Option<f64>,
     pub requests_per_second: Option<f64>,
-    /// Requests that the member could not serve. Normal errors, such as an unknown lease, do not count.
+    /// Requests that have failed by the member's fault, or have taken over 5 s. The client's own errors do not count.
     pub failed_per_second: Option<f64>,
     pub read_p99_seconds: Option<f64>,
     pub write_p99_seconds: Option<f64>,
     pub connections: usize,
     pub problems: Vec<Problem>,
+    /// Why the member does not serve, as far as it knows without asking the others.
+    pub not_ready_reason: Option<String>,
+    /// The member's links to the others. Empty if it runs etcd or release 0.1.0.
+    pub links: Vec<Link>,
     /// `cost`, `owners` and `prefixes` are what `/actors` shows to a caller without a login.
     pub cost: f64,
     pub owners: Vec<OwnerLoad>,

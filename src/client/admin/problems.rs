@@ -13,7 +13,7 @@ pub enum Severity {
     Critical,
     /// Clients will be affected if nobody does anything, or if another fault follows.
     Warning,
-    /// Nothing to do, but worth knowing.
+    /// The cluster is healthy, but this is worth knowing. The mistakes of single clients are notes, too.
     Note,
 }
 
@@ -85,6 +85,15 @@ impl Problem {
         Self { id: kind.id.to_owned(), severity: kind.severity, since, text, effect, advice, cause: None }
     }
 
+    pub fn is(&self, kind: &ProblemKind) -> bool {
+        self.id == kind.id
+    }
+
+    /// Returns the text without the title.
+    pub fn details(&self) -> &str {
+        self.text.split_once(": ").map_or("", |(_, details)| details)
+    }
+
     /// Sorts the worst problems first, and causes before their effects.
     pub fn rank(&self) -> impl Ord + use<> {
         let position = PROBLEM_KINDS.iter().position(|kind| kind.id == self.id).unwrap_or(usize::MAX);
@@ -126,7 +135,7 @@ problems! {
         "Start the missing members. If they are lost forever, run `actdctl recover`.";
     NO_LEADER, Critical, "no_leader", "etcdNoLeader",
         "There is no leader",
-        "All writes and linearizable reads fail.",
+        "All writes and linearizable reads through this member fail.",
         "Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded.";
     DIFFERENT_REVISIONS, Critical, "different_revisions", "actdDifferentRevisions",
         "Members have different revisions after the same log entry",
@@ -176,6 +185,22 @@ problems! {
         "A TLS certificate has expired",
         "Clients or members that check it cannot connect.",
         "Replace the file. New connections use the new certificate without a restart.";
+    REQUESTS_FAIL, Critical, "requests_fail", "actdRequestsFail",
+        "Requests fail",
+        "Clients of this member get errors, or wait for more than 5 s.",
+        "Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members.";
+    LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
+        "Members run, but do not reach each other",
+        "A member serves only while it has a link to the leader. One more fault can stop all writes.",
+        "Check the routes and the firewalls between the peer ports of these members.";
+    PEERS_REFUSED, Warning, "peers_refused", "actdPeersRefused",
+        "The peer port refuses a certificate, and a member is not connected",
+        "A member with this certificate cannot connect to this one.",
+        "Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, and name the address from which the member connects.";
+    MEMBER_CRASHES, Warning, "member_crashes", "actdMemberCrashes",
+        "A member crashes again and again",
+        "Each time, its clients must reconnect, and the cluster has one member less.",
+        "Read the last lines of its log before each start. If they show no error, it was killed: check its memory limit, its liveness probe and the kernel's log.";
     DISK_SLOW, Warning, "disk_slow", "etcdHighFsyncDurations",
         "The disk is slow",
         "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow.",
@@ -204,6 +229,10 @@ problems! {
         "A member is behind the others",
         "Serializable reads and watches on this member are late. If another member fails, writes may wait for it.",
         "Compare its disk, CPU and network with those of the other members.";
+    APPLIER_BEHIND, Warning, "applier_behind", "actdApplierBehind",
+        "A member applies writes late",
+        "Its requests wait, and its serializable reads and watches are late.",
+        "`actdctl top` shows whose writes keep the applier busy. If there are none, check the CPU and the disk of this member.";
     MEMBER_DISK_FULL, Warning, "member_disk_full", "actdMemberDiskFull",
         "The disk of another member is almost full",
         "That member refuses writes. The other members work.",
@@ -240,14 +269,6 @@ problems! {
         "Requests of clients are refused",
         "These clients get errors.",
         "The log and the error of the client have the reason.";
-    PREFIX_FULL, Warning, "prefix_full", "actdPrefixFull",
-        "A prefix has reached its budget",
-        "Puts below this prefix fail. All other keys work.",
-        "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
-    BUDGET_REACHED, Warning, "budget_reached", "actdBudgetReached",
-        "A budget refuses requests",
-        "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
-        "If this is not intended, slow the client down, or raise the budget with `actdctl limit`.";
     LIMIT_TOO_LOW, Warning, "limit_too_low", "actdLimitTooLow",
         "Work has waited for a limit for over a minute",
         "This work is late. If it arrives faster than the limit allows, it gets later and later.",
@@ -272,6 +293,34 @@ problems! {
         "Members run different releases of actd",
         "Clients notice nothing. But do not run a cluster like this for long.",
         "Update the other members, too.";
+    SETTINGS_STAY_DIFFERENT, Warning, "settings_stay_different", "actdSettingsStayDifferent",
+        "Members have had different settings for over ten minutes",
+        "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections.",
+        "Start all members with the same values.";
+    PREFIX_FULL, Note, "prefix_full", "actdPrefixFull",
+        "A prefix has reached its budget",
+        "Puts below this prefix fail. All other keys work.",
+        "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
+    BUDGET_REACHED, Note, "budget_reached", "actdBudgetReached",
+        "A budget refuses requests",
+        "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
+        "If this is not intended, slow the client down, or raise the budget with `actdctl limit`.";
+    ACCESS_DENIED, Note, "access_denied", "actdAccessDenied",
+        "Clients are denied access",
+        "These clients get errors. Other clients notice nothing.",
+        "Check their passwords, roles and certificates. The log has their addresses.";
+    SETTINGS_DIFFER, Note, "settings_differ", "",
+        "Members have different settings",
+        "What the cluster does depends on which member is asked, and on which one leads.",
+        "Nothing, while you restart the members with new values. Otherwise start all of them with the same ones.";
+    CLIENT_URL_SHARED, Note, "client_url_shared", "",
+        "Members advertise the same client URL",
+        "Clients and tools that use the member list do not reach each of these members.",
+        "Give each member its own address in --advertise-client-urls.";
+    POSSIBLE_LEAK, Note, "possible_leak", "",
+        "A client may leak leases, watchers or connections",
+        "Clients notice nothing yet. Each of them needs memory.",
+        "Nothing, if this growth is intended. Otherwise make the client close what it no longer needs.";
     LEADER_RUNS_ETCD, Note, "leader_runs_etcd", "",
         "No standby replaces a lost voter while the leader runs etcd",
         "Clients notice nothing.",

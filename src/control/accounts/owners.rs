@@ -29,6 +29,8 @@ const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
 const HEAVY_APPLY_SHARE: f64 = 0.4;
 const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
+/// An owner with more than this share of a load is its main cause.
+const MAIN_SHARE: f64 = 0.6;
 /// An owner whose responses have this size on average sends mostly lists.
 const LIST_BYTES_MIN: f64 = 32e3;
 /// The cost of reading one row, in bytes. A sorted or counting list reads many rows but sends little.
@@ -70,6 +72,7 @@ pub struct Totals {
     pub checked_passwords: f64,
     /// Time in which the applier has executed the owner's writes, in seconds.
     pub apply_seconds: f64,
+    pub applied_writes: f64,
     pub written_bytes: f64,
     pub rows_read: f64,
     pub sent_bytes: f64,
@@ -104,6 +107,7 @@ impl Totals {
             refused: usage.refused.load(Relaxed) as f64,
             checked_passwords: usage.checked_passwords.load(Relaxed) as f64,
             apply_seconds: usage.apply_time().as_secs_f64(),
+            applied_writes: usage.applied_writes.load(Relaxed) as f64,
             written_bytes: usage.written_bytes.load(Relaxed) as f64,
             rows_read: usage.rows_read.load(Relaxed) as f64,
             sent_bytes: usage.sent_bytes.load(Relaxed) as f64,
@@ -119,6 +123,7 @@ impl Totals {
             refused: rate(self.refused, earlier.refused),
             checked_passwords: rate(self.checked_passwords, earlier.checked_passwords),
             apply_seconds: rate(self.apply_seconds, earlier.apply_seconds),
+            applied_writes: rate(self.applied_writes, earlier.applied_writes),
             written_bytes: rate(self.written_bytes, earlier.written_bytes),
             rows_read: rate(self.rows_read, earlier.rows_read),
             sent_bytes: rate(self.sent_bytes, earlier.sent_bytes),
@@ -133,6 +138,9 @@ pub struct Report {
     pub name: String,
     pub totals: Totals,
     pub per_second: Totals,
+    pub connections: u64,
+    /// Grants minus revocations through this member.
+    pub unrevoked_leases: i64,
     /// The prefix of most of the owner's recent lists, and of most of its recent watchers.
     pub listed_prefix: Option<String>,
     pub watched_prefix: Option<String>,
@@ -177,6 +185,7 @@ impl Owners {
     pub fn of_connection(&self, address: Option<IpAddr>, certificate_name: Option<&str>) -> ConnectionOwner {
         let owner = certificate_name.map_or_else(|| self.by_address(address), |name| self.by_name(name));
         let is_trusted_proxy = address.is_some_and(|address| self.trusted_proxies.contains(&address.to_canonical()));
+        owner.usage.connections.fetch_add(1, Relaxed);
         ConnectionOwner { owner, is_trusted_proxy, last_named: ArcSwapOption::empty() }
     }
 
@@ -207,6 +216,8 @@ impl Owners {
                 name: name.clone(),
                 totals,
                 per_second: totals.per_second_since(&before, period),
+                connections: owner.usage.connections.load(Relaxed),
+                unrevoked_leases: owner.usage.unrevoked_leases.load(Relaxed),
                 listed_prefix: owner.usage.listed_prefix.get(),
                 watched_prefix: owner.usage.watched_prefix.get(),
                 reached_limit: owner.limits.reached(now),
@@ -249,10 +260,10 @@ pub fn load(reports: &[Report]) -> (f64, Vec<OwnerLoad>) {
     (reports.iter().map(|report| report.per_second.cost()).sum(), found.into_iter().map(owner_load).collect())
 }
 
-/// Returns the owner whose `value` is at least `min`, and more than 60 % of the total.
+/// Returns the owner whose `value` is at least `min`, and more than [`MAIN_SHARE`] of the total.
 fn main_cause(reports: &[Report], value: impl Fn(&Report) -> f64, min: f64) -> Option<&Report> {
     let total: f64 = reports.iter().map(&value).sum();
-    reports.iter().find(|report| value(report) >= min && value(report) > 0.6 * total)
+    reports.iter().find(|report| value(report) >= min && value(report) > MAIN_SHARE * total)
 }
 
 pub fn describe_limit(owner: &str, limit: ReachedLimit) -> String {
@@ -264,13 +275,15 @@ pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = String> {
     reports.iter().filter_map(|report| Some(describe_limit(&report.name, report.reached_limit?)))
 }
 
-/// Returns the owner whose writes take most of the applier's time.
-pub fn greedy_writer(reports: &[Report]) -> Option<Greedy> {
-    let owner = main_cause(reports, |report| report.per_second.apply_seconds, HEAVY_APPLY_SHARE)?;
-    let Totals { apply_seconds, requests, .. } = owner.per_second;
-    let total: f64 = reports.iter().map(|report| report.per_second.apply_seconds).sum();
-    let text = format!("the writes of {} are {:.0} % of the applier's work", owner.name, 100.0 * apply_seconds / total);
-    Some(Greedy { text, budget: budget(reports, owner, quarter_of_requests(requests)) })
+/// Returns the owner whose writes take most of the applier's time. This member knows only the owners of its own requests, and
+/// a client may spread its writes over all `voters`.
+pub fn greedy_writer(reports: &[Report], voters: usize) -> Option<Greedy> {
+    let share_min = HEAVY_APPLY_SHARE.min(MAIN_SHARE / voters.max(1) as f64);
+    let owner = main_cause(reports, |report| report.per_second.apply_seconds, share_min)?;
+    let percent = 100.0 * owner.per_second.apply_seconds.min(1.0);
+    let text = format!("the writes of {} take {percent:.0} % of the applier's time", owner.name);
+    // A client whose requests time out sends many more than are applied.
+    Some(greedy(reports, owner, text, &quarter_of_requests(owner.per_second.applied_writes)))
 }
 
 /// Returns the owner for which this member reads and sends most of the data.
@@ -285,7 +298,7 @@ pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
         true => quarter_of_requests(requests),
         false => format!("bytes_per_second={:.0}KiB", sent_bytes / 4.0 / 1024.0),
     };
-    Some(Greedy { text, budget: budget(reports, owner, limit) })
+    Some(greedy(reports, owner, text, &limit))
 }
 
 fn quarter_of_requests(per_second: f64) -> String {
@@ -297,13 +310,13 @@ pub fn main_login(reports: &[Report]) -> Option<String> {
     main_cause(reports, |report| report.per_second.checked_passwords, 1.0).map(|owner| owner.name.clone())
 }
 
-/// Returns the budget `limit` for `owner`, if another owner would gain from it.
-fn budget(reports: &[Report], owner: &Report, limit: String) -> Option<String> {
+/// `limit` is the budget that would slow `owner` down.
+fn greedy(reports: &[Report], owner: &Report, text: String, limit: &str) -> Greedy {
     // Operators paste this into a shell, and clients choose the names in their certificates.
     let is_plain =
         owner.name.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.name.starts_with('-');
     let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
-    (is_plain && has_others).then(|| format!("owner {} {limit}", owner.name))
+    Greedy { text, budget: is_plain.then(|| format!("owner {} {limit}", owner.name)), is_only_owner: !has_others }
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
@@ -366,6 +379,12 @@ impl ConnectionOwner {
     }
 }
 
+impl Drop for ConnectionOwner {
+    fn drop(&mut self) {
+        self.owner.usage.connections.fetch_sub(1, Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -411,16 +430,16 @@ mod tests {
         assert_eq!(names(|report| report.totals.requests, 2), ["a", "b"]);
         assert_eq!(names(|report| report.per_second.requests, 1), ["b"]);
         assert_eq!(names(|report| report.per_second.watchers, 9), ["b"]);
-        assert_eq!((heavy_reads(&reports, true).len(), greedy_writer(&reports).is_some()), (0, false));
+        assert_eq!((heavy_reads(&reports, true).len(), greedy_writer(&reports, 1).is_some()), (0, false));
         a.usage.rows_read.store(5_000_000, Relaxed);
         (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
         b.usage.watchers.store(30_000, Relaxed);
         b.usage.add_write(100, Duration::from_secs(5));
         let reports_under_load = owners.reports(start + Duration::from_secs(10));
-        let Greedy { text, budget } = greedy_writer(&reports_under_load).unwrap();
+        let Greedy { text, budget, .. } = greedy_writer(&reports_under_load, 1).unwrap();
         assert_eq!(
             (&*text, &*budget.unwrap()),
-            ("the writes of b are 100 % of the applier's work", "owner b requests_per_second=1")
+            ("the writes of b take 50 % of the applier's time", "owner b requests_per_second=1")
         );
         // Owner `a` reads many rows but receives no bytes. It is still named.
         assert!(greedy_reader(&reports_under_load).unwrap().text.starts_with("a reads 500000 keys"));
@@ -429,6 +448,18 @@ mod tests {
         assert_eq!(heavy_reads(&reports_under_load, false)[0], "a lists 500000 keys a second");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
+    }
+
+    #[test]
+    fn a_writer_that_retries_and_uses_all_members_gets_a_budget_below_its_applied_writes() {
+        let (owners, start) = (Owners::default(), Instant::now());
+        let writer = owners.by_name("writer");
+        owners.sample(start);
+        writer.usage.requests.store(200, Relaxed);
+        (0..16).for_each(|_| writer.usage.add_write(100, Duration::from_millis(20)));
+        let reports = owners.reports(start + Duration::from_secs(1));
+        assert!(greedy_writer(&reports, 1).is_none());
+        assert_eq!(greedy_writer(&reports, 3).unwrap().budget.unwrap(), "owner writer requests_per_second=4");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use actd_kit::actor::{Actor, Turn, shell::Flow, timers::QUIET_INTERVAL};
 use actd_replica::raft::{self, RaftSender};
 use actd_store::{
     apply::{View, ViewCell},
-    mvcc::{growth, prefix_sizes},
+    mvcc::{KeyRange, growth, prefix_sizes},
 };
 
 use super::{
@@ -63,7 +63,6 @@ pub struct Monitor {
     main_writer: MainWriter,
     /// While the member is busy, the time of the next search for problems.
     search_at: Option<Instant>,
-    certificates: Vec<(String, Duration)>,
     /// Whether a quorum of other members has disk space, so that this member need not store log entries.
     others_have_space: bool,
     /// Whether the store waits for room for a large checkpoint. The disk then counts as full, even if its reserve is free.
@@ -114,7 +113,7 @@ impl Actor for Monitor {
                 let interval = if self.health.is_space_short() { SAMPLE_INTERVAL } else { QUIET_INTERVAL };
                 turn.at_next_tick(interval, Message::Timer(Timer::Disks));
             }
-            Message::CertificatesRead(certificates) => self.certificates = certificates,
+            Message::CertificatesRead(certificates) => self.update(|health| health.certificates = certificates),
             Message::CountersCopied(counters) => self.update(|health| health.load.add_counters(counters)),
             Message::PeriodMeasured(period) => self.add_period(period, turn),
             Message::HistorySaved(records) => {
@@ -204,7 +203,6 @@ impl Monitor {
             incidents_file: FileState::Idle,
             main_writer: MainWriter::default(),
             search_at: None,
-            certificates: Vec::new(),
             others_have_space: true,
             is_store_overflowing: false,
             is_raising_alarm: false,
@@ -248,6 +246,7 @@ impl Monitor {
         let is_slow = self.detector.is_slow(&now);
         let before = self.update(|health| {
             (health.speed, health.is_slow) = (speed, is_slow);
+            health.links = now.members.iter().filter_map(|member| member.shown_link()).collect();
             // If no quorum has space, all members refuse new data, but clients can still delete and compact keys.
             health.lacks_space_quorum = now.lacks_space_quorum();
             std::mem::replace(&mut health.problems, problems)
@@ -337,6 +336,9 @@ impl Monitor {
             has_corrupt_alarm: view.alarms.is_active(AlarmType::Corrupt),
             has_space_alarm: view.alarms.is_active(AlarmType::Nospace),
             store_bytes,
+            old_revision_bytes: view.kv.index.summary(KeyRange::ALL).old_revision_bytes(),
+            compact_revision: view.kv.compact_revision,
+            crashes: self.incidents.log().crashes_in_a_row(),
             quota_bytes,
             largest_prefix,
             growing_prefix,
@@ -344,7 +346,7 @@ impl Monitor {
             disks: self.health.disks.clone(),
             is_disk_full: self.health.is_disk_full,
             paused_actors: load.paused_actors.clone(),
-            certificates: self.certificates.clone(),
+            certificates: self.health.certificates.clone(),
             membership_problems: self.membership_problems.clone(),
             ..observed
         }

@@ -51,7 +51,9 @@ pub struct Work {
 
 impl Work {
     pub fn of(actor: &Snapshot, registry: &Registry) -> Self {
-        let mut work = Self { messages: actor.messages, busy_time: busy_time(actor, registry), ..Self::default() };
+        // One turn of the applier can last longer than the period of a rate.
+        let busy_time = busy_time(actor, registry) + actor.current_turn_time;
+        let mut work = Self { messages: actor.messages, busy_time, ..Self::default() };
         for kind in &actor.kinds {
             work.wait_times.add(&kind.wait_times.counts());
             work.service_times.add(&kind.service_times.counts());

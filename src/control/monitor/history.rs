@@ -29,6 +29,8 @@ pub type Record = (usize, Vec<u8>);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Point {
     pub requests_per_second: f64,
+    /// `None` for the time before the start: the file has no room for it, and release 0.1.0 must be able to read the file.
+    pub failed_per_second: Option<f64>,
     /// 99 % of the writes took at most this time. `None` if there were no writes.
     pub write_p99_seconds: Option<f64>,
     /// 99 % of the reads took at most this time. `None` if there were no reads.
@@ -47,7 +49,9 @@ impl Point {
     fn merge(points: &[&Point]) -> Option<Point> {
         let last = *points.last()?;
         let longest = |time: fn(&Point) -> Option<f64>| points.iter().filter_map(|point| time(point)).reduce(f64::max);
+        let failures = Vec::from_iter(points.iter().filter_map(|point| point.failed_per_second));
         Some(Point {
+            failed_per_second: (!failures.is_empty()).then(|| failures.iter().sum::<f64>() / failures.len() as f64),
             requests_per_second: points.iter().map(|point| point.requests_per_second).sum::<f64>()
                 / points.len() as f64,
             write_p99_seconds: longest(|point| point.write_p99_seconds),
@@ -83,6 +87,7 @@ impl Point {
         let start = fields.get_i64_le();
         let point = Point {
             requests_per_second: fields.get_f64_le(),
+            failed_per_second: None,
             write_p99_seconds: Some(fields.get_f64_le()).filter(|time| !time.is_nan()),
             read_p99_seconds: Some(fields.get_f64_le()).filter(|time| !time.is_nan()),
             store_bytes: fields.get_u64_le(),
@@ -246,6 +251,7 @@ mod tests {
         let mut history = History::new(START);
         let busy = Point {
             requests_per_second: 10.0,
+            failed_per_second: Some(4.0),
             write_p99_seconds: Some(0.5),
             read_p99_seconds: None,
             store_bytes: 7,
@@ -255,6 +261,7 @@ mod tests {
         };
         let quiet = Point {
             requests_per_second: 2.0,
+            failed_per_second: Some(0.0),
             write_p99_seconds: Some(0.1),
             store_bytes: 5,
             memory_bytes: 50,
@@ -266,6 +273,7 @@ mod tests {
         history.add(START + 110, quiet.clone());
         let merged = Point {
             requests_per_second: 6.0,
+            failed_per_second: Some(2.0),
             store_bytes: 5,
             memory_bytes: 50,
             leader: 3,
@@ -313,6 +321,7 @@ mod tests {
         let (mut history, mut file) = (History::new(START), empty_file());
         let full = Point {
             requests_per_second: 1.5,
+            failed_per_second: None,
             write_p99_seconds: Some(0.25),
             read_p99_seconds: None,
             store_bytes: u64::MAX,

@@ -37,9 +37,12 @@ pub mod problems;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use actd_client::admin::problems::{Problem, ProblemKind};
+use actd_client::admin::{
+    links::Link,
+    problems::{Problem, ProblemKind, REQUESTS_FAIL},
+};
 use actd_kit::actor::{Inbox, Sender};
 use actd_replica::peer::Speed;
 use actd_store::mvcc::growth::GrowthHistory;
@@ -66,6 +69,10 @@ pub struct Health {
     pub speed: Speed,
     /// All problems that exist now, the worst first.
     pub problems: Vec<Problem>,
+    /// The links to the other members, from the same moment as `problems`.
+    pub links: Vec<Link>,
+    /// The files with certificates, and when they expire: time since 1970.
+    pub certificates: Vec<(String, Duration)>,
     /// Whether requests or syncs were slow in the last second.
     pub is_slow: bool,
     /// The disks that could be read: that of the data, then that of the log.
@@ -85,6 +92,11 @@ impl Health {
     /// Returns whether this member refuses new data for lack of disk space.
     pub fn lacks_space(&self) -> bool {
         self.is_disk_full || self.lacks_space_quorum
+    }
+
+    /// Returns the worst problem, apart from the fact that requests fail.
+    pub fn worst_cause(&self) -> Option<&Problem> {
+        self.problems.iter().find(|problem| !problem.is(&REQUESTS_FAIL))
     }
 
     /// Returns whether a disk could fill up within a second.

@@ -19,6 +19,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Period {
     /// The number of calls since the process started, and that of reads and writes by duration.
     pub calls: u64,
+    pub failed_calls: u64,
     pub reads: BucketCounts,
     pub writes: BucketCounts,
     /// The 99th percentiles within the period.
@@ -44,9 +45,12 @@ impl Recorder {
         let leader_changes = raft.leader_changes.load(Relaxed);
         let (began, changes_before) = std::mem::replace(&mut self.last_end, (now, leader_changes));
         let calls = period.calls - self.last_period.calls;
+        let failed_calls = period.failed_calls - self.last_period.failed_calls;
+        let seconds = (now - began).as_secs_f64().max(0.001);
         self.last_period = period;
         Point {
-            requests_per_second: calls as f64 / (now - began).as_secs_f64().max(0.001),
+            requests_per_second: calls as f64 / seconds,
+            failed_per_second: Some(failed_calls as f64 / seconds),
             write_p99_seconds: self.last_period.write_p99_seconds,
             read_p99_seconds: self.last_period.read_p99_seconds,
             store_bytes,

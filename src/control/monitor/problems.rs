@@ -3,6 +3,7 @@
 //!
 //! [`Detector`] decides which problems exist. The texts are in `actd_client::admin::problems`.
 //!
+//! - **The symptom comes first.** A member whose requests fail says so, whether or not it knows a cause ([`failures`]).
 //! - **Short disturbances** are no problem: most kinds are reported after one or two seconds, and end two seconds after
 //!   they were last seen.
 //! - **Other members.** `/cluster` shows all members side by side. The member that gets the request asks the others on
@@ -17,7 +18,12 @@
 
 mod broken_link;
 mod detector;
+pub mod failures;
+pub mod leaks;
+mod links;
 pub(crate) mod memory;
+mod old_revisions;
+pub mod settings;
 pub(crate) mod silence;
 mod slow_leader;
 pub mod slowness;
@@ -29,15 +35,16 @@ mod unfit_leader;
 use std::time::Duration;
 
 use actd_client::admin::problems::{
-    DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, SLOW_REQUESTS, STORE_DAMAGED, Severity, WRITES_PAUSED,
+    DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, REQUESTS_FAIL, SLOW_REQUESTS, STORE_DAMAGED, Severity,
+    WRITES_PAUSED,
 };
 use actd_kit::logs::timestamp;
 pub use detector::{Detector, DiskObservation, MemberObservation, Observation};
 use memory::{IndexHistory, LeaderChanges};
 
 /// The problems that a member tells the others, because clients of all members may notice them.
-pub(super) static REPORTED_TO_OTHERS: [&ProblemKind; 6] =
-    [&ENTRIES_LOST, &DISK_HANGS, &STORE_DAMAGED, &WRITES_PAUSED, &DISK_SLOW, &SLOW_REQUESTS];
+pub(super) static REPORTED_TO_OTHERS: [&ProblemKind; 7] =
+    [&ENTRIES_LOST, &DISK_HANGS, &STORE_DAMAGED, &WRITES_PAUSED, &REQUESTS_FAIL, &DISK_SLOW, &SLOW_REQUESTS];
 
 /// Logs the problems that have begun or ended.
 pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {

@@ -44,7 +44,7 @@ pub use inbox::{Inbox, Sender};
 pub use jobs::Worker;
 pub use knobs::Knob;
 pub use owner::Owner;
-pub use rate_limits::{LARGE_BYTES, RateLimits, ReachedLimit};
+pub use rate_limits::{BUDGET_WAIT_MAX, LARGE_BYTES, RateLimits, ReachedLimit};
 pub use registry::Registry;
 pub use shell::{Actor, spawn_task};
 pub use stats::{Controls, Stats};

@@ -5,7 +5,7 @@ use std::{
     ops::Deref,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -35,12 +35,17 @@ pub struct Usage {
     pub requests: AtomicU64,
     pub refused: AtomicU64,
     pub checked_passwords: AtomicU64,
+    pub applied_writes: AtomicU64,
     apply_nanos: AtomicU64,
     pub written_bytes: AtomicU64,
     pub rows_read: AtomicU64,
     pub sent_bytes: AtomicU64,
     /// Number of watchers now.
     pub watchers: AtomicU64,
+    /// Number of connections now.
+    pub connections: AtomicU64,
+    /// Grants minus revocations through this member. Leases that have expired still count, because a lease has no owner.
+    pub unrevoked_leases: AtomicI64,
     pub listed_prefix: MainPrefix,
     pub watched_prefix: MainPrefix,
 }
@@ -80,6 +85,7 @@ impl MainPrefix {
 impl Usage {
     /// Counts a write of `bytes` bytes that was applied.
     pub fn add_write(&self, bytes: usize, time: Duration) {
+        self.applied_writes.fetch_add(1, Relaxed);
         self.apply_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
     }

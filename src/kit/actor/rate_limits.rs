@@ -14,7 +14,7 @@ pub const LARGE_BYTES: usize = 16 << 10;
 /// A burst may use the budget for this much time at once.
 const BURST: Duration = Duration::from_secs(1);
 /// Requests that exceed a limit wait for up to this time. Later ones are refused.
-const WAIT_MAX: Duration = Duration::from_secs(1);
+pub const BUDGET_WAIT_MAX: Duration = Duration::from_secs(1);
 /// A limit is reported as reached for this time after it has refused a request.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -80,7 +80,7 @@ impl RateLimits {
 
     fn wait(&self, (rate, limit): (&Rate, ReachedLimit), now: Instant) -> Result<Duration, ReachedLimit> {
         let now = now.saturating_duration_since(self.created_at);
-        Some(rate.wait(now)).filter(|wait| *wait <= WAIT_MAX).ok_or_else(|| {
+        Some(rate.wait(now)).filter(|wait| *wait <= BUDGET_WAIT_MAX).ok_or_else(|| {
             rate.reported_until.store((now + REFUSAL_AGE_MAX).as_nanos() as u64, Relaxed);
             limit
         })

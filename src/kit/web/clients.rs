@@ -345,7 +345,7 @@ impl State {
     fn close(&self, reason: &'static str) {
         if !self.is_closing.swap(true, SeqCst) {
             self.lock_tasks().drain(..).for_each(|task| task.abort());
-            refusals::count(reason);
+            refusals::count(refusals::Kind::Overload, reason);
             if let Some(suppressed) = LOG_LIMITER.admit(reason) {
                 let address = self.source.map(tracing::field::display);
                 tracing::warn!(address, bytes = self.memory.load(Relaxed), suppressed, "{reason}");

@@ -1,4 +1,4 @@
-//! Counts requests and connections of clients that this member has refused, by reason. Logs failed TLS handshakes.
+//! Counts requests and connections that this member has refused, by reason. Logs failed TLS handshakes.
 
 use std::{
     collections::BTreeMap,
@@ -10,20 +10,76 @@ use actd_client::tls::{ListenerKind, Rejected};
 
 use crate::logs::PerCauseLogLimiter;
 
-/// Maximum number of different reasons. All further ones count as `other reasons`.
+/// Maximum number of different reasons of one kind. All further ones count as `other reasons`.
 const REASONS_MAX: usize = 32;
 
-static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
-
-pub fn count(reason: &str) {
-    let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let reason = if counts.len() < REASONS_MAX || counts.contains_key(reason) { reason } else { "other reasons" };
-    *counts.entry(reason.to_owned()).or_default() += 1;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// The member has no room for a request or a connection.
+    Overload,
+    /// A client lacks a password, a permission or a certificate.
+    Denial,
+    /// The peer port has not accepted a certificate.
+    PeerCertificate,
 }
 
-/// Returns the numbers since the process started.
-pub fn counts() -> BTreeMap<String, u64> {
+/// Numbers since the process started.
+#[derive(Clone, Debug, Default)]
+pub struct Counts {
+    /// By kind and reason.
+    pub refusals: BTreeMap<(Kind, String), u64>,
+    /// By one of [`PORTS`], and one of [`handshake_reasons`].
+    pub handshakes: BTreeMap<(&'static str, &'static str), u64>,
+}
+
+pub const PORTS: [&str; 2] = ["client", "peer"];
+
+/// The reasons for a failed handshake, each with the words by which its error is known. The first match counts.
+const HANDSHAKE_REASONS: [(&str, &[&str]); 8] = [
+    ("refused_by_other_side", &["remote error"]),
+    ("no_certificate", &["didn't provide"]),
+    ("unknown_authority", &["unknown authority", "badsignature"]),
+    ("expired", &["expired", "not valid yet"]),
+    ("revoked", &["revoked"]),
+    ("wrong_name", &["is valid for", "does not match", "authentication failed"]),
+    ("not_tls", &["does not look like"]),
+    ("timeout", &["in time"]),
+];
+const OTHER_REASON: &str = "other";
+
+static COUNTS: Mutex<Counts> = Mutex::new(Counts { refusals: BTreeMap::new(), handshakes: BTreeMap::new() });
+
+pub fn count(kind: Kind, reason: &str) {
+    let refusals = &mut COUNTS.lock().unwrap_or_else(PoisonError::into_inner).refusals;
+    let key = (kind, reason.to_owned());
+    let has_room = || refusals.keys().filter(|(known, _)| *known == kind).count() < REASONS_MAX;
+    let key = if refusals.contains_key(&key) || has_room() { key } else { (kind, "other reasons".to_owned()) };
+    *refusals.entry(key).or_default() += 1;
+}
+
+pub fn counts() -> Counts {
     COUNTS.lock().unwrap_or_else(PoisonError::into_inner).clone()
+}
+
+pub fn handshake_reasons() -> impl Iterator<Item = &'static str> {
+    HANDSHAKE_REASONS.into_iter().map(|(reason, _)| reason).chain([OTHER_REASON])
+}
+
+fn count_handshake(rejected: &Rejected) {
+    let error = rejected.error.to_string();
+    let lowercase = error.to_lowercase();
+    let known = HANDSHAKE_REASONS.into_iter().find(|(_, words)| words.iter().any(|word| lowercase.contains(word)));
+    let reason = known.map_or(OTHER_REASON, |(reason, _)| reason);
+    // The error for an expired certificate contains the current time, so no two are equal.
+    let error = if reason == "expired" { "tls: certificate has expired or is not yet valid" } else { &error };
+    let is_peer_port = rejected.listener_kind == ListenerKind::Peers;
+    if !is_peer_port {
+        count(Kind::Denial, &format!("TLS handshake failed: {error}"));
+    } else if !["refused_by_other_side", "not_tls", "timeout", OTHER_REASON].contains(&reason) {
+        count(Kind::PeerCertificate, error);
+    }
+    let port = PORTS[usize::from(is_peer_port)];
+    *COUNTS.lock().unwrap_or_else(PoisonError::into_inner).handshakes.entry((port, reason)).or_default() += 1;
 }
 
 /// Logs a rejected connection in the format of etcd, at most once per second for each reason. If the client itself has
@@ -44,9 +100,7 @@ pub fn log_rejected(rejected: &Rejected) {
         );
         return;
     }
-    if rejected.listener_kind != ListenerKind::Peers {
-        count(&format!("TLS handshake failed: {}", rejected.error));
-    }
+    count_handshake(rejected);
     let Some(suppressed) = LIMITER.admit(&format!("{message}: {}", rejected.error)) else { return };
     match &rejected.identity {
         None => tracing::warn!(

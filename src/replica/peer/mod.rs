@@ -144,6 +144,8 @@ pub trait PeerEvents: Send + Sync + 'static {
 }
 
 /// The report that each member sends to the others every few seconds. Members that run etcd do not send it.
+///
+/// With its headers it must fit into one small packet, or a wrong MTU would look like a member that is down.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReport {
@@ -153,22 +155,27 @@ pub struct MemberReport {
     /// The member's release of actd. It is only shown, and decides nothing.
     pub release: Option<String>,
     /// Whether the member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    #[serde(skip_serializing_if = "is_default")]
     pub is_standby: bool,
     /// Whether the member accepts no writes, because its disk is almost full.
+    #[serde(skip_serializing_if = "is_default")]
     pub is_disk_full: bool,
     /// `None` if the member cannot read its disk, or runs release 0.1.0.
     pub disk_room: Option<DiskRoom>,
     /// The last log entry that the member has synced. `None` if it runs etcd or release 0.1.0.
     pub synced_index: Option<u64>,
     /// Whether the member stops or leaves the cluster, so that it should not become the leader.
+    #[serde(skip_serializing_if = "is_default")]
     pub is_stopping: bool,
     /// The member's problems that clients of other members may notice, as ids of `admin::problems`.
+    #[serde(skip_serializing_if = "is_default")]
     pub problems: Vec<String>,
     /// The member's applied index, and the version of the limits in its store at that index.
     pub limits: (u64, actd_store::limits::Version),
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,
     /// The name of the last object that the member has uploaded.
+    #[serde(skip_serializing_if = "is_default")]
     pub backup_newest: Option<String>,
     /// The identity of the member's cluster. It has a header of its own. `None` if the member does not know identities.
     #[serde(skip)]
@@ -178,15 +185,23 @@ pub struct MemberReport {
     /// The member's `--max-learners`. `None` for etcd, which does not understand marked entries (`cluster::learners`).
     pub learners_max: Option<usize>,
     /// Grows while the member receives a snapshot and builds a store from it.
+    #[serde(skip_serializing_if = "is_default")]
     pub snapshot_bytes: u64,
     /// `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
     /// The member's links to the others. `None` if it runs etcd or release 0.1.0, which also answer no large probes.
     pub links: Option<Vec<Link>>,
+    /// The values of the flags that should be equal on all members, with commas between them. The monitor knows their order.
+    /// Empty if the member runs etcd or release 0.1.0.
+    pub flags: String,
     /// When this member asked for the report. So the report describes a later moment.
     #[serde(skip)]
     pub asked_at: Option<Instant>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Why a member should not become the leader, from the least serious reason to the most serious one.

@@ -101,7 +101,7 @@ impl PeerClock {
         Duration::from_secs_f64(self.seconds_ahead(Instant::now(), unix_time()).abs()).saturating_sub(self.tolerance)
     }
 
-    pub(super) fn seconds_ahead(self, now: Instant, unix_time: Duration) -> f64 {
+    pub fn seconds_ahead(self, now: Instant, unix_time: Duration) -> f64 {
         self.seconds + now.saturating_duration_since(self.read_at).as_secs_f64() - unix_time.as_secs_f64()
     }
 }

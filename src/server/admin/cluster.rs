@@ -5,7 +5,10 @@ use std::time::{Duration, Instant};
 
 use actd_client::admin::{ClusterStatus, MemberStatus};
 use actd_control::accounts::owners;
-use actd_kit::web::{self, Response};
+use actd_kit::{
+    logs::secrets::hide_in_urls,
+    web::{self, Response},
+};
 use actd_replica::peer::client;
 use actd_store::cluster::{
     Member,
@@ -14,7 +17,7 @@ use actd_store::cluster::{
 };
 use futures_util::future::join_all;
 
-use crate::node::Node;
+use crate::node::{CachedClusterStatus, Node};
 
 /// The response is cached for this time, so that more clients do not cause more requests between members.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -45,6 +48,8 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         write_p99_seconds: node.recent_p99(&metrics.write_times, |earlier| &earlier.write_times),
         connections: node.traffic.connections(),
         problems: health.problems.clone(),
+        not_ready_reason: super::health::not_ready_reason(node).map(str::to_owned),
+        links: health.links.clone(),
         cost,
         owners,
         prefixes: node.prefix_reports(false).into_iter().take(PREFIXES_MAX).map(|report| report.load).collect(),
@@ -62,6 +67,7 @@ fn listed_status(node: &Node, member: &Member) -> MemberStatus {
         id: hex(member.id),
         name: member.name.clone(),
         client_urls: member.client_urls.clone(),
+        peer_urls: member.peer_urls.iter().map(|url| hide_in_urls(url)).collect(),
         role: role(node, member, node.replica.raft_status().read().leader),
         ..MemberStatus::default()
     }
@@ -80,11 +86,14 @@ pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
 /// Handles `/cluster`.
 pub(crate) async fn respond(node: &Node) -> Response {
     let mut last = node.cluster_status.lock().await;
+    // A member that has just stopped must not seem healthy.
+    let reached = node.replica.reached_by(node.replica.settings().member_id).unwrap_or_default();
     let body = match &*last {
-        Some((time, body)) if time.elapsed() < RESPONSE_AGE_MAX => body.clone(),
+        Some(cached) if cached.time.elapsed() < RESPONSE_AGE_MAX && cached.reached == reached => cached.body.clone(),
         _ => {
             let body = ask_all_members(node).await;
-            last.insert((Instant::now(), body)).1.clone()
+            *last = Some(CachedClusterStatus { time: Instant::now(), reached, body: body.clone() });
+            body
         }
     };
     web::ok("application/json", body)

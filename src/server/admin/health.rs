@@ -17,7 +17,7 @@ use actd_kit::{
 use http::StatusCode;
 use http_body_util::Full;
 
-use crate::{admin::query_values, api::Handler};
+use crate::{admin::query_values, api::Handler, node::Node};
 
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
 const DISK_STALLED: &str = "the disk does not store the entries that the other members commit";
@@ -63,13 +63,26 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
         return Some(NOT_JOINED.to_owned());
     }
     match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
-        Ok(_) => is_behind_with_stalled_disk(handler).then(|| DISK_STALLED.to_owned()),
+        Ok(_) => is_behind_with_stalled_disk(node).then(|| DISK_STALLED.to_owned()),
         Err(e) => Some(format!("RANGE ERROR:etcdserver: {e}")),
     }
 }
 
-fn is_behind_with_stalled_disk(handler: &Handler) -> bool {
-    let raft = handler.node.replica.raft_status().read();
+/// Returns why this member does not serve, as far as it knows without a read round.
+pub(super) fn not_ready_reason(node: &Node) -> Option<&'static str> {
+    if !node.has_joined.initialized() {
+        Some(NOT_JOINED)
+    } else if node.replica.is_stopping() {
+        Some("the member stops")
+    } else if node.replica.raft_status().read().leader == 0 {
+        Some("the member knows no leader")
+    } else {
+        is_behind_with_stalled_disk(node).then_some(DISK_STALLED)
+    }
+}
+
+fn is_behind_with_stalled_disk(node: &Node) -> bool {
+    let raft = node.replica.raft_status().read();
     raft.is_disk_stalled && raft.durable_index < raft.commit
 }
 
@@ -156,7 +169,7 @@ fn problem_lines(problems: &[Problem]) -> String {
 /// wait for the timeout of a read, which takes seven seconds.
 async fn until_critical(handler: &Handler) {
     tokio::time::sleep(Duration::from_secs(1)).await;
-    while handler.node.health().problems.iter().all(|problem| problem.severity != Severity::Critical) {
+    while handler.node.health().worst_cause().is_none_or(|problem| problem.severity != Severity::Critical) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -170,7 +183,7 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
         "data_corruption" if node.replica.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
         "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
             Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
-            Ok(_) if is_behind_with_stalled_disk(handler) => Err(DISK_STALLED.to_owned()),
+            Ok(_) if is_behind_with_stalled_disk(node) => Err(DISK_STALLED.to_owned()),
             Ok(_) => Ok(()),
             Err(e) => Err(format!("etcdserver: {e}")),
         },

@@ -42,6 +42,7 @@ fn history_json(node: &Node, is_day: bool) -> Value {
         "interval_seconds": series.interval,
         "series": {
             "requests_per_second": values(&|point| rounded(point.requests_per_second)),
+            "failed_per_second": values(&|point| point.failed_per_second.map_or(Value::Null, rounded)),
             "write_p99_seconds": values(&|point| json!(point.write_p99_seconds)),
             "read_p99_seconds": values(&|point| json!(point.read_p99_seconds)),
             "store_bytes": values(&|point| json!(point.store_bytes)),

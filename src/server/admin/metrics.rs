@@ -23,10 +23,11 @@ use actd_kit::{
         placement::{self, InboxLimit},
         stats::Snapshot,
         threads,
+        timers::unix_time,
         tuning::{AUTO, ActorState, UNLIMITED},
     },
     metrics::{Counter, Labeled},
-    web::{self, Response},
+    web::{self, Response, refusals},
 };
 use actd_store::{
     cluster::{
@@ -62,6 +63,7 @@ fn render(handler: &Handler, gzip: bool) -> Response {
     let readings = Readings::default();
     update_member_metrics(&readings, handler);
     update_store_metrics(&readings, handler);
+    update_tls_metrics(&readings, &handler.node);
     update_actor_metrics(&readings, &handler.node);
     update_watcher_metrics(&readings, &handler.node);
     update_owner_metrics(&readings, &handler.node);
@@ -142,10 +144,32 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     }
     for member in view.members.iter() {
         readings.known_peers.with(&[("Local", &id), ("Remote", &hex(member.id))]).set(1);
+        if let Some(clock) = node.replica.member_connections().latency(member.id).clock {
+            let offset = clock.seconds_ahead(Instant::now(), unix_time());
+            readings.clock_offset.with(&[("peer", &hex(member.id))]).set(offset);
+        }
     }
     readings.auth_revision.set(view.auth.revision() as f64);
     update_v2_metrics(readings, node);
     readings.scrapes_running.set(1);
+}
+
+fn update_tls_metrics(readings: &Readings, node: &Node) {
+    let certificates = &node.health().certificates;
+    for (file, end) in certificates {
+        readings.certificate_expiry.with(&[("file", &label(file))]).set(end.as_secs_f64());
+    }
+    if certificates.is_empty() {
+        return;
+    }
+    // All series exist from the start, because `rate` misses the first increase of a new one.
+    let counts = refusals::counts().handshakes;
+    for port in refusals::PORTS {
+        for reason in refusals::handshake_reasons() {
+            let count = counts.get(&(port, reason)).copied().unwrap_or(0);
+            readings.refused_handshakes.with(&[("port", port), ("reason", reason)]).absolute(count);
+        }
+    }
 }
 
 /// Updates the metrics of the v2 API. The counters of reads and watches count only the requests that this member has
@@ -169,6 +193,7 @@ fn update_store_metrics(readings: &Readings, handler: &Handler) {
     let view = node.replica.view().load();
     let kv = &view.kv;
     readings.keys.set(kv.index.count(actd_store::mvcc::KeyRange::ALL, kv.revision) as f64);
+    readings.leases.set(view.leases.len() as f64);
     readings.revision.set(kv.revision as f64);
     readings.compact_revision.set(kv.compact_revision as f64);
     readings.store_bytes.set(view.store_bytes() as f64);

@@ -26,7 +26,7 @@ use http_body::{Frame, SizeHint};
 use tokio::{task::AbortHandle, time::Sleep};
 use tonic::{Code, Status, body::Body};
 
-use super::{headers, prefixes::LongRead};
+use super::{headers, outcome, overload, prefixes::LongRead};
 use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
 
 /// A message may announce any length. Beyond this one, only the bytes that have arrived are counted.
@@ -121,30 +121,52 @@ impl Call {
         self.metrics.rpcs.record_completion(self.method_index, code, self.began.elapsed());
         self.span.end_call(code, message);
     }
+
+    fn count_outcome(&self, code: Code, message: &str, waited: Duration) {
+        if let Some(outcome) = outcome::of(code, message, waited) {
+            self.metrics.rpcs.outcomes.add(outcome);
+        }
+    }
 }
 
 /// A call without a response yet. If it is dropped before [`Self::meter`] runs, the client has canceled the call.
-pub(crate) struct PendingCall(Option<Call>);
+pub(crate) struct PendingCall<'a> {
+    call: Option<Call>,
+    request: &'a RequestProgress,
+    /// The longest time for which a budget can delay this call.
+    budget_wait: Duration,
+}
 
-impl PendingCall {
-    pub(crate) fn new(call: Call) -> Self {
-        Self(Some(call))
+impl<'a> PendingCall<'a> {
+    pub(crate) fn new(call: Call, request: &'a RequestProgress, budget_wait: Duration) -> Self {
+        Self { call: Some(call), request, budget_wait }
+    }
+
+    /// Returns the part of the time since the call began for which the member is to blame.
+    fn waited(&self, call: &Call, took: Duration) -> Duration {
+        let has_request = self.request.messages.load(Relaxed) > 0;
+        if has_request && !call.method().may_wait { took.saturating_sub(self.budget_wait) } else { Duration::ZERO }
     }
 
     /// Wraps the response so that its messages and its final status are counted, and `interrupt` can end it early.
     pub(crate) fn meter(
         mut self,
         response: http::Response<Body>,
+        took: Duration,
         interrupt: Option<Interrupt>,
         client: Client,
         owner: Owner,
     ) -> http::Response<Body> {
-        let Some(call) = self.0.take() else { return response };
+        let Some(call) = self.call.take() else { return response };
+        let waited = self.waited(&call, took);
         // An error without any response message has its status in the headers.
         if let Some(status) = Status::from_header_map(response.headers()) {
             // Like etcd, count the error of a unary call as a message.
             call.method().sent.add(u64::from(!call.method().is_stream()), 0);
             call.record_end(status.code(), status.message());
+            if !overload::is_refusal_by_budget(&status) {
+                call.count_outcome(status.code(), status.message(), waited);
+            }
             return response;
         }
         let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
@@ -158,6 +180,7 @@ impl PendingCall {
                 client,
                 owner,
                 long_read,
+                waited,
                 is_end_recorded: false,
             };
             match interrupt {
@@ -168,9 +191,10 @@ impl PendingCall {
     }
 }
 
-impl Drop for PendingCall {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        if let Some(call) = self.0.take() {
+        if let Some(call) = self.call.take() {
+            call.count_outcome(Code::Cancelled, "", self.waited(&call, call.began.elapsed()));
             call.record_end(Code::Cancelled, "");
         }
     }
@@ -337,6 +361,8 @@ struct ResponseBody {
     /// The owner of the call.
     owner: Owner,
     long_read: Option<Arc<LongRead>>,
+    /// The time until the response began. The rest depends on how fast the client reads.
+    waited: Duration,
     is_end_recorded: bool,
 }
 
@@ -345,6 +371,7 @@ impl ResponseBody {
     fn record_end(&mut self, code: Code, message: &str) {
         if !std::mem::replace(&mut self.is_end_recorded, true) {
             self.call.record_end(code, message);
+            self.call.count_outcome(code, message, self.waited);
         }
     }
 
@@ -572,8 +599,10 @@ mod tests {
         let call = start_call("/etcdserverpb.Watch/Watch");
         let interrupt: Interrupt = Box::pin(async { Status::deadline_exceeded("late") });
         let response = http::Response::new(Body::new(SilentBody(held)));
+        let request = RequestProgress::new(&Client::unlimited());
+        let call = PendingCall::new(call, &request, Duration::ZERO);
         let mut response =
-            PendingCall::new(call).meter(response, Some(interrupt), Client::unlimited(), Owner::new(1, "a"));
+            call.meter(response, Duration::ZERO, Some(interrupt), Client::unlimited(), Owner::new(1, "a"));
         timeout(Duration::from_secs(10), released).await.expect("in time").expect_err("the body is dropped");
         let trailers = response.body_mut().frame().await.expect("a frame").expect("no error").into_trailers();
         assert_eq!(trailers.expect("trailers")["grpc-status"], "4");

@@ -9,6 +9,7 @@ pub(crate) mod kv;
 pub(crate) mod lease;
 mod long_response;
 mod metered;
+mod outcome;
 mod overload;
 mod prefixes;
 mod reflection;

@@ -89,10 +89,10 @@ pub(crate) fn explain(
         node.replica.audit_denial(&caller, method, status.message());
     }
     // A full store and a missing leader are reported as separate problems, so do not count them as refusals.
-    if is_overloaded && ![NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text))
-        || PERMISSION_ERRORS.contains(&status.message())
-    {
-        refusals::count(status.message());
+    if is_overloaded && ![NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text)) {
+        refusals::count(refusals::Kind::Overload, status.message());
+    } else if PERMISSION_ERRORS.contains(&status.message()) {
+        refusals::count(refusals::Kind::Denial, status.message());
     }
     match status.message() {
         _ if !is_overloaded || !status.details().is_empty() => response,
@@ -115,7 +115,7 @@ pub(super) fn explain_rate_limit(status: &Status, budget: &str) -> Status {
     add_details(status, BUDGET_REACHED, HashMap::from([("reason".to_owned(), reason)]))
 }
 
-fn is_refusal_by_budget(status: &Status) -> bool {
+pub(super) fn is_refusal_by_budget(status: &Status) -> bool {
     let details = RpcStatus::decode(status.details()).map(|status| status.details).unwrap_or_default();
     details.iter().any(|any| ErrorInfo::decode(&*any.value).is_ok_and(|info| info.reason == BUDGET_REACHED))
 }
@@ -149,7 +149,7 @@ fn space_details(node: &Node) -> HashMap<String, String> {
 /// requests wait.
 fn overload_details(node: &Node) -> HashMap<String, String> {
     let health = node.health();
-    let worst = health.problems.first().filter(|problem| problem.severity != Severity::Note);
+    let worst = health.worst_cause().filter(|problem| problem.severity != Severity::Note);
     let mut details = HashMap::from_iter(worst.map(|problem| ("reason".to_owned(), problem.text.clone())));
     for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
         let ((slots_used, _), (bytes_used, _), (slots, bytes)) = (gate.slot_usage(), gate.byte_usage(), gate.window());

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_control::monitor::problems::failures::Outcome;
 use actd_kit::actor::Owner;
 use actd_store::request::stages;
 use futures_util::future::OptionFuture;
@@ -102,7 +103,6 @@ impl Routes {
         self.handler.node.traffic.count_call();
         let owner = self.handler.owner_of(request.headers());
         let call = method_index.map(|index| Call::start(metrics, index, began, span));
-        let pending_call = call.clone().map(PendingCall::new);
         let is_stream = call.as_ref().is_some_and(|call| call.method().is_stream());
         // Register for the notification about a lost leader before the handler runs, so that no notification is missed.
         let interrupt = || self.new_interrupt(timeout.map(|timeout| began + timeout), needs_leader(request.headers()));
@@ -110,6 +110,8 @@ impl Routes {
         let is_server_stream = call.as_ref().is_some_and(|call| call.method().kind == "server_stream");
         let client = &self.handler.client;
         let progress = Arc::new(RequestProgress::new(client));
+        let budget_wait = self.handler.node.replica.budget_wait_max(&owner);
+        let pending_call = call.clone().map(|call| PendingCall::new(call, &progress, budget_wait));
         let request = request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT));
         let is_compressed = request.headers().contains_key(headers::ENCODING);
         let response = match (service, method) {
@@ -138,7 +140,7 @@ impl Routes {
             let stages = stages.map(|stages| stages.to_string());
             tracing::warn!("response type" = uri.path(), "time spent" = ?took, expected = ?expected, remote, stages, "request stats");
         }
-        pending_call.meter(response, interrupt, client.clone(), owner)
+        pending_call.meter(response, took, interrupt, client.clone(), owner)
     }
 
     fn dispatch(&self, service: &str, method: &str, request: Request<Body>) -> ResponseFuture<'_> {
@@ -213,7 +215,10 @@ impl Routes {
         let began = Instant::now();
         match self.handler.node.replica.has_leader(timeout).await {
             true => Ok(timeout.map(|timeout| timeout.saturating_sub(began.elapsed()))),
-            false => Err(status::no_leader()),
+            false => {
+                self.handler.node.replica.metrics().rpcs.outcomes.add(Outcome::NoLeader);
+                Err(status::no_leader())
+            }
         }
     }
 

@@ -310,7 +310,7 @@ async fn serve_socket(
     address: Option<SocketAddr>,
     tls: Option<Tls>,
     connection: Connection,
-    routes: Routes,
+    mut routes: Routes,
     endpoints: ServedEndpoints,
     settings: ConnectionSettings,
 ) -> Result<(), BoxError> {
@@ -333,15 +333,14 @@ async fn serve_socket(
         }
     };
     let name = stream.identity().map(|identity| identity.common_name.as_str()).filter(|name| !name.is_empty());
-    let routes = match name {
-        Some(name) => routes.for_client(|handler| {
+    if let Some(name) = name {
+        routes = routes.for_client(|handler| {
             let owners = &handler.node.replica.accounts().owners;
             handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), Some(name)));
             handler.caller.owner = Some(handler.owner.owner_without_token().clone());
             handler.caller.certificate_name = common_name_is_user.then(|| name.into());
-        }),
-        None => routes,
-    };
+        });
+    }
     let settings = if stream.is_tls() { settings.with_tls() } else { settings };
     serve(Box::new(stream) as AnySocket, connection, routes, endpoints, settings).await
 }

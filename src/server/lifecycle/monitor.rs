@@ -17,6 +17,7 @@ use actd_control::{
         load::Sample,
         problems::{
             MemberObservation, Observation,
+            leaks::Holdings,
             slowness::{Counters, Requests},
         },
     },
@@ -35,6 +36,7 @@ use actd_kit::{
 };
 use actd_replica::peer::MemberReport;
 use actd_store::{
+    cluster::ids::hex,
     mvcc::growth,
     request::stages::Class,
     storage::{Backlog, Storage},
@@ -256,6 +258,7 @@ fn measure_period(node: &Node, last: &Period) -> Period {
     let (reads, writes) = (metrics.read_times.counts(), metrics.write_times.counts());
     Period {
         calls: node.traffic.calls(),
+        failed_calls: metrics.rpcs.failures(),
         read_p99_seconds: metrics.read_times.quantile(0.99, &reads.since(&last.reads)),
         write_p99_seconds: metrics.write_times.quantile(0.99, &writes.since(&last.writes)),
         reads,
@@ -298,15 +301,19 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
 fn observe(node: &Node) -> Observation {
     let (now, replica) = (Instant::now(), &node.replica);
     let view = replica.view().load();
+    let links = replica.member_connections().links();
     let members = view.members.iter().map(|member| {
         let is_self = member.id == replica.settings().member_id;
         let report = match is_self {
-            true => MemberReport::new(false, Vec::new()),
+            true => {
+                MemberReport { flags: replica.settings().common_flags.clone(), ..MemberReport::new(false, Vec::new()) }
+            }
             false => replica.member_connections().report(member.id),
         };
         let latency = replica.member_connections().latency(member.id);
         MemberObservation {
             id: member.id,
+            client_urls: member.client_urls.clone(),
             has_started: member.is_started(),
             name: match member.name.is_empty() {
                 true => format!("the new member at {}", member.peer_urls.join(" and ")),
@@ -325,6 +332,8 @@ fn observe(node: &Node) -> Observation {
                 .member_connections()
                 .address_fault(member.id)
                 .map(|fault| (fault, member.peer_urls.join(" and "))),
+            link: links.iter().find(|link| link.peer == hex(member.id)).cloned(),
+            flags: report.flags,
             reaches: replica.reached_by(member.id),
             report_age: report.asked_at.map(|at| now.saturating_duration_since(at)),
             revision_difference: replica.view().revisions.difference(&report.revisions),
@@ -356,7 +365,9 @@ fn observe(node: &Node) -> Observation {
         rewrite_failure: node.maintenance.store_writer.rewrite_failure(),
         snapshot_refusal: node.snapshotter.refusal(now),
         counters: slowness_counters(node, now),
-        greedy_writer: owners::greedy_writer(&owners),
+        outcomes: replica.metrics().rpcs.outcomes.read(),
+        holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),
+        greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
         greedy_reader: owners::greedy_reader(&owners),
         main_login: owners::main_login(&owners),
         slow_watchers: node.watches.describe_slowest(shows_keys),
@@ -372,7 +383,7 @@ fn observe(node: &Node) -> Observation {
         log_write_time: turn_time("wal"),
         apply_time: turn_time("apply"),
         store_sync_time: node.maintenance.store_writer.write_time(now),
-        refusals: refusals::counts(),
+        refusals: refusals::counts().refusals,
         backup_problems: replica.backup().status.load().problems.clone(),
         ..Observation::default()
     }

@@ -52,7 +52,7 @@ pub(crate) async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> 
             Ok(Err(e)) => tracing::warn!(
                 "cannot register this member's name and client URLs in the cluster yet: {e}; trying again"
             ),
-            Err(_) => match node.health().problems.first().filter(|worst| worst.severity == Severity::Critical) {
+            Err(_) => match node.health().worst_cause().filter(|worst| worst.severity == Severity::Critical) {
                 Some(Problem { text, advice, .. }) => tracing::info!(advice, "not serving clients yet: {text}"),
                 None => tracing::info!("not serving clients yet: waiting for a leader, or for this member to catch up"),
             },

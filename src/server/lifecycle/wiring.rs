@@ -8,11 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_config::Config;
+use actd_config::{Config, Retention};
 use actd_control::{
     accounts::Accounts,
     backup::{BackupState, recorder::Recorder},
-    membership, monitor,
+    membership,
+    monitor::{self, problems::settings::CommonFlags},
 };
 use actd_kit::{
     actor::{
@@ -119,6 +120,7 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
         max_request_bytes: config.max_request_bytes as usize,
         max_txn_ops: config.max_txn_ops as usize,
         max_txn_keys: config.max_txn_keys,
+        common_flags: common_flags(config).for_report(),
         quota_bytes: config.quota(),
         configured_quota_bytes: config.quota_backend_bytes,
         request_timeout: request_timeout(config),
@@ -238,6 +240,7 @@ pub(crate) fn transport(
     let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
     let learners_max = Some(config.learners_max());
     let raft_status = handles.raft_status.clone();
+    let flags = handles.settings.common_flags.clone();
     Transport::start(peer::Wiring {
         own_report: Box::new(move || {
             let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
@@ -245,7 +248,8 @@ pub(crate) fn transport(
             let current = view.load();
             let disk_room = crate::node::deletions::own_room(&health, &storage, &current.kv);
             let synced_index = Some(raft_status.read().durable_index);
-            let report = MemberReport { learners_max, snapshot_bytes, disk_room, synced_index, ..report };
+            let report =
+                MemberReport { learners_max, snapshot_bytes, disk_room, synced_index, flags: flags.clone(), ..report };
             let is_stopping = is_stopping.load(Ordering::Relaxed);
             let (revisions, limits) =
                 (view.revisions.newest(current.applied_index), (current.applied_index, current.limits.version));
@@ -273,6 +277,22 @@ pub(crate) fn transport(
         registry: registry.clone(),
         metrics: handles.metrics.replica.clone(),
     })
+}
+
+fn common_flags(config: &Config) -> CommonFlags {
+    CommonFlags {
+        quota_bytes: config.quota(),
+        heartbeat_interval_ms: config.heartbeat_interval_ms,
+        election_timeout_ms: config.election_timeout_ms,
+        max_request_bytes: config.max_request_bytes,
+        max_txn_ops: config.max_txn_ops,
+        max_txn_keys: config.max_txn_keys,
+        retention: match config.retention() {
+            Ok(Retention::Period(period)) => Some(format!("{}s", period.to_std().as_secs_f64())),
+            Ok(Retention::Revisions(count)) => Some(format!("{count} revisions")),
+            Ok(Retention::Off) | Err(_) => None,
+        },
+    }
 }
 
 /// Creates the inputs of the applier. `install` switches to a store that the leader has sent.

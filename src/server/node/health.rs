@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use actd_client::admin::problems::{STORE_FILLS, STORE_FULL};
+use actd_client::admin::problems::{POSSIBLE_LEAK, STORE_FILLS, STORE_FULL};
 use actd_control::{
     accounts::{owners, prefixes},
     monitor::{Health, counters::EarlierCounters},
@@ -96,7 +96,18 @@ impl Node {
     /// them, because everyone can read these texts.
     pub(crate) fn keys_behind_problems(&self) -> Vec<String> {
         let now = Instant::now();
-        let mut found = owners::heavy_reads(&self.replica.accounts.owners.reports(now), true);
+        let owners = self.replica.accounts.owners.reports(now);
+        let mut found = owners::heavy_reads(&owners, true);
+        if self
+            .health()
+            .problems
+            .iter()
+            .any(|problem| problem.is(&POSSIBLE_LEAK) && problem.details().contains(" watchers"))
+            && let Some(owner) = owners::highest(&owners, |owner| owner.totals.watchers, 1).next()
+            && let Some(prefix) = &owner.watched_prefix
+        {
+            found.push(format!("the new watchers of {} are mostly below {prefix}", owner.name));
+        }
         found.extend(self.full_prefixes(true));
         found.extend(self.watches.describe_slowest(true));
         found.extend(self.replica.accounts.prefixes.reached_limits(now, true));

@@ -61,6 +61,13 @@ pub struct Leases {
     blocked_renewals: Arc<()>,
 }
 
+/// Lets the monitor name a client that leaks leases.
+fn count_leases(caller: &Caller, change: i64) {
+    if let Some(owner) = &caller.owner {
+        owner.usage.unrevoked_leases.fetch_add(change, Ordering::Relaxed);
+    }
+}
+
 impl Leases {
     pub(super) fn new(replica: Arc<Replica>, actor: LeaseSender) -> Self {
         Self {
@@ -95,7 +102,9 @@ impl Leases {
         }
         self.replica.require_user(caller).await?;
         request.ttl = request.ttl.max(self.replica.settings.min_lease_ttl);
-        self.replica.propose(caller, request).await
+        let response = self.replica.propose(caller, request).await?;
+        count_leases(caller, 1);
+        Ok(response)
     }
 
     pub async fn lease_revoke(
@@ -105,6 +114,7 @@ impl Leases {
     ) -> Result<LeaseRevokeResponse, Error> {
         self.replica.require_user(caller).await?;
         let response = self.replica.propose(caller, request).await?;
+        count_leases(caller, -1);
         let Replica { raft_status, settings, .. } = &*self.replica;
         if let Some(delay) = Self::revocation_delay(raft_status, settings.election_timeout, Instant::now()) {
             tokio::time::sleep(delay).await;

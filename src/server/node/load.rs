@@ -18,7 +18,7 @@ use actd_control::accounts::{
     prefixes::{Count, Prefix},
 };
 use actd_kit::{
-    actor::{LARGE_BYTES, Owner, ReachedLimit},
+    actor::{BUDGET_WAIT_MAX, LARGE_BYTES, Owner, ReachedLimit},
     logs::PerCauseLogLimiter,
 };
 use actd_store::{
@@ -191,9 +191,13 @@ impl Replica {
     }
 
     pub(crate) fn has_rate_limits(&self, caller: &Caller) -> bool {
-        caller
-            .limited_owner()
-            .is_some_and(|owner| !owner.limits.is_unlimited() || self.accounts.prefixes.has_rate_limits())
+        caller.limited_owner().is_some_and(|owner| !self.budget_wait_max(owner).is_zero())
+    }
+
+    /// Returns for how long a rate limit can delay a request of `owner`.
+    pub(crate) fn budget_wait_max(&self, owner: &Owner) -> Duration {
+        let is_limited = !owner.limits.is_unlimited() || self.accounts.prefixes.has_rate_limits();
+        if is_limited { BUDGET_WAIT_MAX } else { Duration::ZERO }
     }
 
     /// Like [`Self::admit_large_response`], but only if the rows of `reads` are large. This is for responses that cannot be

@@ -97,7 +97,7 @@ pub struct Node {
     pub v2: V2Keys,
     pub traffic: Traffic,
     /// The last response about all members, and its time. Clients that ask at the same time get the same response.
-    pub cluster_status: tokio::sync::Mutex<Option<(Instant, String)>>,
+    pub cluster_status: tokio::sync::Mutex<Option<CachedClusterStatus>>,
     /// Limits the requests for `/incidents` that ask other members.
     pub(crate) incident_requests: tokio::sync::Semaphore,
     pub snapshotter: Snapshotter,
@@ -108,6 +108,14 @@ pub struct Node {
     pub removed: Arc<SetOnce<()>>,
     /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others wait.
     pub has_joined: SetOnce<()>,
+}
+
+/// A response of `/cluster`.
+pub struct CachedClusterStatus {
+    pub time: Instant,
+    /// The members to which this one had a link when it asked them.
+    pub reached: Vec<u64>,
+    pub body: String,
 }
 
 /// The senders and published values of a member. They are created before its actors, so that these can start in any order.

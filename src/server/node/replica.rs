@@ -67,6 +67,8 @@ pub struct Settings {
     pub profiles: bool,
     /// Whether the v2 API is enabled.
     pub v2_api: bool,
+    /// The flags that should be equal on all members, as this member reports them.
+    pub common_flags: String,
     /// Name and stage (such as `BETA`) of each feature gate, and whether it is enabled.
     pub features: Vec<(&'static str, &'static str, bool)>,
 }
@@ -149,6 +151,10 @@ impl Replica {
 
     pub(crate) fn is_disk_full(&self) -> bool {
         self.monitor.health().is_disk_full
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Returns a copy of raft's state. Fails if raft has stopped.

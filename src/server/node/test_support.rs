@@ -67,6 +67,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
             pod_name: None,
             election_timeout: Duration::from_secs(1),
             slow_request_threshold: Duration::from_secs(1),
+            common_flags: String::new(),
             features: Vec::new(),
             fast_lease_keep_alive: true,
             gateway: true,

@@ -148,6 +148,13 @@ actd_kit::metrics_table! {
 
         problems: Labeled<Gauge>, "actd_problem",
             "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests and disk_slow also have the label cause.";
+        leases: Gauge, "actd_leases", "Number of leases. The same on all members.";
+        certificate_expiry: Labeled<Gauge>, "actd_certificate_expiry_timestamp_seconds",
+            "When the certificate in this `file` expires, in seconds since 1970. Of several authorities, the last one counts. Read once a minute.";
+        refused_handshakes: Labeled<Counter>, "actd_tls_handshakes_refused_total",
+            "Number of failed TLS handshakes, by `port` (client or peer) and `reason`. Only members with a certificate have it.";
+        clock_offset: Labeled<Gauge>, "actd_peer_clock_offset_seconds",
+            "By how much the clock of the member `peer` is ahead of this one. Missing while that member does not answer.";
         release: Labeled<Gauge>, "actd_release", "1 for the release of actd that this member runs, with its commit and kind of build.";
 
         actor_messages: Labeled<Gauge>, "actd_actor_inbox_messages", "Number of messages waiting in the actor's inbox.";

@@ -3,13 +3,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use actd_control::monitor::problems::failures::OutcomeCounters;
 use actd_kit::metrics::{AtomicHistogram, Labeled, MetricFamily};
 use metrics::Counter;
 use prost::Message;
@@ -31,8 +29,7 @@ pub struct Rpcs {
     sent: (Labeled<Counter>, Counter),
     /// Durations of calls. `None` without `--metrics=extensive`.
     times: Option<MetricFamily>,
-    /// Number of calls for which [`is_failure`] was true.
-    failures: AtomicU64,
+    pub(crate) outcomes: OutcomeCounters,
 }
 
 #[derive(Debug)]
@@ -46,6 +43,8 @@ struct Method {
 pub struct MethodMetrics {
     /// Type of the method in metrics: `unary`, `server_stream`, `client_stream` or `bidi_stream`.
     pub kind: &'static str,
+    /// Whether a call may take any time: a stream, or one that waits for another client.
+    pub may_wait: bool,
     pub started: Counter,
     /// Number of completed calls for each gRPC status code.
     handled: [Counter; 17],
@@ -90,7 +89,7 @@ impl Rpcs {
             received: (handles.rpc_messages_received.clone(), handles.client_received_bytes.clone()),
             sent: (handles.rpc_messages_sent.clone(), handles.client_sent_bytes.clone()),
             times: extensive.then(|| handles.rpc_times.clone()),
-            failures: AtomicU64::new(0),
+            outcomes: OutcomeCounters::default(),
         };
         // Create the metrics of all methods now, so that `/metrics` shows them before the first call. As in etcd, the
         // methods of locks and elections appear only after their first call.
@@ -107,7 +106,7 @@ impl Rpcs {
 
     /// Returns the number of failed calls since the process started.
     pub(crate) fn failures(&self) -> u64 {
-        self.failures.load(Relaxed)
+        self.outcomes.read().failed()
     }
 
     /// Counts a call of the method with this index as completed.
@@ -116,9 +115,6 @@ impl Rpcs {
         method.handled[code as usize].increment(1);
         if let Some(times) = &method.times {
             times.record(duration);
-        }
-        if is_failure(code, method.is_stream()) {
-            self.failures.fetch_add(1, Relaxed);
         }
     }
 
@@ -133,6 +129,7 @@ impl Rpcs {
             };
             MethodMetrics {
                 kind: method.kind,
+                may_wait: method.kind != "unary" || ["Lock", "Campaign"].contains(&&*method.name),
                 started: self.started.with(&labels),
                 handled: std::array::from_fn(|code| {
                     let code = match Code::from(code as i32) {
@@ -154,16 +151,6 @@ impl Rpcs {
 impl MethodMetrics {
     pub(crate) fn is_stream(&self) -> bool {
         self.kind != "unary"
-    }
-}
-
-/// Returns whether the server has failed to serve a call. Errors such as an unknown lease or a compacted revision are normal
-/// answers. Clients cancel a stream to end it, but cancel a unary call because it takes too long.
-fn is_failure(code: Code, is_stream: bool) -> bool {
-    match code {
-        Code::Unknown | Code::Internal | Code::Unavailable | Code::ResourceExhausted | Code::DataLoss => true,
-        Code::Cancelled | Code::DeadlineExceeded => !is_stream,
-        _ => false,
     }
 }
 

@@ -48,6 +48,11 @@ impl Row {
         Self { revision, created: 0, version: 0, bytes, lease_bytes: 0, tombstone: true }
     }
 
+    /// Returns the size of a put, and 0 for a tombstone.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        if self.tombstone { 0 } else { self.bytes.into() }
+    }
+
     /// Returns the same row for a record with this lease. 0 means no lease.
     pub(crate) fn with_lease(self, lease: i64) -> Self {
         let lease_bytes = KeyValue { lease, ..KeyValue::default() }.encoded_len() as u8;

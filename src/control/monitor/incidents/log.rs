@@ -119,6 +119,26 @@ impl Log {
         }
     }
 
+    /// Returns how many processes in a row have crashed before the running one, each soon after its start.
+    pub(crate) fn crashes_in_a_row(&self) -> usize {
+        const SOON_MS: u64 = 10 * 60_000;
+        // Each of these records reaches from the end of one process to the start of the next one.
+        let is_restart =
+            |record: &&Record| record.kind == Kind::Process && ["crashed", "stopped"].contains(&&*record.id);
+        let mut count = 0;
+        let mut next_crash_ms = None;
+        for restart in self.records.iter().rev().filter(is_restart) {
+            let ran_ms =
+                next_crash_ms.zip(restart.end_ms).map_or(0, |(crash, start)| u64::saturating_sub(crash, start));
+            if restart.id != "crashed" || ran_ms > SOON_MS {
+                break;
+            }
+            count += 1;
+            next_crash_ms = Some(restart.start_ms);
+        }
+        count
+    }
+
     /// Removes the names of keys and users.
     pub fn make_public(&mut self) {
         for record in &mut self.records {

@@ -48,6 +48,9 @@ static OF_CLUSTER: &[&ProblemKind] = &[
     &kinds::STORE_FILLS,
     &kinds::BACKUP_SETTINGS_DIFFER,
     &kinds::DIFFERENT_RELEASES,
+    &kinds::SETTINGS_DIFFER,
+    &kinds::SETTINGS_STAY_DIFFERENT,
+    &kinds::CLIENT_URL_SHARED,
 ];
 
 /// The problems whose details never name keys or users. Of all others, only the title is public.
@@ -69,6 +72,11 @@ static WITHOUT_NAMES: &[&ProblemKind] = &[
     &kinds::BACKUP_SETTINGS_DIFFER,
     &kinds::CERTIFICATE_EXPIRES,
     &kinds::ACTOR_PAUSED,
+    &kinds::REQUESTS_FAIL,
+    &kinds::LINK_BROKEN,
+    &kinds::APPLIER_BEHIND,
+    &kinds::SETTINGS_DIFFER,
+    &kinds::SETTINGS_STAY_DIFFERENT,
     &kinds::DIFFERENT_RELEASES,
 ];
 
@@ -82,6 +90,7 @@ static SUMMARIES: &[&ProblemKind] = &[
     &kinds::LEADER_WAS_SLOW,
     &kinds::MEMBER_REPLACED,
     &kinds::MEMBER_JOINS,
+    &kinds::MEMBER_CRASHES,
 ];
 
 pub(crate) struct Recorder {

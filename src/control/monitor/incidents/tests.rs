@@ -400,3 +400,17 @@ fn a_damaged_file_loses_only_the_damaged_line() {
     assert_eq!(IncidentsFile::open(path.clone()).1, Log::default());
     assert_eq!(std::fs::read(path.with_extension("damaged")).unwrap(), b"something else");
 }
+
+#[test]
+fn a_clean_stop_or_a_long_run_ends_a_row_of_crashes() {
+    let mut now_ms = 1_000;
+    let mut recorder = Recorder::new(Log::default(), 1, "a", now_ms);
+    let runs = [(5, false), (5, false), (5, false), (3_600, false), (5, false), (5, true), (5, false)];
+    let counts = runs.map(|(seconds, is_stopped)| {
+        now_ms += 1_000 * seconds;
+        recorder.mark_alive(now_ms, is_stopped);
+        recorder = Recorder::new(Log::clone(recorder.log()), 1, "a", now_ms);
+        recorder.log().crashes_in_a_row()
+    });
+    assert_eq!(counts, [1, 2, 3, 1, 2, 0, 1]);
+}

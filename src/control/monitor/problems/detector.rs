@@ -9,15 +9,23 @@ use std::{
 
 use actd_client::admin::{
     limits::format_bytes,
+    links::{Link, LinkFault},
     problems as kinds,
     problems::{Cause, PROBLEM_KINDS, Problem, ProblemKind, Severity},
 };
-use actd_kit::disk::Space;
+use actd_kit::{disk::Space, web::refusals};
 use actd_replica::peer::{AddressFault, Speed};
 use actd_store::cluster::repair::Replacement;
 
 use super::{
-    IndexHistory, LeaderChanges, format_time, silence,
+    IndexHistory, LeaderChanges,
+    failures::{Failures, Outcomes},
+    format_time,
+    leaks::{Holdings, Leaks},
+    links::{Broken, Links},
+    old_revisions::OldRevisions,
+    settings::Settings,
+    silence,
     slow_leader::SlowLeader,
     slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
     unfit_leader::UnfitLeader,
@@ -54,6 +62,9 @@ const CERTIFICATE_DAYS_MIN: u64 = 30;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// A member should be connected to the others after this time.
 const START_TIME: Duration = Duration::from_secs(5);
+/// So many crashes in a row are a problem, until the member has run for [`STABLE_TIME`].
+const CRASHES_MIN: usize = 3;
+const STABLE_TIME: Duration = Duration::from_secs(300);
 /// A problem ends if it was not observed for this time.
 const END_DELAY: Duration = Duration::from_secs(2);
 
@@ -89,6 +100,9 @@ pub struct Observation {
     /// Why this member has no room for a snapshot from the leader.
     pub snapshot_refusal: Option<String>,
     pub store_bytes: u64,
+    /// The part of `store_bytes` that a compaction of all revisions would free.
+    pub old_revision_bytes: u64,
+    pub compact_revision: i64,
     pub quota_bytes: Option<u64>,
     /// The prefix below which most of the data is.
     pub largest_prefix: Option<String>,
@@ -97,6 +111,11 @@ pub struct Observation {
     /// The owner that has written most of the data.
     pub main_writer: Option<String>,
     pub counters: Counters,
+    /// How the requests since the start have ended.
+    pub outcomes: Outcomes,
+    pub holdings: Holdings,
+    /// How often this member has crashed in a row, each time soon after its start.
+    pub crashes: usize,
     pub greedy_writer: Option<Greedy>,
     pub greedy_reader: Option<Greedy>,
     /// The owner that sends most passwords.
@@ -132,8 +151,8 @@ pub struct Observation {
     pub apply_time: Duration,
     /// The actors that an operator has paused.
     pub paused_actors: Vec<String>,
-    /// Number of refused requests and connections since the start, by reason.
-    pub refusals: BTreeMap<String, u64>,
+    /// Number of refused requests and connections since the start, by kind and reason.
+    pub refusals: Refusals,
     /// The files with certificates, and when they expire: time since 1970.
     pub certificates: Vec<(String, Duration)>,
     /// The problems that the actors `backup` and `membership` have found themselves.
@@ -141,11 +160,14 @@ pub struct Observation {
     pub membership_problems: Found,
 }
 
+type Refusals = BTreeMap<(refusals::Kind, String), u64>;
+
 #[derive(Clone, Debug, Default)]
 pub struct MemberObservation {
     pub id: u64,
     /// Never empty: a member that has not started yet is described by its address.
     pub name: String,
+    pub client_urls: Vec<String>,
     pub has_started: bool,
     pub is_learner: bool,
     pub is_standby: bool,
@@ -165,6 +187,10 @@ pub struct MemberObservation {
     pub matched: Option<u64>,
     /// Set if the member runs, but its peer URLs do not lead to its process. With these URLs.
     pub address_fault: Option<(AddressFault, String)>,
+    /// The link between the observing member and this one. `None` for the observing member.
+    pub link: Option<Link>,
+    /// See [`actd_replica::peer::MemberReport::flags`].
+    pub flags: String,
     /// The members that this one reaches, and that reach it. `None` if that is unknown.
     pub reaches: Option<Vec<u64>>,
     /// The member's last report is at most this old.
@@ -238,6 +264,13 @@ pub struct Detector {
     leader_changes: LeaderChanges,
     pub(crate) slow_leader: SlowLeader,
     pub(crate) unfit_leader: UnfitLeader,
+    failures: Failures,
+    links: Links,
+    settings: Settings,
+    leaks: Leaks,
+    old_revisions: OldRevisions,
+    /// By the id of a problem, advice that fits its details better than that of its kind.
+    advice: BTreeMap<&'static str, String>,
     slowness: Slowness,
     /// The last finding about slow requests.
     finding: Option<Finding>,
@@ -248,7 +281,7 @@ pub struct Detector {
     last_indexes: IndexHistory,
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
-    refusals: VecDeque<(Duration, BTreeMap<String, u64>)>,
+    refusals: VecDeque<(Duration, Refusals)>,
     /// Uptime and size of the store in the last [`GROWTH_PERIOD`].
     store_sizes: VecDeque<(Duration, u64)>,
     log_syncs: (u64, Duration),
@@ -285,7 +318,12 @@ impl Detector {
         self.commits.add(now.uptime, now.commit);
         self.leader_changes.update(now);
         let mut found = Vec::new();
-        find_member_problems(now, &mut found);
+        let broken_links = self.links.update(now);
+        self.describe_links(now, &broken_links, &mut found);
+        find_member_problems(now, &broken_links, &mut found);
+        self.settings.update(now, &mut found);
+        let leaks = self.leaks.update(now);
+        found.extend((!leaks.is_empty()).then(|| (&kinds::POSSIBLE_LEAK, leaks.join("; "))));
         find_replacement_problems(now, &mut found);
         self.find_different_revisions(now, &mut found);
         self.find_lag(now, &mut found);
@@ -297,6 +335,8 @@ impl Detector {
         found.extend(self.slow_leader.problem(now));
         found.extend(now.membership_problems.iter().chain(&now.backup_problems).cloned());
         self.find_slowness(now, &mut found);
+        // This comes after the search for slowness, because it explains nothing.
+        found.extend(self.failures.update(now).map(|details| (&kinds::REQUESTS_FAIL, details)));
         for (kind, details) in found {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
             let age = silence::age_of(kind, now);
@@ -314,7 +354,10 @@ impl Detector {
         let reported =
             reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
         let problem = |(kind, observed): (&ProblemKind, &Observed)| {
-            let problem = Problem::new(kind, format_time(observed.first_unix_time), &observed.details);
+            let mut problem = Problem::new(kind, format_time(observed.first_unix_time), &observed.details);
+            if let Some(advice) = self.advice.get(kind.id) {
+                problem.advice.clone_from(advice);
+            }
             match self.finding.clone().filter(|_| kind.id == kinds::SLOW_REQUESTS.id) {
                 Some(Finding { cause, advice, .. }) => Problem { cause: Some(cause), advice, ..problem },
                 None => Problem { cause: (kind.id == kinds::DISK_SLOW.id).then_some(Cause::Log), ..problem },
@@ -332,10 +375,32 @@ impl Detector {
             || self.last_syncs.0 > SYNC_TIME_MAX
     }
 
-    /// Must run last: if another problem in `found` explains slow requests, they are not reported separately.
+    fn describe_links(&mut self, now: &Observation, broken: &[Broken<'_>], found: &mut Findings) {
+        let Some(clearest) = LinkFault::clearest(broken.iter().map(|link| link.fault)) else { return };
+        self.advice.insert(kinds::LINK_BROKEN.id, clearest.cause.advice().to_owned());
+        let texts = Vec::from_iter(broken.iter().map(|link| link.describe(now.name_of(now.own_id))));
+        found.push((&kinds::LINK_BROKEN, texts.join("; ")));
+    }
+
+    /// Returns for how long the oldest committed entry has waited for the applier, if that is too long.
+    fn applier_lag(&self, now: &Observation) -> Option<Duration> {
+        let is_joining = !now.has_joined && now.uptime < LEARNER_CATCH_UP_TIME;
+        self.commits.age_after(now.uptime, now.applied).filter(|age| *age >= LAG_MAX && !is_joining)
+    }
+
+    /// If another problem in `found` explains slow requests, they are not reported separately.
     fn find_slowness(&mut self, now: &Observation, found: &mut Findings) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
-        let finding = self.slowness.update(now, is_outage);
+        let mut finding = self.slowness.update(now, is_outage);
+        if let Some(lag) = self.applier_lag(now) {
+            match self.slowness.explain_lag(now, lag) {
+                Some(explained) => finding = Some(explained),
+                None => {
+                    self.strengths.insert(kinds::APPLIER_BEHIND.id, lag.as_secs());
+                    found.push((&kinds::APPLIER_BEHIND, format!("{} by {} s", now.name_of(now.own_id), lag.as_secs())));
+                }
+            }
+        }
         if self.slowness.may_be_throttled() {
             found.retain(|(kind, _)| ![kinds::DISK_SLOW.id, kinds::STORE_SLOW.id].contains(&kind.id));
         }
@@ -384,7 +449,7 @@ impl Detector {
         }
     }
 
-    /// Finds members that lack log entries of some seconds ago, and an applier that is as far behind.
+    /// Finds members that lack log entries of some seconds ago.
     fn find_lag(&mut self, now: &Observation, found: &mut Findings) {
         let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
         let mut late = Vec::new();
@@ -402,10 +467,6 @@ impl Detector {
                 let age = if matched == 0 { age.min(known_for) } else { age };
                 late.extend((age >= LAG_MAX).then_some((&*member.name, age.as_secs())));
             }
-        }
-        let is_joining = !now.has_joined && now.uptime < LEARNER_CATCH_UP_TIME;
-        if let Some(age) = lag(&self.commits, now.applied).filter(|_| !is_joining) {
-            late.push((now.name_of(now.own_id), age.as_secs()));
         }
         if let Some(longest) = late.iter().map(|(.., seconds)| *seconds).max() {
             self.strengths.insert(kinds::MEMBER_BEHIND.id, longest);
@@ -470,6 +531,10 @@ impl Detector {
         while self.store_sizes.front().is_some_and(|(time, _)| now.uptime - *time > GROWTH_PERIOD) {
             self.store_sizes.pop_front();
         }
+        let old_revisions = self.old_revisions.update(now);
+        for kind in [&kinds::STORE_FULL, &kinds::STORE_FILLS] {
+            self.advice.insert(kind.id, old_revisions.as_ref().map_or(kind.advice, |old| &old.advice).to_owned());
+        }
         let Some(quota) = now.quota_bytes else {
             // Another member has a quota.
             if now.has_space_alarm {
@@ -496,6 +561,9 @@ impl Detector {
             if let Some(prefix) = &now.largest_prefix {
                 details += &format!(", most of it below {prefix}");
             }
+            if let Some(old) = &old_revisions {
+                details += &format!("; {}", old.details);
+            }
             details
         };
         match now.has_space_alarm {
@@ -521,10 +589,21 @@ impl Detector {
         let recent = now.refusals.iter().map(|(reason, count)| {
             (reason, count - earlier.and_then(|earlier| earlier.get(reason)).copied().unwrap_or(0))
         });
-        let recent = recent.filter(|(_, count)| *count >= REFUSALS_MIN);
-        let texts: Vec<_> = recent.map(|(reason, count)| format!("{reason} ({count} in the last minute)")).collect();
-        if !texts.is_empty() {
-            found.push((&kinds::REQUESTS_REFUSED, texts.join(", ")));
+        let recent = Vec::from_iter(recent.filter(|(_, count)| *count >= REFUSALS_MIN));
+        // Anybody can call the peer port, so refusals there matter only while a member does not get in.
+        let is_peer_missing =
+            now.members.iter().filter_map(|member| member.link.as_ref()).any(|link| link.incoming.is_some());
+        for (refusal_kind, kind, matters) in [
+            (refusals::Kind::Overload, &kinds::REQUESTS_REFUSED, true),
+            (refusals::Kind::Denial, &kinds::ACCESS_DENIED, true),
+            (refusals::Kind::PeerCertificate, &kinds::PEERS_REFUSED, is_peer_missing),
+        ] {
+            let of_kind = recent.iter().filter(|((found_kind, _), _)| *found_kind == refusal_kind);
+            let texts =
+                Vec::from_iter(of_kind.map(|((_, reason), count)| format!("{reason} ({count} in the last minute)")));
+            if matters && !texts.is_empty() {
+                found.push((kind, texts.join(", ")));
+            }
         }
         self.refusals.push_back((now.uptime, now.refusals.clone()));
     }
@@ -565,12 +644,13 @@ impl Observation {
 }
 
 /// Finds members that are not connected or report problems.
-fn find_member_problems(now: &Observation, found: &mut Findings) {
+fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &mut Findings) {
     let names = |members: Vec<&MemberObservation>| {
         let mut names = Vec::from_iter(members.iter().map(|member| &*member.name));
         names.sort_unstable();
         names.join(" and ")
     };
+    let has_broken_link = |member: &MemberObservation| broken_links.iter().any(|link| link.member.id == member.id);
     let voters = now.members.iter().filter(|member| !member.is_learner);
     let (connected, missing): (Vec<_>, Vec<_>) = voters.partition(|member| !member.is_away());
     let quorum = (connected.len() + missing.len()) / 2 + 1;
@@ -583,7 +663,8 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
         if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
             found.push((&kinds::NO_LEADER, String::new()));
         }
-        let away = now.members.iter().filter(|member| member.is_away());
+        let is_known_to_run = |member: &MemberObservation| has_broken_link(member) || member.address_fault.is_some();
+        let away = now.members.iter().filter(|member| member.is_away() && !is_known_to_run(member));
         let (joining, away): (Vec<_>, Vec<_>) = away.partition(|member| member.is_learner && !member.has_started);
         if !joining.is_empty() {
             found.push((&kinds::MEMBER_JOINS, names(joining)));
@@ -605,7 +686,12 @@ fn find_member_problems(now: &Observation, found: &mut Findings) {
     {
         let describe = |member: &MemberObservation| {
             let (_, urls) = member.address_fault.as_ref().filter(|(found, _)| *found == fault)?;
-            Some(format!("{} is not at {urls}", member.name))
+            match fault {
+                AddressFault::OtherProcess => Some(format!("{} is not at {urls}", member.name)),
+                // A member also gets no answer from itself if its certificate is wrong.
+                AddressFault::NoAnswer if has_broken_link(member) => None,
+                AddressFault::NoAnswer => Some(format!("nobody reaches {} at {urls}", member.name)),
+            }
         };
         let elsewhere: Vec<_> = now.members.iter().filter_map(describe).collect();
         if !elsewhere.is_empty() {
@@ -665,8 +751,13 @@ fn find_replacement_problems(now: &Observation, found: &mut Findings) {
     }
 }
 
-/// Finds paused actors, greedy owners and certificates that expire soon.
+/// Finds crashes, paused actors, greedy owners and certificates that expire soon.
 fn find_other_problems(now: &Observation, found: &mut Findings) {
+    if now.crashes >= CRASHES_MIN && now.uptime < STABLE_TIME {
+        let details =
+            format!("{} has ended {} times in a row without a clean stop", now.name_of(now.own_id), now.crashes);
+        found.push((&kinds::MEMBER_CRASHES, details));
+    }
     let is_needed = |actor: &&String| ["raft", "wal", "apply"].contains(&actor.as_str());
     let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
     for (kind, actors) in [(&kinds::WRITES_PAUSED, needed), (&kinds::ACTOR_PAUSED, other)] {

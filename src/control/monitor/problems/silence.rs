@@ -36,7 +36,11 @@ impl Silences {
 
 impl MemberObservation {
     pub(crate) fn is_away(&self) -> bool {
-        !self.is_connected || self.silent_for >= SILENCE_MAX
+        !self.is_connected || self.is_silent()
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.silent_for >= SILENCE_MAX
     }
 }
 

@@ -86,8 +86,10 @@ impl Counters {
 #[derive(Clone, Debug, Default)]
 pub struct Greedy {
     pub text: String,
-    /// The arguments of `actdctl limit` that slow it down. `None` if no other owner would gain from this.
+    /// The arguments of `actdctl limit` that slow it down. `None` if its name is not safe in a shell.
     pub budget: Option<String>,
+    /// Whether no other owner sends requests to this member.
+    pub is_only_owner: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -156,6 +158,29 @@ impl Slowness {
         totals.next().zip(totals.next()).map_or(0.0, |(new, old)| new - old)
     }
 
+    /// Names the load that has made the applier fall behind by `lag`. This needs no times of requests: they are known only
+    /// when requests end, and few do then.
+    pub(super) fn explain_lag(&self, now: &Observation, lag: Duration) -> Option<Finding> {
+        // The lag began at least three observations ago.
+        let period = self.period_since(self.samples.len().checked_sub(SLOW_PERIODS)?, now)?;
+        let found = period.throttling().or_else(|| period.applier(period.rate(|counters| counters.apply_time)))?;
+        let symptom = format!("writes wait {} s for the applier", lag.as_secs());
+        Some(Finding { symptom, average_ms: lag.as_millis() as u64, ..found })
+    }
+
+    /// Returns the period from the sample at `position` until now.
+    fn period_since<'a>(&'a self, position: usize, now: &'a Observation) -> Option<Period<'a>> {
+        let (began, old_syncs, old) = &self.samples[position];
+        Some(Period {
+            now,
+            old,
+            new: &self.samples.back()?.2,
+            seconds: (now.uptime - *began).as_secs_f64(),
+            sync_time: (now.log_syncs.1 - old_syncs.1).as_secs_f64() / (now.log_syncs.0 - old_syncs.0).max(1) as f64,
+            cpu: self.cpu_waits(),
+        })
+    }
+
     /// `is_outage` says that another problem stops requests. Their times then say nothing about slowness.
     pub(super) fn update(&mut self, now: &Observation, is_outage: bool) -> Option<Finding> {
         let mut counters = now.counters.clone();
@@ -177,15 +202,7 @@ impl Slowness {
         // All members apply the writes of a client, but only the one that receives them knows its name.
         let are_others_slow = now.members.iter().any(|member| member.problems.iter().any(|id| id == SLOW_REQUESTS.id));
         let delayed_writes = first_slow(|c| &c.writes, SLOW / 5.0).filter(|_| are_others_slow);
-        let (began, old_syncs, old) = &self.samples[writes.or(reads).or(lists).or(logins).or(delayed_writes)?];
-        let period = Period {
-            now,
-            old,
-            new: &self.samples.back()?.2,
-            seconds: (now.uptime - *began).as_secs_f64(),
-            sync_time: (now.log_syncs.1 - old_syncs.1).as_secs_f64() / (now.log_syncs.0 - old_syncs.0).max(1) as f64,
-            cpu: self.cpu_waits(),
-        };
+        let period = self.period_since(writes.or(reads).or(lists).or(logins).or(delayed_writes)?, now)?;
         match (writes, reads) {
             (None, None) if lists.is_some() => {
                 Some(period.lister().with_symptom("lists", &period.average(|c| &c.lists)))
@@ -335,8 +352,19 @@ impl Period<'_> {
 }
 
 fn blame(cause: Cause, owner: &Greedy) -> Finding {
-    let only_client = || "Make this client send less. `actdctl top` shows its load by prefix.".to_owned();
-    Finding::new(cause, owner.text.clone(), owner.budget.as_deref().map_or_else(only_client, try_limit))
+    const SEND_LESS: &str = "Make this client send less. `actdctl top` shows its load by prefix.";
+    let advice = match &owner.budget {
+        Some(budget) if !owner.is_only_owner => try_limit(budget),
+        // Writes also delay the clients of other members.
+        Some(budget) if cause == Cause::Writer => {
+            format!(
+                "{SEND_LESS} A budget protects other clients, but refuses requests of this one. {}",
+                try_limit(budget)
+            )
+        }
+        _ => SEND_LESS.to_owned(),
+    };
+    Finding::new(cause, owner.text.clone(), advice)
 }
 
 fn too_low(member: &str, Reading { setting, value, .. }: &Reading) -> Finding {

@@ -1,12 +1,17 @@
 use std::time::Duration;
 
-use actd_client::admin::problems::{PROBLEM_KINDS, Problem, Severity};
+use actd_client::admin::{
+    links::{Link, LinkCause, LinkFault},
+    problems::{PROBLEM_KINDS, Problem, Severity},
+};
+use actd_kit::web::refusals;
 use actd_store::cluster::repair::Replacement;
 
 use super::{
     detector::{Detector, DiskObservation, MemberObservation, Observation},
+    settings::CommonFlags,
     silence::Silences,
-    slowness::Requests,
+    slowness::{Greedy, Requests},
 };
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
@@ -219,7 +224,15 @@ fn members_that_are_behind() {
     now.members.iter_mut().for_each(|member| member.matched = Some(now.last_index));
     assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
     now.commit += 50;
-    assert!(run.observe(5, &now)[0].text.contains("a by 4 s"), "its own applier does not work");
+    assert_eq!(run.observe(5, &now)[0].text, "A member applies writes late: a by 4 s");
+    // One owner keeps the applier busy, and no request ends.
+    now.greedy_writer = Some(Greedy { text: "bob".to_owned(), ..Greedy::default() });
+    for _ in 0..5 {
+        now.counters.apply_time += 1.0;
+        problems = run.observe(1, &now);
+    }
+    assert_eq!(ids(&problems), ["slow_requests"]);
+    assert_eq!(problems[0].text, "Requests are slow: bob; writes wait 9 s for the applier");
 }
 
 #[test]
@@ -286,15 +299,12 @@ fn a_leader_that_restarts_between_two_observations_is_not_called_overloaded() {
 fn refused_requests_of_the_last_minute() {
     let mut run = Run::default();
     let mut now = healthy();
-    now.refusals.insert("etcdserver: permission denied".to_owned(), 1000);
+    now.refusals.insert((refusals::Kind::Denial, "etcdserver: permission denied".to_owned()), 1000);
     run.observe(1, &now);
     assert_eq!(ids(&run.observe(90, &now)), [""; 0], "they were refused long ago");
-    now.refusals.insert("etcdserver: permission denied".to_owned(), 1020);
+    now.refusals.insert((refusals::Kind::Denial, "etcdserver: permission denied".to_owned()), 1020);
     let problems = run.observe(5, &now);
-    assert_eq!(
-        problems[0].text,
-        "Requests of clients are refused: etcdserver: permission denied (20 in the last minute)"
-    );
+    assert_eq!(problems[0].text, "Clients are denied access: etcdserver: permission denied (20 in the last minute)");
     assert_eq!(ids(&run.observe(60, &now)), [""; 0]);
 }
 
@@ -403,4 +413,77 @@ fn a_member_that_is_not_at_its_peer_url() {
 fn entries_that_the_cluster_has_lost() {
     let text = check(&["entries_lost"], |now| (now.lost_by_cluster, now.leader) = (Some(61), 0));
     assert_eq!(text, "The cluster has lost committed log entries that a member still has: a has entries 61 to 100");
+}
+
+#[test]
+fn a_link_is_broken_only_if_the_other_member_runs() {
+    let without_b = |now: &mut Observation, cause| {
+        let outgoing = Some(LinkFault { cause, reason: "tls: wrong name".to_owned() });
+        now.members[1].link = Some(Link { outgoing, incoming: Some(LinkFault::NOT_CONNECTED), ..Link::default() });
+        now.members[1].is_connected = false;
+    };
+    let text = check(&["link_broken"], |now| without_b(now, LinkCause::Certificate));
+    assert!(text.ends_with(": connections between a and b fail (tls: wrong name)"), "{text}");
+    let (mut run, mut now) = (Run::default(), healthy());
+    without_b(&mut now, LinkCause::TimedOut);
+    assert_eq!(ids(&run.observe(30, &now)), ["member_away"]);
+    now.members[2].reaches = Some(vec![1, 2]);
+    assert_eq!(ids(&run.observe(6, &now)), ["member_away"], "the report of c may be old");
+    assert_eq!(ids(&run.observe(4, &now)), ["link_broken"]);
+}
+
+#[test]
+fn different_settings_are_a_note_and_after_ten_minutes_a_warning() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    now.members[0].flags = CommonFlags::default().for_report();
+    assert_eq!(run.observe(5, &now), [], "the others report nothing");
+    now.members[1].flags = now.members[0].flags.clone() + ",of a later release";
+    now.members[2].flags =
+        CommonFlags { quota_bytes: Some(7), retention: Some("60s".to_owned()), ..Default::default() }.for_report();
+    assert_eq!(ids(&run.observe(600, &now)), ["settings_differ"]);
+    let problems = run.observe(1, &now);
+    assert_eq!(ids(&problems), ["settings_stay_different", "settings_differ"]);
+    assert_eq!(problems[0].details(), "--quota-backend-bytes is 7 on c, off on a and b");
+    assert_eq!(problems[1].details(), "--auto-compaction-retention is 60s on c, off on a and b");
+}
+
+#[test]
+fn each_member_needs_a_client_url_of_its_own() {
+    let advertise = |now: &mut Observation, urls: [&str; 3]| {
+        now.members
+            .iter_mut()
+            .zip(urls)
+            .for_each(|(member, urls)| member.client_urls = urls.split(',').map(str::to_owned).collect());
+    };
+    assert!(check(&["client_url_shared"], |now| advertise(now, ["x", "y", "x"])).ends_with(": a and c have x"));
+    let mut now = healthy();
+    advertise(&mut now, ["x,all", "y,all", "z,all"]);
+    assert_eq!(Run::default().observe(5, &now), []);
+}
+
+#[test]
+fn the_flag_for_compaction_is_advised_only_if_no_client_compacts() {
+    let mut now =
+        Observation { store_bytes: 1800 << 20, old_revision_bytes: 900 << 20, compact_revision: -1, ..healthy() };
+    now.members[0].flags = CommonFlags::default().for_report();
+    let expect = |run: &mut Run, now: &Observation, last: &str, advises_flag| {
+        let Problem { text, advice, .. } = run.observe(3, now).remove(0);
+        assert!(text.contains(&format!("900 MiB are old revisions, and {last}")), "{text}");
+        assert_eq!(advice.contains("--auto-compaction-retention"), advises_flag, "{advice}");
+    };
+    let mut run = Run::default();
+    expect(&mut run, &now, "there has never been a compaction", true);
+    now.compact_revision = 7;
+    expect(&mut run, &now, "the last compaction was at 2027-01-15T08:00:04Z", false);
+    run.seconds += 2 * 24 * 3600;
+    expect(&mut run, &now, "the last compaction was at 2027-01-15T08:00:04Z", true);
+    expect(&mut Run::default(), &now, "the last compaction was before 2027-01-15T08:00:00Z", false);
+}
+
+#[test]
+fn crashes_are_a_problem_until_the_member_has_run_for_five_minutes() {
+    assert_eq!(Run::default().observe(5, &Observation { crashes: 2, ..healthy() }), []);
+    let (mut run, now) = (Run::default(), Observation { crashes: 3, ..healthy() });
+    assert_eq!(ids(&run.observe(299, &now)), ["member_crashes"]);
+    assert_eq!(run.observe(3, &now), []);
 }

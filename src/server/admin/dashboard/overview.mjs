@@ -3,7 +3,7 @@
 import { $, NUMBER, bar, el, setContent, setTable, withCode } from "./dom.mjs";
 import { bytes, number, plural, seconds } from "./format.mjs";
 import { pageOf, state } from "./state.mjs";
-import { roleOf, tiles } from "./summary.mjs";
+import { linkTable, ownProblems, roleOf, tiles } from "./summary.mjs";
 
 export function showOverview() {
   const { own, members } = state;
@@ -22,6 +22,16 @@ export function showOverview() {
     return [memberTitle(one), memberState(one), roleOf(one, members), ...numbers.map(text => one.release ? text : null),
       one.answers && el("span", { title: `Speaks etcd ${one.version}` }, one.release || "etcd")];
   }), index => ({ "data-name": members[index].name }));
+  showLinks(members);
+}
+
+function showLinks(members) {
+  const rows = linkTable(members), names = members.map(member => member.name || member.id);
+  const style = { ok: "pill good", unknown: "soft" };
+  const cell = ({ state, reason = "" }) => state ? el("span", { class: style[state] ?? "pill critical", title: reason }, state) : null;
+  $("links").hidden = !rows.length;
+  setTable($("link-table"), [["From"], ...names.map(name => [`To ${name}`])],
+    rows.map((row, index) => [el("b", {}, names[index]), ...row.map(cell)]));
 }
 
 /** The name of a member, which links to its own page. */
@@ -31,10 +41,10 @@ function memberTitle(member) {
   return href ? el("a", { href, "aria-label": `${member.name}: open its page` }, title) : title;
 }
 
-function memberState({ answers, error, problems }) {
+function memberState(member) {
   const pill = (severity, text, title) => el("span", { class: `pill ${severity}`, title }, text);
-  if (!answers) return pill("critical", "no answer", error);
-  const [worst, ...others] = problems.filter(problem => problem.severity !== "note");
+  if (!member.answers) return pill("critical", "no answer", member.error);
+  const [worst, ...others] = ownProblems(member);
   if (!worst) return pill("good", "healthy");
   // The banner has the details of this member's problems.
   const isInBanner = state.own.problems.some(problem => problem.id === worst.id);

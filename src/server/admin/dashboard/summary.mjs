@@ -49,6 +49,29 @@ function failures(members) {
   return { rate, share: rate && Math.min(1, rate / sum(members, "requests_per_second")) };
 }
 
+/** Returns the problems for the row of a member. Each of the others has its own row. */
+export const ownProblems = member => member.problems.filter(({ id, severity }) =>
+  severity !== "note" && !["member_trouble", "member_disk_full"].includes(id));
+
+/**
+ * Returns for each member how its connections to each member do: "ok", "unknown", or the cause of their fault. Empty unless a link
+ * is broken.
+ * @returns {{ state: string, reason?: string }[][]}
+ */
+export function linkTable(members) {
+  const isAboutLinks = problem => ["link_broken", "url_unreachable"].includes(problem.id);
+  if (!members.some(member => member.problems.some(isAboutLinks))) return [];
+  const linkOf = (member, peer) => member.links?.find(link => link.peer === peer.id);
+  return members.map(from => members.map(to => {
+    if (from === to) return { state: "" };
+    // The side that dials knows best.
+    const dialled = linkOf(from, to), accepted = linkOf(to, from);
+    if (!dialled && !accepted) return { state: "unknown" };
+    const fault = dialled ? dialled.outgoing : accepted.incoming;
+    return fault ? { state: fault.cause.replaceAll("_", " "), reason: fault.reason } : { state: "ok" };
+  }));
+}
+
 /** A member leads or follows only while it answers and there is a leader. */
 export function roleOf(member, members) {
   return !isVoter(member) || (member.answers && leaderOf(members)) ? member.role : "voter";

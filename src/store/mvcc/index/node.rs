@@ -47,6 +47,8 @@ pub struct Summary {
     pub rows: usize,
     /// Total size of the rows.
     pub row_bytes: u64,
+    /// Total size of the newest rows of the keys that are not deleted.
+    pub live_row_bytes: u64,
     /// Total length of the keys.
     pub key_bytes: usize,
     /// Main revision of the newest change, or 0 if there are no keys.
@@ -55,13 +57,15 @@ pub struct Summary {
 
 impl Summary {
     pub(super) fn of_key(key_bytes: usize, history: &History) -> Self {
+        let newest = history.newest();
         Self {
             keys: 1,
             live_keys: usize::from(history.is_alive()),
             rows: history.row_count(),
             row_bytes: history.row_bytes(),
+            live_row_bytes: newest.live_bytes(),
             key_bytes,
-            newest_revision: history.newest().revision.main,
+            newest_revision: newest.revision.main,
         }
     }
 
@@ -70,11 +74,17 @@ impl Summary {
         self.row_bytes + self.rows as u64 * Sizes::ROW_OVERHEAD
     }
 
+    /// Returns the part of [`Self::stored_bytes`] that a compaction of all revisions would free.
+    pub fn old_revision_bytes(&self) -> u64 {
+        self.stored_bytes() - self.live_row_bytes - self.live_keys as u64 * Sizes::ROW_OVERHEAD
+    }
+
     fn add(&mut self, other: &Summary) {
         self.keys += other.keys;
         self.live_keys += other.live_keys;
         self.rows += other.rows;
         self.row_bytes += other.row_bytes;
+        self.live_row_bytes += other.live_row_bytes;
         self.key_bytes += other.key_bytes;
         self.newest_revision = self.newest_revision.max(other.newest_revision);
     }
@@ -333,6 +343,8 @@ impl SubTree {
             }
             self.sum.rows += 1;
             self.sum.row_bytes += u64::from(after.bytes);
+            self.sum.live_row_bytes += after.live_bytes();
+            self.sum.live_row_bytes -= before.map_or(0, |row| row.live_bytes());
             self.sum.live_keys += usize::from(!after.tombstone);
             self.sum.live_keys -= usize::from(before.is_some_and(|row| !row.tombstone));
             self.sum.newest_revision = self.sum.newest_revision.max(after.revision.main);

@@ -97,6 +97,7 @@ impl Index {
                 sum.live_keys += usize::from(!rows[0].tombstone);
                 sum.rows += rows.len();
                 sum.row_bytes += rows.iter().map(|row| u64::from(row.bytes)).sum::<u64>();
+                sum.live_row_bytes += if rows[0].tombstone { 0 } else { u64::from(rows[0].bytes) };
                 sum.key_bytes += key.len();
                 sum.newest_revision = sum.newest_revision.max(rows[0].revision.main);
             }

@@ -37,7 +37,11 @@ fn slow_syncs(now: &mut Observation) {
 }
 
 fn alice() -> Option<Greedy> {
-    Some(Greedy { text: "alice".to_owned(), budget: Some("owner alice requests_per_second=5".to_owned()) })
+    Some(Greedy {
+        text: "alice".to_owned(),
+        budget: Some("owner alice requests_per_second=5".to_owned()),
+        is_only_owner: false,
+    })
 }
 
 #[test]

@@ -1,0 +1,136 @@
+//! The list of findings, and its text.
+
+use std::collections::BTreeSet;
+
+use actd_client::admin::problems::{
+    ACCESS_DENIED, APPLIER_BEHIND, BACKUP_LATE, Cause, HEAVY_READS, LEADER_CHANGED, LEADER_WAS_SLOW, LINK_BROKEN,
+    MEMBER_AWAY, MEMBER_BEHIND, NO_LEADER, NO_QUORUM, POSSIBLE_LEAK, Problem, ProblemKind, REQUESTS_REFUSED,
+    SETTINGS_DIFFER, SETTINGS_STAY_DIFFERENT, STORE_FILLS, STORE_FULL, Severity, URL_UNREACHABLE,
+};
+use serde::Serialize;
+
+use super::kinds::{DOMINANT_OWNER, DOMINANT_PREFIX, ENDPOINT_AWAY, KEYS_BEHIND_PROBLEMS, NO_ANSWER};
+
+/// Exit code if clients are affected now.
+pub(super) const CLIENTS_AFFECTED: u8 = 2;
+/// Exit code if there are only warnings.
+pub(super) const WARNINGS: u8 = 1;
+
+/// A problem, and the members or endpoints that have it.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Finding {
+    pub members: BTreeSet<String>,
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// The members whose clients fail because of this problem.
+    pub affected: BTreeSet<String>,
+    /// What the clients of these members get.
+    pub symptoms: Vec<String>,
+}
+
+/// The problems that were found so far.
+#[derive(Default)]
+pub(super) struct Findings(pub Vec<Finding>);
+
+impl Findings {
+    /// Adds a problem. If several members report it with the same words, it is shown once.
+    pub(super) fn add(&mut self, member: &str, problem: Problem) {
+        match self.0.iter_mut().find(|known| known.problem.text == problem.text) {
+            Some(known) => _ = known.members.insert(member.to_owned()),
+            None => {
+                let members = BTreeSet::from([member.to_owned()]);
+                self.0.push(Finding { members, problem, affected: BTreeSet::new(), symptoms: Vec::new() });
+            }
+        }
+    }
+
+    pub(super) fn add_own(&mut self, member: &str, kind: &ProblemKind, details: &str) {
+        self.add(member, Problem::new(kind, String::new(), details));
+    }
+
+    pub(super) fn has(&self, kinds: &[&ProblemKind]) -> bool {
+        self.0.iter().any(|finding| is_one_of(&finding.problem, kinds))
+    }
+
+    pub(super) fn of_kinds(&mut self, kinds: &[&ProblemKind]) -> impl Iterator<Item = &mut Finding> {
+        self.0.iter_mut().filter(move |finding| is_one_of(&finding.problem, kinds))
+    }
+
+    pub(super) fn remove(&mut self, kinds: &[&ProblemKind]) {
+        self.0.retain(|finding| !is_one_of(&finding.problem, kinds));
+    }
+
+    /// Returns the problems as text, the worst first. A problem that usually comes with an earlier one gets one line below it.
+    pub(super) fn text(&self) -> String {
+        let mut sorted: Vec<_> = self.0.iter().collect();
+        sorted.sort_by_key(|finding| finding.problem.rank());
+        let mut blocks: Vec<(&Finding, String)> = Vec::new();
+        for finding @ Finding { members, problem, symptoms, .. } in sorted {
+            let Problem { severity, since, text, effect, advice, .. } = problem;
+            let symptoms = String::from_iter(symptoms.iter().map(|text| format!("  also:    {text}\n")));
+            // Of several causes, prefer the one on the member that this problem is about.
+            let is_about = |seen_by: &BTreeSet<String>| {
+                !seen_by.is_disjoint(members) || seen_by.iter().any(|name| text.contains(name))
+            };
+            let related = blocks.iter_mut().filter(|(first, _)| comes_with(problem, &first.problem));
+            if let Some((_, block)) = related.min_by_key(|(first, _)| !is_about(&first.members)) {
+                *block += &format!("  also:    {text}\n{symptoms}");
+                continue;
+            }
+            let since = if since.is_empty() { String::new() } else { format!(" (since {since})") };
+            let members = members.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+            let details = format!("  seen by: {members}\n  effect:  {effect}\n  to do:   {advice}\n");
+            blocks.push((finding, format!("{}: {text}{since}\n{details}{symptoms}", severity.name())));
+        }
+        blocks.into_iter().map(|(_, block)| block).collect()
+    }
+
+    pub(super) fn exit_code(&self) -> u8 {
+        match self.0.iter().map(|finding| finding.problem.severity).min() {
+            Some(Severity::Critical) => CLIENTS_AFFECTED,
+            Some(Severity::Warning) => WARNINGS,
+            Some(Severity::Note) | None => 0,
+        }
+    }
+}
+
+pub(super) fn is_one_of(problem: &Problem, kinds: &[&ProblemKind]) -> bool {
+    kinds.iter().any(|kind| problem.is(kind))
+}
+
+/// Returns `a`, `a and b`, or `a, b and c`.
+pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let mut names = Vec::from_iter(names);
+    names.sort_unstable();
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// Returns whether `problem` usually comes with `first`, and ends with it.
+fn comes_with(problem: &Problem, first: &Problem) -> bool {
+    let is = |kinds: &[&ProblemKind]| is_one_of(problem, kinds);
+    let are_both = |kinds: &[&ProblemKind]| is(kinds) && is_one_of(first, kinds);
+    let is_effect_of_delays =
+        problem.cause >= Some(Cause::Member) || is(&[&MEMBER_BEHIND, &APPLIER_BEHIND, &LEADER_WAS_SLOW]);
+    if first.is(&NO_QUORUM) {
+        is_effect_of_delays
+            || is(&[&NO_QUORUM, &NO_LEADER, &MEMBER_AWAY, &ENDPOINT_AWAY, &LEADER_CHANGED, &BACKUP_LATE])
+    } else if is_one_of(first, &[&LINK_BROKEN, &URL_UNREACHABLE]) {
+        is_effect_of_delays || is(&[&LEADER_CHANGED])
+    } else if first.is(&MEMBER_AWAY) {
+        is(&[&ENDPOINT_AWAY])
+    } else if first.cause.is_some() {
+        // A client can spread its writes over all members.
+        let are_both_writers = first.cause == Some(Cause::Writer) && problem.cause == first.cause;
+        let is_about_load = is(&[&REQUESTS_REFUSED, &ACCESS_DENIED, &HEAVY_READS, &DOMINANT_OWNER, &DOMINANT_PREFIX]);
+        is_effect_of_delays || are_both_writers || is_about_load
+    } else {
+        let is_shown_once =
+            is(&[&NO_ANSWER, &LEADER_CHANGED, &KEYS_BEHIND_PROBLEMS, &POSSIBLE_LEAK, &APPLIER_BEHIND, &ACCESS_DENIED]);
+        is_shown_once && problem.id == first.id
+            || are_both(&[&STORE_FULL, &STORE_FILLS])
+            || are_both(&[&SETTINGS_STAY_DIFFERENT, &SETTINGS_DIFFER])
+    }
+}

@@ -1,0 +1,120 @@
+//! Says whose clients are affected, and joins this with the finding that explains it. A symptom without one stays a finding of its own.
+
+use std::collections::BTreeSet;
+
+use actd_client::admin::{
+    MemberStatus,
+    problems::{
+        Cause, LINK_BROKEN, NO_LEADER, NO_QUORUM, Problem, ProblemKind, REQUESTS_FAIL, Severity, URL_UNREACHABLE,
+    },
+};
+
+use super::{
+    findings::{Finding, Findings, is_one_of, list},
+    is_quorum,
+    kinds::NOT_READY,
+    links, name_of,
+};
+
+/// A member with one of these problems serves no client. That says nothing about the other members.
+static CUT_OFF: [&ProblemKind; 2] = [&NO_QUORUM, &NO_LEADER];
+static LINKS: [&ProblemKind; 2] = [&LINK_BROKEN, &URL_UNREACHABLE];
+
+pub(super) const CUT_OFF_ADVICE: &str = "The other members have a quorum, so do not run `actdctl recover`. Check the network and the \
+                              peer certificate of this member. Its log says why its connections fail.";
+
+pub(super) fn add(members: &[MemberStatus], found: &mut Findings) {
+    explain_cut_off_members(members, found);
+    add_failed_requests(members, found);
+    add_unready_voters(members, found);
+    for Finding { problem, affected, .. } in &mut found.0 {
+        if !affected.is_empty() && problem.severity != Severity::Critical {
+            problem.severity = Severity::Critical;
+            problem.effect = effect_on(affected);
+        }
+    }
+}
+
+fn effect_on(members: &BTreeSet<String>) -> String {
+    format!("Clients of {} get errors, or wait for seconds.", list(members.iter().map(String::as_str)))
+}
+
+fn is_cut_off(member: &MemberStatus) -> bool {
+    member.problems.iter().any(|problem| is_one_of(problem, &CUT_OFF))
+}
+
+fn explain_cut_off_members(members: &[MemberStatus], found: &mut Findings) {
+    if !is_quorum(members, |member| links::runs(member, members)) {
+        return;
+    }
+    for name in members.iter().filter(|member| is_cut_off(member)).map(name_of) {
+        let Some(link) = found.of_kinds(&LINKS).find(|link| link.members.contains(name)) else { continue };
+        link.affected.insert(name.to_owned());
+        found.of_kinds(&CUT_OFF).for_each(|finding| _ = finding.members.remove(name));
+    }
+    found.0.retain(|finding| !finding.members.is_empty());
+    if is_quorum(members, |member| member.answers && !is_cut_off(member)) {
+        for finding in found.of_kinds(&CUT_OFF) {
+            finding.affected = finding.members.clone();
+            finding.problem.effect = effect_on(&finding.affected);
+            finding.problem.advice = CUT_OFF_ADVICE.to_owned();
+        }
+    }
+}
+
+/// Returns the finding that explains best why requests through the member `name` fail.
+fn cause_for<'a>(name: &str, found: &'a mut Findings) -> Option<&'a mut Finding> {
+    let rank = |Finding { members, problem, affected, .. }: &Finding| {
+        let is_here = members.contains(name);
+        let from_best_to_worst = [
+            affected.contains(name),
+            problem.severity == Severity::Critical && (is_here || members.contains("all")),
+            // All members apply these writes.
+            problem.cause == Some(Cause::Writer),
+            is_here && problem.is(&LINK_BROKEN),
+            is_here && problem.cause.is_some_and(|cause| cause != Cause::Unknown),
+        ];
+        from_best_to_worst.iter().position(|fits| *fits)
+    };
+    found.0.iter_mut().filter(|finding| rank(finding).is_some()).min_by_key(|finding| rank(finding))
+}
+
+fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
+    found.remove(&[&REQUESTS_FAIL]);
+    let mut unexplained = Vec::new();
+    for member in members {
+        let Some(failure) = member.problems.iter().find(|problem| problem.is(&REQUESTS_FAIL)) else { continue };
+        match cause_for(name_of(member), found) {
+            Some(cause) => {
+                cause.affected.insert(name_of(member).to_owned());
+                cause.symptoms.push(failure.text.clone());
+            }
+            None => unexplained.push((name_of(member), failure)),
+        }
+    }
+    let Some(since) = unexplained.iter().map(|(_, failure)| failure.since.clone()).min() else { return };
+    let details = Vec::from_iter(unexplained.iter().map(|(_, failure)| failure.details()));
+    let affected = BTreeSet::from_iter(unexplained.iter().map(|(name, _)| (*name).to_owned()));
+    let problem = Problem { effect: effect_on(&affected), ..Problem::new(&REQUESTS_FAIL, since, &details.join("; ")) };
+    found.0.push(Finding { members: affected.clone(), problem, affected, symptoms: Vec::new() });
+}
+
+/// A voter is also not ready for a moment after its start, so this is critical only with a broken link, or on most voters.
+fn add_unready_voters(members: &[MemberStatus], found: &mut Findings) {
+    let mut unexplained = Vec::new();
+    for member in members.iter().filter(|member| member.is_voter()) {
+        let (name, Some(reason)) = (name_of(member), &member.not_ready_reason) else { continue };
+        let details = format!("{name} ({reason})");
+        match cause_for(name, found) {
+            Some(cause) if cause.affected.contains(name) || cause.problem.severity == Severity::Critical => {}
+            Some(cause) if cause.problem.is(&LINK_BROKEN) => _ = cause.affected.insert(name.to_owned()),
+            Some(cause) => cause.symptoms.push(format!("{}: {details}", NOT_READY.title)),
+            None => unexplained.push((name, details)),
+        }
+    }
+    let details = list(unexplained.iter().map(|(_, details)| details.as_str()));
+    unexplained.iter().for_each(|(name, _)| found.add_own(name, &NOT_READY, &details));
+    if is_quorum(members, |member| member.not_ready_reason.is_some()) {
+        found.of_kinds(&[&NOT_READY]).for_each(|finding| finding.affected = finding.members.clone());
+    }
+}
