@@ -458,7 +458,7 @@ fn steps_in_the_architecture_page_refer_to_existing_functions() {
 fn the_architecture_page_is_short() {
     let page = read_file("src/ARCHITECTURE.md");
     let words = page.split_whitespace().filter(|word| word.contains(is_in_name));
-    assert!(words.count() <= 2500, "move details to the heads of their modules");
+    assert!(words.count() < 2000, "move details to the heads of their modules");
 }
 
 #[test]
