@@ -6,7 +6,7 @@ use actd_kit::disk::{RealDisk, replace_file, sync_parent};
 use anyhow::Context;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The version of all small files, which `lifecycle::formats` checks at the start.
+/// The version of all small files, which `lifecycle::start::formats` checks at the start.
 pub const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]

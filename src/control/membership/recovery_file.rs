@@ -1,7 +1,7 @@
 //! Receives the request of `actdctl recover` to continue the cluster with this member only.
 //!
 //! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The running
-//! member accepts the request by renaming the file, and starts again. `lifecycle::data` then changes the log.
+//! member accepts the request by renaming the file, and starts again. `lifecycle::start::data` then changes the log.
 
 use std::{fs, io, path::Path};
 

@@ -15,7 +15,7 @@
 //! | history | 10 s | measure the period, note the time in the file of incidents; once a minute, write the file |
 //! | minute | 60 s | read the certificates, measure the largest prefixes |
 //!
-//! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::monitor`.
+//! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::actors::monitor`.
 //! They also write two values outside of the monitor: the window of the gate for proposals, and the groups in `accounts::prefixes`.
 //!
 //! - **An effect hangs.** No timer waits for the effects of another one, and disks, certificates, incidents and the history each have a

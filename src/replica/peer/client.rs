@@ -154,7 +154,7 @@ struct HashKvHeader {
 }
 
 /// Limit on connections to one URL, and therefore on concurrent calls. It is small, because a member with few file
-/// descriptors accepts only 48 connections from all other members (`lifecycle::descriptors`), including their raft
+/// descriptors accepts only 48 connections from all other members (`lifecycle::start::descriptors`), including their raft
 /// streams.
 const CONNECTIONS_MAX: usize = 16;
 /// Limit on the size of a response, except for responses about a lease. Lists, versions, hashes and error texts are

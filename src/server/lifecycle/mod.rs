@@ -1,5 +1,5 @@
 //! Runs one member: opens its data, starts its actors in the order of the data flow, serves requests, and stops in
-//! phases.
+//! phases. [`start`](mod@start) opens and connects its parts, [`joining`] finds its cluster, and [`actors`] carries out their effects.
 //!
 //! - **Crash or power loss.** What was acknowledged is in the synced log. The store may lag behind; the log is applied
 //!   again.
@@ -15,36 +15,9 @@
 //!   (`web::clients`). So they change to another member without an error. Watches and long reads are cut off when no
 //!   write is in progress. Clients can repeat them safely.
 
-pub(crate) mod accounts;
-mod auto_join;
-mod backup;
-mod compactor;
-mod created_alone;
-mod data;
-mod default_host;
-mod descriptors;
-mod discovery;
-mod earlier_backup;
-mod etcd_files;
-mod formats;
-mod initial_snapshot;
-mod join;
-mod lease_expiry;
-mod membership;
-mod monitor;
-mod peers;
-mod pipeline;
-mod ports;
-pub mod ready;
-mod root_user;
-mod security;
-mod srv;
-mod standby;
-mod startup;
-mod v2;
-pub(crate) mod verifier;
-mod waiting;
-mod wiring;
+pub(crate) mod actors;
+mod joining;
+mod start;
 
 use std::{
     sync::Arc,
@@ -75,20 +48,40 @@ use actd_store::{
     writer::StoreWriter,
 };
 use anyhow::{Context, bail};
-pub use auto_join::set_data_aside;
-use backup::PreparedBackup;
-pub use default_host::default_host;
-use descriptors::Descriptors;
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use membership::RunningMembership;
-use monitor::RunningMonitor;
-use pipeline::{Pipeline, StartedPipeline};
-use root_user::Root;
 use rustix::fs::Mode;
-use security::Security;
 use tokio::{runtime::Handle, task::JoinHandle};
-use waiting::Waiting;
 
+use self::{
+    actors::{
+        accounts,
+        backup::{self, PreparedBackup},
+        compactor, lease_expiry,
+        membership::{self, RunningMembership},
+        monitor::{self, RunningMonitor},
+        v2, verifier,
+    },
+    joining::{
+        auto_join, created_alone, join,
+        root_user::{self, Root},
+        standby,
+    },
+    start::{
+        data,
+        descriptors::Descriptors,
+        formats,
+        pipeline::{Pipeline, StartedPipeline},
+        ports,
+        security::Security,
+        startup,
+        waiting::Waiting,
+        wiring,
+    },
+};
+pub use self::{
+    joining::auto_join::set_data_aside,
+    start::{default_host::default_host, ready},
+};
 use crate::{
     api::status::to_status,
     http::{

@@ -2,7 +2,7 @@
 //! key in the other cluster. Then each new member registers by writing a key of its own there. The first members that
 //! register form the new cluster.
 //!
-//! This module defines the keys and selects the members. `lifecycle::discovery` reads and writes the keys.
+//! This module defines the keys and selects the members. `lifecycle::joining::discovery` reads and writes the keys.
 
 use super::{
     bootstrap::{self, InitialCluster},

@@ -1,7 +1,7 @@
 //! Bootstrap through DNS (`--discovery-srv`). SRV records contain the hosts and ports of the initial members. There are
 //! two DNS services: one for members that use TLS, and one for members that do not.
 //!
-//! This module builds the names of these services and evaluates their records. `lifecycle::srv` queries DNS.
+//! This module builds the names of these services and evaluates their records. `lifecycle::joining::srv` queries DNS.
 
 /// An SRV record from DNS, which contains the host and the port of one member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -43,8 +43,10 @@ use actd_store::{
     watch::HubClient,
 };
 
-use super::security::self_signed_dir;
-use crate::node::{Caller, Handles, Limits, Node};
+use crate::{
+    lifecycle::start::security::self_signed_dir,
+    node::{Caller, Handles, Limits, Node},
+};
 
 /// The running monitor, and the files to save when it stops.
 pub(crate) struct RunningMonitor {

@@ -26,8 +26,11 @@ use actd_store::{
 use anyhow::{Context, ensure};
 use futures_util::TryFutureExt;
 
-use super::{RETRY_PAUSE, join};
-use crate::node::{Caller, Error, Invalid, Node};
+use super::join;
+use crate::{
+    lifecycle::RETRY_PAUSE,
+    node::{Caller, Error, Invalid, Node},
+};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -29,7 +29,8 @@ use actd_store::cluster::{
 use anyhow::{Context, anyhow, bail};
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use super::{RETRY_PAUSE, Starting, auto_join, data::Ids, discovery, initial_snapshot, srv, standby};
+use super::{auto_join, discovery, initial_snapshot, srv, standby};
+use crate::lifecycle::{RETRY_PAUSE, Starting, start::data::Ids};
 
 /// Time limit per URL for asking the other members of a new cluster whether this member was started before.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

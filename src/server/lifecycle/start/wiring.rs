@@ -45,14 +45,15 @@ use anyhow::{Context, anyhow};
 use aws_lc_rs::rand;
 
 use super::{
-    backup::PreparedBackup,
     data::{Ids, OpenedData},
-    peers,
     pipeline::Pipeline,
-    standby,
 };
 use crate::{
     http::runtime,
+    lifecycle::{
+        actors::{backup::PreparedBackup, peers},
+        joining::standby,
+    },
     node::{
         self, Handles, Limits, Node,
         limits::{PROPOSAL_BYTES_MAX, PROPOSALS_MAX, READS_MAX},

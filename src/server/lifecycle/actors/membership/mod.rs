@@ -14,9 +14,12 @@ use actd_replica::peer::identity::{IdentityCell, random};
 use actd_store::cluster::{bootstrap::InitialCluster, repair::Repair};
 use tokio::sync::SetOnce;
 
-use super::{End, created_alone, join, root_user::Root};
+use self::effects::Effects;
 use crate::{
-    lifecycle::membership::effects::Effects,
+    lifecycle::{
+        End,
+        joining::{created_alone, join, root_user::Root},
+    },
     node::{Handles, Node},
 };
 

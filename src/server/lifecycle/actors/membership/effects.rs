@@ -17,7 +17,7 @@ use actd_replica::peer::client::ask_all;
 use futures_util::{TryFutureExt, future::join_all};
 
 use crate::{
-    lifecycle::{created_alone, root_user::Root},
+    lifecycle::joining::{created_alone, root_user::Root},
     node::{Caller, Error, Node},
 };
 

@@ -11,7 +11,8 @@ use actd_store::cluster::{
     identity::{CREATED_ALONE_FILE, STOPPED_FILE},
 };
 
-use super::{RETRY_PAUSE, membership::RunningMembership, standby::StandbyFile, waiting::Waiting};
+use super::standby::StandbyFile;
+use crate::lifecycle::{RETRY_PAUSE, actors::membership::RunningMembership, start::waiting::Waiting};
 
 /// The members of an earlier cluster call ten times a second.
 const LISTEN_TIME: Duration = Duration::from_millis(500);

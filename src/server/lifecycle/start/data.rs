@@ -26,7 +26,11 @@ use actd_store::{
 use anyhow::{Context, bail, ensure};
 use prost::Message;
 
-use super::{Starting, auto_join::FirstStartFile, created_alone, etcd_files, initial_snapshot, join, standby};
+use super::etcd_files;
+use crate::lifecycle::{
+    Starting,
+    joining::{auto_join::FirstStartFile, created_alone, initial_snapshot, join, standby},
+};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ids {

@@ -15,11 +15,8 @@ use actd_store::cluster::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    End, RETRY_PAUSE,
-    auto_join::{FirstStartFile, set_data_aside},
-    data::Ids,
-};
+use super::auto_join::{FirstStartFile, set_data_aside};
+use crate::lifecycle::{End, RETRY_PAUSE, start::data::Ids};
 
 /// Time limit for asking the others why this member was removed.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);

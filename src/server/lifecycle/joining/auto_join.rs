@@ -42,14 +42,13 @@ use futures_util::future::{join, join_all};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Starting,
     earlier_backup::EarlierBackup,
     initial_snapshot,
     join::{self, InitialLog},
     root_user::Root,
     standby::StandbyFile,
-    waiting::Waiting,
 };
+use crate::lifecycle::{Starting, start::waiting::Waiting};
 
 /// Time limit per URL for asking another member whether the cluster runs.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -205,12 +205,12 @@ impl Environment<Core> for ServerEnvironment {
     }
 }
 
-pub(super) fn read_limits_file(config: &Config) -> anyhow::Result<Tuning> {
+pub(crate) fn read_limits_file(config: &Config) -> anyhow::Result<Tuning> {
     read_tuning(&config.limits_file, config::parse_limits_file)
 }
 
 /// Returns the limits in the configuration file, followed by those in `--limits-file`.
-pub(super) fn read_files_again(config: &Config) -> anyhow::Result<Tuning> {
+pub(crate) fn read_files_again(config: &Config) -> anyhow::Result<Tuning> {
     Ok([read_tuning(&config.config_file, config::parse_tuning)?, read_limits_file(config)?].concat())
 }
 

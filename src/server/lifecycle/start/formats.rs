@@ -26,7 +26,7 @@ const SMALL_FILES: [&str; 12] = [
     "pod.json",
 ];
 
-pub(super) fn check(data_dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn check(data_dir: &Path) -> anyhow::Result<()> {
     let small = SMALL_FILES.iter().enumerate().map(|(n, name)| (data_dir.join(name), FORMAT, n < 4));
     let stores = fs::read_dir(data_dir.join("member/store")).into_iter().flatten().flatten();
     let stores = stores.map(|store| (store.path().join("format"), actd_store::storage::FORMAT_VERSION, false));
@@ -64,7 +64,7 @@ mod tests {
 
     use actd_control::membership::json_file;
 
-    use crate::lifecycle::{auto_join::FirstStartFile, standby::StandbyFile};
+    use crate::lifecycle::joining::{auto_join::FirstStartFile, standby::StandbyFile};
 
     /// `tests/formats.rs` covers the files that a running member has.
     #[test]
