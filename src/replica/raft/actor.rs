@@ -30,19 +30,24 @@ use super::{
 };
 use crate::wal;
 
+/// Raft's way to the other members. No function blocks.
+pub trait Network: Send {
+    fn send(&self, messages: Vec<raftpb::Message>);
+
+    /// Returns the number of other members that are connected to this one.
+    fn count_connected(&self) -> usize;
+}
+
 /// The other actors to which raft sends messages, and the state that raft shares with them.
 pub struct Wiring {
     pub wal: Sender<Append, wal::Control>,
     pub apply: Sender<apply::CommittedEntries, apply::Control>,
-    /// Sends messages to other members. Never blocks.
-    pub send_to_members: Box<dyn Fn(Vec<raftpb::Message>) + Send>,
+    pub network: Box<dyn Network>,
     pub answer_queues: AnswerQueues,
     pub status: Arc<Status>,
     /// Written by the applier: the newest index whose effects are visible to readers.
     pub applied: Arc<AtomicU64>,
     pub clock: ClockSettings,
-    /// Returns the number of other members that are connected to this one.
-    pub count_connected: Box<dyn Fn() -> usize + Send>,
 }
 
 /// A leader sends a new commit index to its followers together with the next entries. If there are no new entries for
@@ -149,7 +154,7 @@ impl RaftActor {
             }
         }
         if !messages.is_empty() {
-            (self.wiring.send_to_members)(std::mem::take(messages));
+            self.wiring.network.send(std::mem::take(messages));
         }
         if let Some(install) = install.take() {
             self.wiring.apply.control(apply::Control::Install(install));
@@ -193,7 +198,7 @@ impl RaftActor {
         if is_due {
             self.core.tick(now);
         }
-        for _ in 0..self.clock.take_advance(now, self.core.has_leader(), &self.wiring.count_connected) {
+        for _ in 0..self.clock.take_advance(now, self.core.has_leader(), || self.wiring.network.count_connected()) {
             self.core.tick(now);
         }
         is_due

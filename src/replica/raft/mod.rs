@@ -115,7 +115,7 @@ use actd_client::pb::raftpb;
 use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
 pub use actd_store::request::{Answer, CommittedEntry, ConfChanged, InstallSnapshot};
 use actd_store::{apply, request::Ticket, writer::StoreNotice};
-pub use actor::{RaftActor, Wiring, start};
+pub use actor::{Network, RaftActor, Wiring, start};
 use bytes::Bytes;
 pub use clock::ClockSettings;
 pub use convert::{ENTRY_TYPE_CONF_CHANGE, ENTRY_TYPE_NORMAL};

@@ -395,6 +395,16 @@ struct SingleMember {
     apply: ApplyInbox,
 }
 
+struct NoOtherMembers;
+
+impl super::Network for NoOtherMembers {
+    fn send(&self, _: Vec<actd_client::pb::raftpb::Message>) {}
+
+    fn count_connected(&self) -> usize {
+        0
+    }
+}
+
 /// Creates the raft actor of a cluster with one member. `messages_max` and `bytes_max` are the limits of the inboxes of
 /// the log writer and the applier.
 fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
@@ -406,12 +416,11 @@ fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
     let wiring = Wiring {
         wal: wal_tx,
         apply: apply_tx,
-        send_to_members: Box::new(|_| ()),
+        network: Box::new(NoOtherMembers),
         answer_queues: AnswerQueues::new(1).0,
         status: Arc::default(),
         applied: Arc::new(AtomicU64::new(1)),
         clock: ClockSettings { heartbeat: Duration::from_millis(100), first_election_advance: 0 },
-        count_connected: Box::new(|| 0),
     };
     let raft = SteppedActor::new(inbox, RaftActor::new(restarted_core(Vec::new()), wiring));
     SingleMember { raft, raft_tx, wal, apply }

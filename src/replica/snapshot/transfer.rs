@@ -383,18 +383,8 @@ const FREE_SPACE_MIN: u64 = 64 << 20;
 /// While a database of unknown length is received, the free disk space is checked again after this many bytes.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
-/// Returns the function with which the applier installs a snapshot.
-pub fn installer(
-    current_store: Arc<CurrentStore>,
-    dir: Arc<StoreDir>,
-    options: Options,
-    settings: apply::Settings,
-) -> Box<dyn FnMut(InstallSnapshot) -> anyhow::Result<apply::Core> + Send> {
-    Box::new(move |snapshot| install(snapshot, &current_store, &dir, &options, &settings))
-}
-
 /// Makes the store of a snapshot the current one. Returns the state with which the applier continues.
-fn install(
+pub fn install(
     snapshot: InstallSnapshot,
     current_store: &Arc<CurrentStore>,
     dir: &StoreDir,

@@ -34,36 +34,44 @@ use crate::{
     writer::StoreWriter,
 };
 
-/// The functions and queues that connect the applier to other parts of the server.
+/// What the applier tells the other parts of a member, and asks of them. Only [`Self::install`] may block.
+pub trait Outputs: Send {
+    fn notify_raft(&self, notice: ApplyNotice);
+
+    fn notify_lease_expirer(&self, notices: Vec<LeaseNotice>);
+
+    /// Proposes a NOSPACE alarm. Called when the store is nearly full.
+    fn request_space_alarm(&self);
+
+    /// Adds or removes login tokens that this member accepts.
+    fn change_tokens(&self, changes: &[TokenChange]);
+
+    /// Opens the store of a snapshot, and returns a core with the state of this store.
+    fn install(&self, snapshot: InstallSnapshot) -> anyhow::Result<Core>;
+
+    /// Called with the new member list after each membership change, before raft is notified.
+    fn on_members_changed(&self, members: &Members);
+
+    /// Called with [`Effects::first_request_id`], which becomes the identity of the cluster.
+    fn on_first_request(&self, request_id: u64);
+}
+
+/// Connects the applier to other parts of the server.
 pub struct Wiring {
-    /// Sends a notice to raft.
-    pub notify_raft: Box<dyn Fn(ApplyNotice) + Send>,
+    pub outputs: Box<dyn Outputs>,
+    /// The applier's own inbox, for the results of its jobs.
+    pub apply: ApplySender,
     pub answer_queues: AnswerQueues,
     pub view: ViewCell,
     /// The applied index of the newest published view.
     pub applied: Arc<AtomicU64>,
     pub hubs: Vec<Box<dyn Hub>>,
     pub recorder: Box<dyn Recorder>,
-    /// Sends notices about leases to the lease expirer.
-    pub send_lease_notices: Box<dyn Fn(Vec<LeaseNotice>) + Send>,
-    /// Proposes a NOSPACE alarm. Called when the store is nearly full.
-    pub request_space_alarm: Box<dyn Fn() + Send>,
     pub store_writer: StoreWriter,
-    /// Adds or removes login tokens that this member accepts.
-    pub change_tokens: Box<dyn Fn(Vec<TokenChange>) + Send>,
     pub metrics: Metrics,
-    /// Opens the store of a snapshot, and returns a core with the state of this store.
-    pub install: Box<dyn FnMut(InstallSnapshot) -> anyhow::Result<Core> + Send>,
-    /// Computes the hash of a compaction on another thread. Members compare these hashes to detect corrupted data. The
-    /// thread must always send [`Control::Hashed`], even if it fails.
-    pub start_hash_job: Box<dyn Fn(CompactionHashJob, IsUrgent) + Send>,
     /// If an entry takes longer than this to apply, a warning is logged. Zero disables the warning.
     pub slow_apply_threshold: Duration,
     pub clean_up: CleanUpSettings,
-    /// Called with the new member list after each membership change, before raft is notified.
-    pub on_members_changed: Box<dyn Fn(&Members) + Send>,
-    /// Called with [`Effects::first_request_id`], which becomes the identity of the cluster.
-    pub on_first_request: Box<dyn Fn(u64) + Send>,
 }
 
 /// Interval at which the applier checks whether the store has room for changes again.
@@ -142,7 +150,7 @@ const INBOX_BYTES_MAX: usize = 64 << 20;
 
 /// Starts the applier and returns the sender of its inbox. When a full inbox has room again, the applier wakes raft
 /// through the sender `raft`. The function `wiring` creates the [`Wiring`]. It is called with the sender of the
-/// applier's inbox, because some functions in [`Wiring`] send messages to the applier.
+/// applier's inbox.
 pub fn start<M, C>(
     actor_threads: &mut ActorThreads,
     raft: &Sender<M, C>,
@@ -156,12 +164,9 @@ pub fn start<M, C>(
     sender
 }
 
-/// Creates the function for [`Wiring::start_hash_job`]. It computes each hash on a new thread. There is only one such
-/// thread at a time, because the applier waits for a hash before it requests the next one.
-pub fn hash_job_starter(
-    apply: &ApplySender,
-    applied: Arc<AtomicU64>,
-) -> Box<dyn Fn(CompactionHashJob, IsUrgent) + Send> {
+/// Computes the hash of a compaction on a new thread. Members compare these hashes to detect corrupted data. There is only one
+/// such thread at a time, because the applier waits for a hash before it requests the next one.
+fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) {
     /// Sends the hash to the applier when this value is dropped, even after a panic. Otherwise clients that wait for
     /// the end of a compaction could wait forever.
     struct HashReport(ApplySender, Option<HashKv>);
@@ -170,32 +175,31 @@ pub fn hash_job_starter(
             self.0.control(Control::Hashed(self.1));
         }
     }
-    let (apply, share) = (apply.clone(), apply.stats.knob("compaction_percent"));
-    Box::new(move |job, is_urgent| {
-        let (report, applied, share) = (HashReport(apply.clone(), None), applied.clone(), share.clone());
-        let run = move || {
-            let mut report = report;
-            threads::lower_priority();
-            let (began, mut step_began, mut last_applied) = (Instant::now(), Instant::now(), 0);
-            let pause = || {
-                if step_began.elapsed() >= HASH_STEP {
-                    let index = applied.load(Ordering::Relaxed);
-                    if std::mem::replace(&mut last_applied, index) != index && !is_urgent.load(Ordering::Relaxed) {
-                        share.spend_time(step_began, Instant::now(), limited_part(began.elapsed()));
-                        share.sleep();
-                    }
-                    step_began = Instant::now();
+    let report = HashReport(wiring.apply.clone(), None);
+    let applied = wiring.applied.clone();
+    let share = wiring.clean_up.share.clone();
+    let run = move || {
+        let mut report = report;
+        threads::lower_priority();
+        let (began, mut step_began, mut last_applied) = (Instant::now(), Instant::now(), 0);
+        let pause = || {
+            if step_began.elapsed() >= HASH_STEP {
+                let index = applied.load(Ordering::Relaxed);
+                if std::mem::replace(&mut last_applied, index) != index && !is_urgent.load(Ordering::Relaxed) {
+                    share.spend_time(step_began, Instant::now(), limited_part(began.elapsed()));
+                    share.sleep();
                 }
-            };
-            match job.run(pause) {
-                Ok(hash) => report.1 = Some(hash),
-                Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself goes on"),
+                step_began = Instant::now();
             }
         };
-        if let Err(e) = jobs::start_thread("compaction-hash", run) {
-            tracing::warn!("cannot start a thread for the hash of a compaction: {e}; the compaction itself goes on");
+        match job.run(pause) {
+            Ok(hash) => report.1 = Some(hash),
+            Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself goes on"),
         }
-    })
+    };
+    if let Err(e) = jobs::start_thread("compaction-hash", run) {
+        tracing::warn!("cannot start a thread for the hash of a compaction: {e}; the compaction itself goes on");
+    }
 }
 
 pub struct ApplyActor {
@@ -278,7 +282,7 @@ impl ApplyActor {
     /// function runs at the beginning of a turn, and the previous turn ended with a commit.
     fn install(&mut self, snapshot: InstallSnapshot) {
         self.wiring.metrics.snapshot_installs_running.set(1);
-        let mut core = match (self.wiring.install)(snapshot) {
+        let mut core = match self.wiring.outputs.install(snapshot) {
             Ok(core) => core,
             // After a restart, the member tries again to install the snapshot, because the log already contains a
             // record of it.
@@ -293,8 +297,8 @@ impl ApplyActor {
         self.compacting_since = None;
         // The snapshot replaces log entries that may have revoked tokens. So this member forgets all tokens, and
         // clients must log in again.
-        (self.wiring.change_tokens)(vec![TokenChange::Cleared]);
-        (self.wiring.on_members_changed)(core.members());
+        self.wiring.outputs.change_tokens(&[TokenChange::Cleared]);
+        self.wiring.outputs.on_members_changed(core.members());
         for (reply, outcome) in std::mem::replace(&mut self.core, core).into_answers() {
             self.answers.add(reply, outcome);
         }
@@ -313,7 +317,7 @@ impl ApplyActor {
             hub.publish(published.clone());
         }
         self.wiring.metrics.snapshot_installs_running.set(0);
-        (self.wiring.notify_raft)(ApplyNotice::Installed(snapshot.index));
+        self.wiring.outputs.notify_raft(ApplyNotice::Installed(snapshot.index));
     }
 
     /// Commits the current batch. Then publishes the new view, answers the callers and notifies other actors.
@@ -321,10 +325,10 @@ impl ApplyActor {
         self.batch_time = Duration::ZERO;
         let began = Instant::now();
         let effects = match self.core.commit_and_copy(self.wiring.recorder.needs_rows()) {
-            Ok(Some(mut effects)) => {
+            Ok(Some(effects)) => {
                 // The tokens are updated before the view is published. A caller with a new token waits until the view
                 // has reached the log index of its login, and must then find the token.
-                (self.wiring.change_tokens)(std::mem::take(&mut effects.token_changes));
+                self.wiring.outputs.change_tokens(&effects.token_changes);
                 effects
             }
             Ok(None) => return,
@@ -335,7 +339,7 @@ impl ApplyActor {
         self.wiring.metrics.store_commit_times.record(began.elapsed());
         self.update_metrics(&effects);
         if let Some(id) = effects.first_request_id {
-            (self.wiring.on_first_request)(id);
+            self.wiring.outputs.on_first_request(id);
         }
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, effects.batch.as_ref());
@@ -346,7 +350,7 @@ impl ApplyActor {
             // These notices must be sent after the view is published: when a lease expirer starts, it reads the leases
             // in the view first, and then needs all later notices. They must be sent before the answers: when a client
             // learns that its lease was granted, the lease must already have a timer.
-            (self.wiring.send_lease_notices)(effects.lease_notices);
+            self.wiring.outputs.notify_lease_expirer(effects.lease_notices);
         }
         for (reply, outcome) in effects.answers {
             self.answers.add(reply, outcome);
@@ -356,13 +360,13 @@ impl ApplyActor {
         self.answers.send();
         hubs_to_wake.into_iter().for_each(Hub::wake);
         if effects.needs_space_alarm {
-            (self.wiring.request_space_alarm)();
+            self.wiring.outputs.request_space_alarm();
         }
         if !view.members.is_same(&old_view.members) {
-            (self.wiring.on_members_changed)(&view.members);
+            self.wiring.outputs.on_members_changed(&view.members);
         }
         if let Some(changed) = effects.conf_changed {
-            (self.wiring.notify_raft)(ApplyNotice::ConfChanged(changed));
+            self.wiring.outputs.notify_raft(ApplyNotice::ConfChanged(changed));
         }
     }
 
@@ -494,7 +498,7 @@ impl Actor for ApplyActor {
                 Flow::Continue
             }
             Control::RemoveTokens(expired) => {
-                (self.wiring.change_tokens)(vec![TokenChange::Expired(expired)]);
+                self.wiring.outputs.change_tokens(&[TokenChange::Expired(expired)]);
                 Flow::Continue
             }
             Control::Hashed(hash) => {
@@ -513,7 +517,7 @@ impl Actor for ApplyActor {
         self.commit();
         // The hash needs obsolete rows, so its computation must start before `clean_up` deletes them.
         if let Some(job) = self.core.take_hash_job() {
-            (self.wiring.start_hash_job)(job, self.is_urgent.clone());
+            start_hash_job(&self.wiring, job, self.is_urgent.clone());
         }
         if self.core.is_compacting() {
             self.compacting_since.get_or_insert_with(Instant::now);

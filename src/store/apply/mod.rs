@@ -40,7 +40,7 @@ mod view;
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, Core, Settings, read_meta_number};
 
 use actd_kit::actor::{Inbox, Message, Sender, placement::StopSignal};
-pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Recorder, Wiring, hash_job_starter, start};
+pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
 pub use alarms::Alarms;
 use bytes::Bytes;
 pub use epochs::{Epochs, Link, LogState};

@@ -1,18 +1,14 @@
 //! Starts the actors that process a write: raft, the log writer, the applier, and the connections to other members.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
-use actd_client::{pb::raftpb::MessageType, tls::Connector};
+use actd_client::tls::Connector;
 use actd_config::Config;
 use actd_control::{backup::recorder::BackupSender, membership::MembershipSender};
-use actd_kit::{actor::placement::ActorThreads, sim};
+use actd_kit::actor::placement::ActorThreads;
 use actd_replica::{
-    peer::{MemberConnections, Transport, identity::IdentityCell},
+    peer::{Transport, identity::IdentityCell},
     raft::{self, RaftInbox},
-    snapshot::transfer,
     wal::{self, writer::WalSender},
 };
 use actd_store::{
@@ -21,7 +17,10 @@ use actd_store::{
 };
 
 use super::{data::OpenedData, wiring};
-use crate::node::Handles;
+use crate::{
+    lifecycle::actors::{applier::ApplierOutputs, raft::RaftNetwork},
+    node::Handles,
+};
 
 /// The inputs of the actors, besides the configuration, the handles and the opened data.
 pub(crate) struct Pipeline {
@@ -73,10 +72,16 @@ impl Pipeline {
         // After a whole election timeout, raft would take the disk for stalled.
         let wait_max = std::time::Duration::from_millis(config.election_timeout_ms) / 5;
         let wal = wal::writer::start(actor_threads, &handles.raft, log_writer, wait_max, raft::notifier(&handles.raft));
-        let install =
-            transfer::installer(handles.storage.clone(), stores.clone(), self.store_options.clone(), apply_settings);
+        let outputs = ApplierOutputs {
+            handles: handles.clone(),
+            transport: transport.clone(),
+            membership: self.membership.clone(),
+            stores: stores.clone(),
+            store_options: self.store_options.clone(),
+            settings: apply_settings,
+        };
         let apply = apply::start(actor_threads, &handles.raft, apply_core, |apply| {
-            wiring::applier_wiring(config, handles, apply, transport.clone(), self, hubs, install)
+            wiring::applier_wiring(config, handles, apply, self, hubs, outputs)
         });
         transport.set_members(members.iter());
         // A new member needs these addresses until it has applied the member list from the log.
@@ -84,25 +89,19 @@ impl Pipeline {
         for (id, peer_urls) in &first_peers {
             transport.add_unlisted_peer(*id, peer_urls);
         }
-        let (outgoing, status) = (transport.clone(), handles.raft_status.clone());
-        let (connections, view) = (transport.clone(), handles.view.clone());
+        let network = RaftNetwork {
+            transport: transport.clone(),
+            status: handles.raft_status.clone(),
+            view: handles.view.clone(),
+        };
         let raft_wiring = raft::Wiring {
             wal: wal.clone(),
             apply: apply.clone(),
-            send_to_members: Box::new(move |messages| {
-                let appends = messages.iter().filter(|message| message.r#type() == MessageType::MsgApp).count();
-                status.appends_sent.fetch_add(appends as u64, Ordering::Relaxed);
-                let Some(machine) = sim::machine() else { return outgoing.send(messages) };
-                let outgoing = outgoing.clone();
-                machine.send_messages(messages, Arc::new(move |messages| outgoing.send(messages)));
-            }),
+            network: Box::new(network),
             answer_queues: self.answer_queues.clone(),
             status: handles.raft_status.clone(),
             applied: self.applied.clone(),
             clock: wiring::raft_clock(config),
-            count_connected: Box::new(move || {
-                view.load().members.iter().filter(|member| connections.connected_since(member.id).is_some()).count()
-            }),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
         let writer_wiring = wiring::store_writer(config, handles, snapshot_index, replay_end, log_bytes);

@@ -12,7 +12,6 @@ use actd_config::{Config, Retention};
 use actd_control::{
     accounts::Accounts,
     backup::{BackupState, recorder::Recorder},
-    membership,
     monitor::{self, problems::settings::CommonFlags},
 };
 use actd_kit::{
@@ -51,7 +50,7 @@ use super::{
 use crate::{
     http::runtime,
     lifecycle::{
-        actors::{backup::PreparedBackup, peers},
+        actors::{applier::ApplierOutputs, backup::PreparedBackup, peers},
         joining::standby,
     },
     node::{
@@ -296,21 +295,18 @@ fn common_flags(config: &Config) -> CommonFlags {
     }
 }
 
-/// Creates the inputs of the applier. `install` switches to a store that the leader has sent.
+/// Creates the inputs of the applier.
 pub(crate) fn applier_wiring(
     config: &Config,
     handles: &Handles,
     apply: &ApplySender,
-    transport: Arc<Transport>,
     pipeline: &Pipeline,
     hubs: Vec<watch::PublishedViewSender>,
-    install: Box<dyn FnMut(apply::InstallSnapshot) -> anyhow::Result<apply::Core> + Send>,
+    outputs: ApplierOutputs,
 ) -> apply::Wiring {
-    let (leases, monitor) = (handles.leases.clone(), handles.monitor.clone());
-    let (logins, membership) = (handles.logins.clone(), pipeline.membership.clone());
-    let (removed, member_id) = (handles.removed.clone(), handles.settings.member_id);
     apply::Wiring {
-        notify_raft: raft::notifier(&handles.raft),
+        outputs: Box::new(outputs),
+        apply: apply.clone(),
         answer_queues: pipeline.answer_queues.clone(),
         view: handles.view.clone(),
         applied: pipeline.applied.clone(),
@@ -320,26 +316,14 @@ pub(crate) fn applier_wiring(
             pipeline.backup.clone(),
             Position::of(&handles.view.load()),
         )),
-        send_lease_notices: Box::new(move |notices| _ = leases.control(lease::actor::Control::Notices(notices))),
-        request_space_alarm: Box::new(move || monitor.report_exceeded_quota()),
         store_writer: handles.store_writer.clone(),
-        change_tokens: Box::new(move |changes| logins.tokens.update(&changes, Instant::now())),
         metrics: handles.metrics.store.clone(),
-        install,
-        start_hash_job: apply::hash_job_starter(apply, pipeline.applied.clone()),
         slow_apply_threshold: config.warning_apply_duration.to_std(),
         clean_up: apply::CleanUpSettings {
             keys: config.compaction_batch(),
             pause: config.compaction_pause(),
             share: apply.stats.knob("compaction_percent"),
         },
-        on_first_request: Box::new(move |id| _ = membership.control(membership::Control::FirstRequest(id))),
-        on_members_changed: Box::new(move |members| {
-            transport.set_members(members.iter());
-            if members.is_removed(member_id) {
-                let _ = removed.set(());
-            }
-        }),
     }
 }
 

@@ -1,0 +1,58 @@
+//! Passes the outputs of the applier to the other parts of this member.
+
+use std::{sync::Arc, time::Instant};
+
+use actd_control::membership::{self, MembershipSender};
+use actd_replica::{peer::Transport, snapshot::transfer};
+use actd_store::{
+    apply::{self, ApplyNotice, InstallSnapshot},
+    auth::TokenChange,
+    cluster::Members,
+    lease::{self, LeaseNotice},
+    storage::{self, StoreDir},
+};
+
+use crate::node::Handles;
+
+pub(crate) struct ApplierOutputs {
+    pub handles: Handles,
+    pub transport: Arc<Transport>,
+    pub membership: MembershipSender,
+    /// The last three fields open a store that the leader has sent.
+    pub stores: Arc<StoreDir>,
+    pub store_options: storage::Options,
+    pub settings: apply::Settings,
+}
+
+impl apply::Outputs for ApplierOutputs {
+    fn notify_raft(&self, notice: ApplyNotice) {
+        self.handles.raft.control(notice.into());
+    }
+
+    fn notify_lease_expirer(&self, notices: Vec<LeaseNotice>) {
+        self.handles.leases.control(lease::actor::Control::Notices(notices));
+    }
+
+    fn request_space_alarm(&self) {
+        self.handles.monitor.report_exceeded_quota();
+    }
+
+    fn change_tokens(&self, changes: &[TokenChange]) {
+        self.handles.logins.tokens.update(changes, Instant::now());
+    }
+
+    fn install(&self, snapshot: InstallSnapshot) -> anyhow::Result<apply::Core> {
+        transfer::install(snapshot, &self.handles.storage, &self.stores, &self.store_options, &self.settings)
+    }
+
+    fn on_members_changed(&self, members: &Members) {
+        self.transport.set_members(members.iter());
+        if members.is_removed(self.handles.settings.member_id) {
+            let _ = self.handles.removed.set(());
+        }
+    }
+
+    fn on_first_request(&self, request_id: u64) {
+        self.membership.control(membership::Control::FirstRequest(request_id));
+    }
+}
