@@ -48,8 +48,8 @@ const OWNERS_PER_RANK: usize = 10;
 pub struct Owners {
     /// Locked for a new connection or token, which must get its owner at once. Never for each request.
     known: Mutex<Known>,
-    /// The last two samples, the older one first. The actor publishes them.
-    earlier: ArcSwap<[Option<Arc<Sample>>; 2]>,
+    /// The actor publishes them.
+    samples: ArcSwap<LastSamples>,
     /// Addresses of proxies that name the address of their clients.
     trusted_proxies: Vec<IpAddr>,
 }
@@ -61,8 +61,19 @@ struct Known {
     budgets: BTreeMap<String, OwnerBudget>,
 }
 
-/// A copy of all counters by the id of their owner, and its time.
-type Sample = (Instant, BTreeMap<u64, Totals>);
+/// Rates are computed from the older sample, so that their period is never very short.
+#[derive(Default)]
+struct LastSamples {
+    older: Option<Arc<Sample>>,
+    newer: Option<Arc<Sample>>,
+}
+
+/// A copy of all counters.
+struct Sample {
+    time: Instant,
+    /// By the id of their owner.
+    totals: BTreeMap<u64, Totals>,
+}
 
 /// What the requests of an owner have cost, since the owner was first seen or per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -201,17 +212,20 @@ impl Owners {
     /// Copies all counters, so that [`Self::reports`] can compute rates. Must run every few seconds.
     pub fn sample(&self, now: Instant) {
         let totals = self.known().by_name.values().map(|owner| (owner.id(), Totals::of(owner))).collect();
-        self.earlier.store(Arc::new([self.earlier.load()[1].clone(), Some(Arc::new((now, totals)))]));
+        let older = self.samples.load().newer.clone();
+        let newer = Some(Arc::new(Sample { time: now, totals }));
+        self.samples.store(Arc::new(LastSamples { older, newer }));
     }
 
     /// Returns all owners.
     pub fn reports(&self, now: Instant) -> Vec<Report> {
-        let (samples, known) = (self.earlier.load(), self.known());
-        let earlier = samples.iter().flatten().next().map(Arc::as_ref);
+        let samples = self.samples.load();
+        let known = self.known();
+        let earlier = samples.older.as_deref().or(samples.newer.as_deref());
         let report = |(name, owner): (&String, &Owner)| {
             let totals = Totals::of(owner);
-            let before = earlier.and_then(|(_, totals)| totals.get(&owner.id())).copied().unwrap_or_default();
-            let period = earlier.map_or(Duration::MAX, |(time, _)| now.saturating_duration_since(*time));
+            let before = earlier.and_then(|sample| sample.totals.get(&owner.id())).copied().unwrap_or_default();
+            let period = earlier.map_or(Duration::MAX, |sample| now.saturating_duration_since(sample.time));
             Report {
                 name: name.clone(),
                 totals,

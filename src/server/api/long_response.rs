@@ -389,7 +389,8 @@ pub(crate) async fn send_in_chunks(
     let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys;
     let rows = usize::try_from(req.limit).ok().filter(|limit| *limit > 0).map_or(keys, |limit| keys.min(limit));
     let list_permit = enter_lists(replica, caller, rows, CHUNK_BYTES).await?;
-    let (replica_clone, checked_auth_revision) = (replica.clone(), view.auth.revision_if_enabled());
+    let checked_auth_revision = view.auth.revision_if_enabled();
+    let replica_clone = replica.clone();
     let read_first = move || {
         let memory = ChunkMemory::reserve(&replica_clone);
         // Read the length and the first chunk from the same view, so that a compaction cannot interrupt a response that
@@ -398,11 +399,14 @@ pub(crate) async fn send_in_chunks(
             let mut cursor = RangeCursor::new(&view.kv, &**replica_clone.storage(), &req)?;
             let row_bytes = cursor.encoded_bytes(&view.kv);
             let first = cursor.next_chunk(&view.kv, &**replica_clone.storage(), usize::MAX, memory.bytes_max())?;
-            Ok((cursor, row_bytes, first))
+            Ok(FirstRead { cursor, row_bytes, first })
         });
-        Ok((first_read.map_err(to_status)?, memory))
+        let (view, first_read) = first_read.map_err(to_status)?;
+        Ok(BegunResponse { view, first_read, memory })
     };
-    let (((view, (cursor, row_bytes, first)), memory), list_permit) = run_with_permit(list_permit, read_first).await?;
+    let (begun, list_permit) = run_with_permit(list_permit, read_first).await?;
+    let BegunResponse { view, first_read, memory } = begun;
+    let FirstRead { cursor, row_bytes, first } = first_read;
 
     // Encode three parts separately: the fields before the rows, the rows, and the fields after the rows. Together they
     // are one valid protobuf message.
@@ -423,6 +427,21 @@ pub(crate) async fn send_in_chunks(
         })
     });
     Ok(response_with_body(RangeResponse::default(), chunks))
+}
+
+struct BegunResponse {
+    /// The view that was read. It is newer than the first one if a compaction came in between.
+    view: Arc<View>,
+    first_read: FirstRead,
+    memory: ChunkMemory,
+}
+
+struct FirstRead {
+    cursor: RangeCursor,
+    /// The encoded size of all rows of the response.
+    row_bytes: u64,
+    /// The first chunk.
+    first: RangeResponse,
 }
 
 /// A message that contains a range and is sent in chunks.

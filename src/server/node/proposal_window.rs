@@ -124,11 +124,13 @@ impl ProposalWindow {
     /// of proposals that raft has not seen committed.
     pub(crate) fn adapt(&self, uncommitted: usize) {
         let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
+        let (used_slots, _) = self.gate.slot_usage();
+        let (used_bytes, _) = self.gate.byte_usage();
         let sample = Sample {
             is_full: self.gate.waiting() > 0,
             // One change of the owner is not enough, because the previous owner may have stopped sending.
             has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
-            used: (self.gate.slot_usage().0, self.gate.byte_usage().0),
+            used: Room { slots: used_slots, bytes: used_bytes },
             uncommitted,
             delay_max: Some(self.queue_delay.value()).filter(|value| *value != AUTO).map(Duration::from_micros),
             average_time: nanos.checked_div(answered).map(Duration::from_nanos),
@@ -143,6 +145,13 @@ impl ProposalWindow {
     }
 }
 
+/// The part of the gate that some proposals take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Room {
+    slots: usize,
+    bytes: usize,
+}
+
 /// The measurements since the previous sample.
 #[derive(Clone, Copy, Default)]
 struct Sample {
@@ -150,7 +159,7 @@ struct Sample {
     is_full: bool,
     has_several_owners: bool,
     /// Number and size of the proposals in flight.
-    used: (usize, usize),
+    used: Room,
     /// How many of them are not committed. The others wait for the applier, and cannot be lost.
     uncommitted: usize,
     /// The average time from admission to answer. `None` if no proposal was answered.
@@ -170,7 +179,7 @@ struct Window {
     /// Number of samples in a row in which the gate was full and no proposal was answered.
     stalled_samples: u32,
     /// Number and size of the proposals that may be lost, and for how many further samples they get room.
-    overdue: (usize, usize),
+    overdue: Room,
     overdue_samples: u32,
 }
 
@@ -182,7 +191,7 @@ impl Default for Window {
             delay_max: None,
             shared_samples: 0,
             stalled_samples: 0,
-            overdue: (0, 0),
+            overdue: Room::default(),
             overdue_samples: 0,
         }
     }
@@ -195,7 +204,7 @@ impl Window {
     }
 
     fn apply_to(&self, gate: &Gate) {
-        gate.set_window(self.slots + self.overdue.0, self.bytes() + self.overdue.1);
+        gate.set_window(self.slots + self.overdue.slots, self.bytes() + self.overdue.bytes);
     }
 
     fn update_overdue(&mut self, sample: Sample) {
@@ -203,12 +212,15 @@ impl Window {
             if sample.is_full && sample.average_time.is_none() { self.stalled_samples + 1 } else { 0 };
         self.overdue_samples = self.overdue_samples.saturating_sub(1);
         if self.stalled_samples == STALLED_SAMPLES {
-            let (used_slots, used_bytes) = sample.used;
-            let slots = sample.uncommitted.min(used_slots);
-            self.overdue = (slots.min(OVERDUE_SLOTS_MAX.max(self.slots)), used_bytes * slots / used_slots.max(1));
-            (self.overdue_samples, self.stalled_samples) = (OVERDUE_SAMPLES, 0);
+            // Only uncommitted proposals can be lost. Their size is estimated from the average of all.
+            let slots = sample.uncommitted.min(sample.used.slots);
+            let bytes = sample.used.bytes * slots / sample.used.slots.max(1);
+            let slots_max = OVERDUE_SLOTS_MAX.max(self.slots);
+            self.overdue = Room { slots: slots.min(slots_max), bytes };
+            self.overdue_samples = OVERDUE_SAMPLES;
+            self.stalled_samples = 0;
         } else if self.overdue_samples == 0 {
-            self.overdue = (0, 0);
+            self.overdue = Room::default();
         }
     }
 
@@ -253,7 +265,7 @@ mod tests {
             window.update(Sample {
                 is_full: true,
                 has_several_owners,
-                used: (0, 0),
+                used: Room::default(),
                 uncommitted: 0,
                 average_time: Some(time),
                 delay_max,
@@ -335,9 +347,14 @@ mod tests {
         let mut window = Window::default();
         for uncommitted in [0, 4] {
             for _ in 0..600 {
-                window.update(Sample { is_full: true, used: (256, 25_600), uncommitted, ..Sample::default() });
+                window.update(Sample {
+                    is_full: true,
+                    used: Room { slots: 256, bytes: 25_600 },
+                    uncommitted,
+                    ..Sample::default()
+                });
             }
-            assert_eq!(window.overdue, (uncommitted, uncommitted * 100));
+            assert_eq!(window.overdue, Room { slots: uncommitted, bytes: uncommitted * 100 });
         }
     }
 
@@ -345,16 +362,16 @@ mod tests {
     fn a_long_stall_admits_a_limited_number_of_proposals() {
         let mut window = Window::default();
         for _ in 0..600 {
-            let used = (window.slots + window.overdue.0, 0);
+            let used = Room { slots: window.slots + window.overdue.slots, bytes: 0 };
             window.update(Sample {
                 is_full: true,
                 has_several_owners: false,
                 used,
-                uncommitted: used.0,
+                uncommitted: used.slots,
                 average_time: None,
                 delay_max: None,
             });
         }
-        assert_eq!((window.slots, window.overdue.0), (ALONE_SLOTS_MIN, OVERDUE_SLOTS_MAX));
+        assert_eq!((window.slots, window.overdue.slots), (ALONE_SLOTS_MIN, OVERDUE_SLOTS_MAX));
     }
 }

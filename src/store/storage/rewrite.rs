@@ -52,24 +52,57 @@ fn select(
     is_allowed: impl Fn(&PieceFile) -> bool,
 ) -> Option<Range<usize>> {
     let is_small = |bytes| bytes < piece_bytes / 2;
-    let (mut best, mut start) = (None, 0);
+    let is_candidate = |piece: &Piece| {
+        is_allowed(&piece.file) && (is_small(piece.bytes) || threshold.is_reached(piece.dead_bytes, piece.bytes))
+    };
+    let mut useful = Vec::new();
+    let mut start = 0;
     while start < pieces.len() {
-        let (mut end, mut bytes, mut live) = (start, 0, 0);
-        while let Some(piece) = pieces.get(end)
-            && is_allowed(&piece.file)
-            && (is_small(piece.bytes) || threshold.is_reached(piece.dead_bytes, piece.bytes))
-            && (end == start || live + piece.live_bytes() <= piece_bytes && bytes < INPUT_PIECES_MAX * piece_bytes)
-            && shared_prefix(&piece.first_key) == shared_prefix(&pieces[start].first_key)
-        {
-            (end, bytes, live) = (end + 1, bytes + piece.bytes, live + piece.live_bytes());
+        let group = Group::longest_from(start, pieces, piece_bytes, is_candidate);
+        start = group.positions.end.max(start + 1);
+        let count = group.positions.len();
+        let is_worth_joining = count >= SMALL_PIECES_MAX || count > 1 && !is_small(group.live_bytes);
+        if is_worth_joining || threshold.is_reached(group.dead_bytes(), group.bytes) {
+            useful.push(group);
         }
-        let is_join = end - start >= SMALL_PIECES_MAX || end - start > 1 && !is_small(live);
-        if is_join || threshold.is_reached(bytes - live, bytes) {
-            best = best.max(Some(((bytes - live) * 100 / bytes.max(1), start, end)));
-        }
-        start = end.max(start + 1);
     }
-    best.map(|(_, start, end)| start..end)
+    let dead_percent = |group: &Group| group.dead_bytes() * 100 / group.bytes.max(1);
+    useful.into_iter().max_by_key(dead_percent).map(|group| group.positions)
+}
+
+/// Neighbouring pieces that one rewrite can turn into one piece.
+struct Group {
+    positions: Range<usize>,
+    bytes: u64,
+    live_bytes: u64,
+}
+
+impl Group {
+    fn longest_from(
+        start: usize,
+        pieces: &[Arc<Piece>],
+        piece_bytes: u64,
+        is_candidate: impl Fn(&Piece) -> bool,
+    ) -> Self {
+        let mut group = Self { positions: start..start, bytes: 0, live_bytes: 0 };
+        let has_same_prefix =
+            |piece: &Piece| shared_prefix(&piece.first_key) == shared_prefix(&pieces[start].first_key);
+        for piece in pieces[start..].iter().take_while(|piece| is_candidate(piece) && has_same_prefix(piece)) {
+            let has_room =
+                group.live_bytes + piece.live_bytes() <= piece_bytes && group.bytes < INPUT_PIECES_MAX * piece_bytes;
+            if !has_room && !group.positions.is_empty() {
+                break;
+            }
+            group.positions.end += 1;
+            group.bytes += piece.bytes;
+            group.live_bytes += piece.live_bytes();
+        }
+        group
+    }
+
+    fn dead_bytes(&self) -> u64 {
+        self.bytes - self.live_bytes
+    }
 }
 
 /// The files to delete, and the pieces to rewrite next.
