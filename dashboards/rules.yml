@@ -169,7 +169,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcdnoleader
           summary: "{{ $labels.instance }}: There is no leader"
-          description: "All writes and linearizable reads fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
+          description: "All writes and linearizable reads through this member fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
       - alert: actdDifferentRevisions
         expr: actd_problem{problem="different_revisions"} == 1
         for: 1m
@@ -266,8 +266,40 @@ groups:
           runbook_url: config/manual/runbook.md#actdcertificateexpired
           summary: "{{ $labels.instance }}: A TLS certificate has expired"
           description: "Clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
+      - alert: actdRequestsFail
+        expr: count_over_time(max without (cause) (actd_problem{problem="requests_fail"})[5m:15s]) >= 4
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdrequestsfail
+          summary: "{{ $labels.instance }}: Requests fail"
+          description: "Clients of this member get errors, or wait for more than 5 s. Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members."
+      - alert: actdLinkBroken
+        expr: count_over_time(max without (cause) (actd_problem{problem="link_broken"})[15m:15s]) >= 16
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdlinkbroken
+          summary: "{{ $labels.instance }}: Members run, but do not reach each other"
+          description: "A member serves only while it has a link to the leader. One more fault can stop all writes. Check the routes and the firewalls between the peer ports of these members."
+      - alert: actdPeersRefused
+        expr: actd_problem{problem="peers_refused"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdpeersrefused
+          summary: "{{ $labels.instance }}: The peer port refuses a certificate, and a member is not connected"
+          description: "A member with this certificate cannot connect to this one. Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, and name the address from which the member connects."
+      - alert: actdMemberCrashes
+        expr: count_over_time(max without (cause) (actd_problem{problem="member_crashes"})[15m:15s]) >= 16
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdmembercrashes
+          summary: "{{ $labels.instance }}: A member crashes again and again"
+          description: "Each time, its clients must reconnect, and the cluster has one member less. Read the last lines of its log before each start. If they show no error, it was killed: check its memory limit, its liveness probe and the kernel's log."
       - alert: etcdHighFsyncDurations
-        expr: max by (job, instance) (actd_problem{problem="disk_slow"}) == 1 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5
+        expr: count_over_time(max by (job, instance) (actd_problem{problem="disk_slow"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -275,16 +307,16 @@ groups:
           summary: "{{ $labels.instance }}: The disk is slow"
           description: "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
       - alert: actdSlowRequests
-        expr: max without (cause) (actd_problem{problem="slow_requests"}) == 1
-        for: 5m
+        expr: count_over_time(max without (cause) (actd_problem{problem="slow_requests"})[15m:15s]) >= 16
+        for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdslowrequests
           summary: "{{ $labels.instance }}: Requests are slow"
           description: "Requests wait longer than usual. `actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load."
       - alert: actdMemberTrouble
-        expr: actd_problem{problem="member_trouble"} == 1
-        for: 5m
+        expr: count_over_time(max without (cause) (actd_problem{problem="member_trouble"})[15m:15s]) >= 16
+        for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdmembertrouble
@@ -315,13 +347,21 @@ groups:
           summary: "{{ $labels.instance }}: The cluster has fewer voters than it should have"
           description: "Clients notice nothing, but the cluster survives fewer failures. Start a new member with --standby. It votes as soon as it has all data."
       - alert: actdMemberBehind
-        expr: actd_problem{problem="member_behind"} == 1
-        for: 5m
+        expr: count_over_time(max without (cause) (actd_problem{problem="member_behind"})[15m:15s]) >= 16
+        for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdmemberbehind
           summary: "{{ $labels.instance }}: A member is behind the others"
           description: "Serializable reads and watches on this member are late. If another member fails, writes may wait for it. Compare its disk, CPU and network with those of the other members."
+      - alert: actdApplierBehind
+        expr: count_over_time(max without (cause) (actd_problem{problem="applier_behind"})[15m:15s]) >= 16
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdapplierbehind
+          summary: "{{ $labels.instance }}: A member applies writes late"
+          description: "Its requests wait, and its serializable reads and watches are late. `actdctl top` shows whose writes keep the applier busy. If there are none, check the CPU and the disk of this member."
       - alert: actdMemberDiskFull
         expr: actd_problem{problem="member_disk_full"} == 1
         for: 5m
@@ -394,22 +434,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdrequestsrefused
           summary: "{{ $labels.instance }}: Requests of clients are refused"
           description: "These clients get errors. The log and the error of the client have the reason."
-      - alert: actdPrefixFull
-        expr: actd_problem{problem="prefix_full"} == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdprefixfull
-          summary: "{{ $labels.instance }}: A prefix has reached its budget"
-          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
-      - alert: actdBudgetReached
-        expr: actd_problem{problem="budget_reached"} == 1
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdbudgetreached
-          summary: "{{ $labels.instance }}: A budget refuses requests"
-          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
       - alert: actdLimitTooLow
         expr: actd_problem{problem="limit_too_low"} == 1
         for: 5m
@@ -419,8 +443,8 @@ groups:
           summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
           description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use."
       - alert: actdWatchLag
-        expr: actd_problem{problem="watchers_behind"} == 1
-        for: 5m
+        expr: count_over_time(max without (cause) (actd_problem{problem="watchers_behind"})[15m:15s]) >= 16
+        for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdwatchlag
@@ -458,3 +482,35 @@ groups:
           runbook_url: config/manual/runbook.md#actddifferentreleases
           summary: "{{ $labels.instance }}: Members run different releases of actd"
           description: "Clients notice nothing. But do not run a cluster like this for long. Update the other members, too."
+      - alert: actdSettingsStayDifferent
+        expr: actd_problem{problem="settings_stay_different"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdsettingsstaydifferent
+          summary: "{{ $labels.instance }}: Members have had different settings for over ten minutes"
+          description: "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections. Start all members with the same values."
+      - alert: actdPrefixFull
+        expr: actd_problem{problem="prefix_full"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdprefixfull
+          summary: "{{ $labels.instance }}: A prefix has reached its budget"
+          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
+      - alert: actdBudgetReached
+        expr: actd_problem{problem="budget_reached"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdbudgetreached
+          summary: "{{ $labels.instance }}: A budget refuses requests"
+          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
+      - alert: actdAccessDenied
+        expr: actd_problem{problem="access_denied"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdaccessdenied
+          summary: "{{ $labels.instance }}: Clients are denied access"
+          description: "These clients get errors. Other clients notice nothing. Check their passwords, roles and certificates. The log has their addresses."

@@ -403,6 +403,8 @@ impl Detector {
         }
         if self.slowness.may_be_throttled() {
             found.retain(|(kind, _)| ![kinds::DISK_SLOW.id, kinds::STORE_SLOW.id].contains(&kind.id));
+        } else if self.slowness.lacks_cores() {
+            found.retain(|(kind, _)| kind.id != kinds::STORE_SLOW.id);
         }
         let expired = self.slowness.expired_leases();
         if expired > MANY_LEASES && finding.as_ref().is_none_or(|finding| finding.cause != Cause::Expiry) {

@@ -152,6 +152,11 @@ impl Slowness {
         self.cpu_waits().throttled > MISSING || self.cpu_samples().count() == 1 && self.samples.len() > 1
     }
 
+    /// Whether threads wait for a core. A checkpoint needs much CPU time, so it then takes long on any disk.
+    pub(super) fn lacks_cores(&self) -> bool {
+        self.cpu_waits().for_core > MISSING
+    }
+
     /// Returns how many leases have expired between the last two observations.
     pub(super) fn expired_leases(&self) -> f64 {
         let mut totals = self.samples.iter().rev().map(|(.., counters)| counters.expired_leases);

@@ -487,3 +487,17 @@ fn crashes_are_a_problem_until_the_member_has_run_for_five_minutes() {
     assert_eq!(ids(&run.observe(299, &now)), ["member_crashes"]);
     assert_eq!(run.observe(3, &now), []);
 }
+
+#[test]
+fn a_long_checkpoint_on_a_busy_machine_is_not_blamed_on_the_disk() {
+    let found = [0.0, 0.8].map(|share| {
+        let (mut run, mut now) = (Run::default(), healthy());
+        let seconds = (1..5).map(|second| {
+            now.store_sync_time = Duration::from_secs(second);
+            now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled: 0.0, for_core: share * second as f64 });
+            run.observe(1, &now).len()
+        });
+        seconds.max()
+    });
+    assert_eq!(found, [Some(1), Some(0)]);
+}
