@@ -43,7 +43,7 @@ fn the_history_shows_slow_writes_and_survives_restarts() {
     });
     let file = server.data_dir().join("member/history");
     let is_saved = || fs::read(&file).expect("the file exists")[16..].iter().any(|byte| *byte != 0);
-    let before = eventually("the slow writes are saved", || {
+    let mut before = eventually("the slow writes are saved", || {
         let points = points(&server);
         // If a period ends while the applier is paused, the slow writes belong to the next one.
         let has_slow_writes = points.values().any(|point| point["write_p99_seconds"].as_f64() >= Some(0.01));
@@ -62,6 +62,9 @@ fn the_history_shows_slow_writes_and_survives_restarts() {
     }
     let leader = get(&server, "/actors")["member"]["name"].clone();
     assert!(before.values().all(|point| point["leader"] == leader), "{leader}: {before:#?}");
+
+    // The errors are not in the file. After a restart they must be unknown, not zero.
+    before.values_mut().for_each(|point| assert_eq!(point["failed_per_second"].take(), 0.0));
 
     let stop_normally = |server: &mut Server| _ = server.terminate();
     for stop in [stop_normally, Server::kill] {

@@ -237,7 +237,9 @@ fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Snapsho
     readings.actor_paused.with(&labels).set(max(|actor| f64::from(actor.state == ActorState::Paused)));
     readings.actor_busy.with(&[("actor", name)]).add(0, busy / actors.len() as u32);
     readings.actor_handled.with(&labels).absolute(sum(|actor| actor.messages));
-    readings.actor_restarts.with(&labels).absolute(sum(|actor| actor.restarts));
+    if !info.is_vital {
+        readings.actor_restarts.with(&labels).absolute(sum(|actor| actor.restarts));
+    }
     // The store writer waits for the disk on a thread of its own.
     let write_time = (name == "store_writer").then(|| node.maintenance.store_writer.write_time(Instant::now()));
     let sync_time = write_time.unwrap_or_default().as_secs_f64();

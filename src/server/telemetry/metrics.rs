@@ -172,7 +172,7 @@ actd_kit::metrics_table! {
         actor_busy: MetricFamily, "actd_actor_busy_seconds_total", "Time the actor has spent handling messages.";
         actor_handled: Labeled<Counter>, "actd_actor_messages_total", "Number of messages that the actor has handled.";
         actor_restarts: Labeled<Counter>, "actd_actor_restarts_total",
-            "Number of times the actor was started again after a panic.";
+            "Number of times the actor was started again after a panic. Missing if its panic ends the process.";
         actor_blocked: MetricFamily, "actd_actor_blocked_seconds_total",
             "Time for which the actor had to wait because the inbox of the next actor was full. The label by names the next actor.";
         actor_turn_time: Labeled<Gauge>, "actd_actor_doing_seconds",

@@ -494,7 +494,8 @@ fn a_long_checkpoint_on_a_busy_machine_is_not_blamed_on_the_disk() {
         let (mut run, mut now) = (Run::default(), healthy());
         let seconds = (1..5).map(|second| {
             now.store_sync_time = Duration::from_secs(second);
-            now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled: 0.0, for_core: share * second as f64 });
+            now.counters.cpu =
+                Some(actd_kit::actor::threads::CpuWaits { throttled: 0.0, for_core: share * second as f64 });
             run.observe(1, &now).len()
         });
         seconds.max()
