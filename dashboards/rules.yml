@@ -266,6 +266,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdcertificateexpired
           summary: "{{ $labels.instance }}: A TLS certificate has expired"
           description: "Clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
+      - alert: actdCannotAccept
+        expr: actd_problem{problem="cannot_accept"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdcannotaccept
+          summary: "{{ $labels.instance }}: A member cannot accept connections"
+          description: "New connections of clients and members wait or fail. Open ones still work. If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory."
       - alert: actdRequestsFail
         expr: count_over_time(max without (cause) (actd_problem{problem="requests_fail"})[5m:15s]) >= 4
         for: 15s
@@ -337,7 +345,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdurlunreachable
           summary: "{{ $labels.instance }}: A member runs, but nothing answers at its peer URL"
-          description: "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. Check the firewall before its peer port. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it."
+          description: "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost. Check the firewall before its peer port, and that --listen-peer-urls has the same port and scheme (http or https). If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it."
       - alert: actdVoterMissing
         expr: actd_problem{problem="voter_missing"} == 1
         for: 5m
@@ -513,4 +521,4 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdaccessdenied
           summary: "{{ $labels.instance }}: Clients are denied access"
-          description: "These clients get errors. Other clients notice nothing. Check their passwords, roles and certificates. The log has their addresses."
+          description: "These clients get errors. Other clients notice nothing. Check their passwords, roles and certificates. If only some members refuse their tokens, give all members the same key in --auth-token."

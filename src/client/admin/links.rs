@@ -97,11 +97,10 @@ impl Link {
         self.outgoing.iter().chain(&self.incoming)
     }
 
-    /// Returns whether the peer is known to run: one direction works, or has a fault that only a running process can have.
+    /// Returns whether the peer is known to run: it is heard, or a fault needs a running process. Its own connections prove
+    /// nothing, because they stay open while it is frozen.
     pub fn shows_running_peer(&self) -> bool {
-        self.outgoing.is_none()
-            || self.incoming.is_none()
-            || self.faults().any(|fault| fault.cause.needs_running_peer())
+        self.outgoing.as_ref().is_none_or(|fault| fault.cause.needs_running_peer())
     }
 
     /// Returns the link with only those reasons that say more than their cause, as short texts that fit into an HTTP header.

@@ -185,6 +185,10 @@ problems! {
         "A TLS certificate has expired",
         "Clients or members that check it cannot connect.",
         "Replace the file. New connections use the new certificate without a restart.";
+    CANNOT_ACCEPT, Critical, "cannot_accept", "actdCannotAccept",
+        "A member cannot accept connections",
+        "New connections of clients and members wait or fail. Open ones still work.",
+        "If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory.";
     REQUESTS_FAIL, Critical, "requests_fail", "actdRequestsFail",
         "Requests fail",
         "Clients of this member get errors, or wait for more than 5 s.",
@@ -220,7 +224,7 @@ problems! {
     URL_UNREACHABLE, Warning, "url_unreachable", "actdUrlUnreachable",
         "A member runs, but nothing answers at its peer URL",
         "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost.",
-        "Check the firewall before its peer port. If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it.";
+        "Check the firewall before its peer port, and that --listen-peer-urls has the same port and scheme (http or https). If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it.";
     VOTER_MISSING, Warning, "voter_missing", "actdVoterMissing",
         "The cluster has fewer voters than it should have",
         "Clients notice nothing, but the cluster survives fewer failures.",
@@ -308,7 +312,7 @@ problems! {
     ACCESS_DENIED, Note, "access_denied", "actdAccessDenied",
         "Clients are denied access",
         "These clients get errors. Other clients notice nothing.",
-        "Check their passwords, roles and certificates. The log has their addresses.";
+        "Check their passwords, roles and certificates. If only some members refuse their tokens, give all members the same key in --auth-token.";
     SETTINGS_DIFFER, Note, "settings_differ", "",
         "Members have different settings",
         "What the cluster does depends on which member is asked, and on which one leads.",

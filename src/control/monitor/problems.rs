@@ -35,16 +35,24 @@ mod unfit_leader;
 use std::time::Duration;
 
 use actd_client::admin::problems::{
-    DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, REQUESTS_FAIL, SLOW_REQUESTS, STORE_DAMAGED, Severity,
-    WRITES_PAUSED,
+    CANNOT_ACCEPT, DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, REQUESTS_FAIL, SLOW_REQUESTS,
+    STORE_DAMAGED, Severity, WRITES_PAUSED,
 };
 use actd_kit::logs::timestamp;
 pub use detector::{Detector, DiskObservation, MemberObservation, Observation};
 use memory::{IndexHistory, LeaderChanges};
 
 /// The problems that a member tells the others, because clients of all members may notice them.
-pub(super) static REPORTED_TO_OTHERS: [&ProblemKind; 7] =
-    [&ENTRIES_LOST, &DISK_HANGS, &STORE_DAMAGED, &WRITES_PAUSED, &REQUESTS_FAIL, &DISK_SLOW, &SLOW_REQUESTS];
+pub(super) static REPORTED_TO_OTHERS: [&ProblemKind; 8] = [
+    &ENTRIES_LOST,
+    &DISK_HANGS,
+    &STORE_DAMAGED,
+    &WRITES_PAUSED,
+    &CANNOT_ACCEPT,
+    &REQUESTS_FAIL,
+    &DISK_SLOW,
+    &SLOW_REQUESTS,
+];
 
 /// Logs the problems that have begun or ended.
 pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {

@@ -7,6 +7,7 @@ use actd_client::names;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 
+use super::refusals;
 use crate::{go::Url, logs::PerCauseLogLimiter};
 
 pub enum Listener {
@@ -44,6 +45,9 @@ pub async fn accept_next<T, F: Future<Output = io::Result<T>>>(accept: impl Fn()
         match accept().await {
             Ok(connection) => return connection,
             Err(e) => {
+                if e.kind() != io::ErrorKind::ConnectionAborted {
+                    refusals::count(refusals::Kind::Accept, &e.to_string());
+                }
                 if let Some(suppressed) = LOG_LIMITER.admit(&e.to_string()) {
                     tracing::warn!(suppressed, "cannot accept a connection: {e}");
                 }

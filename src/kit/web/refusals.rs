@@ -21,6 +21,8 @@ pub enum Kind {
     Denial,
     /// The peer port has not accepted a certificate.
     PeerCertificate,
+    /// The operating system has failed to accept a connection.
+    Accept,
 }
 
 /// Numbers since the process started.

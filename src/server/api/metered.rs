@@ -145,7 +145,8 @@ impl<'a> PendingCall<'a> {
     /// Returns the part of the time since the call began for which the member is to blame.
     fn waited(&self, call: &Call, took: Duration) -> Duration {
         let has_request = self.request.messages.load(Relaxed) > 0;
-        if has_request && !call.method().may_wait { took.saturating_sub(self.budget_wait) } else { Duration::ZERO }
+        let excused = self.budget_wait + Duration::from_millis(self.request.upload_millis.load(Relaxed));
+        if has_request && !call.method().may_wait { took.saturating_sub(excused) } else { Duration::ZERO }
     }
 
     /// Wraps the response so that its messages and its final status are counted, and `interrupt` can end it early.
@@ -206,13 +207,15 @@ pub(crate) struct RequestProgress {
     pub messages: AtomicU64,
     /// Whether the client has disconnected or reset the stream before the request was complete.
     pub is_broken: AtomicBool,
+    /// For how long the call has waited for the client to send its request.
+    upload_millis: AtomicU64,
     /// The memory of the request. It is held until the call has a response.
     memory: HeldMemory,
 }
 
 impl RequestProgress {
     pub(crate) fn new(client: &Client) -> Self {
-        Self { messages: 0.into(), is_broken: false.into(), memory: client.hold_transfer(0) }
+        Self { messages: 0.into(), is_broken: false.into(), upload_millis: 0.into(), memory: client.hold_transfer(0) }
     }
 }
 
@@ -304,7 +307,12 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
         if let Some(frame) = this.frames_put_back.next() {
             return Poll::Ready(Some(frame));
         }
-        match Pin::new(&mut this.body).poll_frame(cx) {
+        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        // The timer exists only if the call has had to wait.
+        if let (Poll::Ready(_), Some(_), Some(call)) = (&polled, &this.timer, &this.call) {
+            this.progress.upload_millis.store(call.began.elapsed().as_millis() as u64, Relaxed);
+        }
+        match polled {
             Poll::Ready(Some(Ok(frame))) => {
                 let checked = frame.data_ref().map_or(Ok(()), |data| this.on_data(data));
                 Poll::Ready(Some(checked.map(|()| frame).map_err(BoxError::from)))
@@ -574,6 +582,20 @@ mod tests {
         // The next request has begun, but only its head has arrived.
         let refused = begin_request("/etcdserverpb.Watch/Watch", MESSAGE_AND_HEAD, SHORT).await;
         assert_eq!(refused, Some(Code::DeadlineExceeded));
+    }
+
+    #[tokio::test]
+    async fn a_slow_upload_is_not_the_fault_of_the_member() {
+        let took = Duration::from_secs(6);
+        let call = Call { began: Instant::now() - took, ..start_call("/etcdserverpb.KV/Put") };
+        let progress = Arc::new(RequestProgress::new(&Client::unlimited()));
+        let late_message = futures_util::stream::once(Box::pin(async {
+            tokio::task::yield_now().await;
+            Ok::<_, Status>(Frame::data(Bytes::from_static(b"\0\0\0\0\x04full")))
+        }));
+        let body = http_body_util::StreamBody::new(late_message);
+        RequestBody::new(body, Some(call.clone()), progress.clone(), took).frame().await.unwrap().unwrap();
+        assert_eq!(PendingCall::new(call.clone(), &progress, Duration::ZERO).waited(&call, took), Duration::ZERO);
     }
 
     #[tokio::test]

@@ -140,7 +140,7 @@ fn merge_group(mut records: Vec<(Record, usize)>) -> Vec<Merged> {
     let mut incidents: Vec<Vec<(Record, usize)>> = Vec::new();
     for (record, witness) in records {
         let is_same = |known: &[(Record, usize)]| match record.kind {
-            Kind::Problem => known.iter().any(|(known, _)| record.start_ms <= end_of(known).saturating_add(SLACK_MS)),
+            Kind::Problem => known.iter().any(|(known, _)| is_same_occurrence(known, &record)),
             // A member that catches up can see several deletions as one. Its record must not join them.
             Kind::Deletion => record.range.0 <= known[0].0.range.1 && known[0].0.range.0 <= record.range.1,
             Kind::Leader => true,
@@ -152,6 +152,15 @@ fn merge_group(mut records: Vec<(Record, usize)>) -> Vec<Merged> {
         }
     }
     incidents.iter().filter_map(|records| combine(records)).collect()
+}
+
+/// Returns whether two records of a problem overlap, or nearly so.
+fn is_same_occurrence(earlier: &Record, later: &Record) -> bool {
+    /// Other members learn of a problem from the next report.
+    const REPORT_DELAY_MS: u64 = 6_000;
+    // A record that was cut short ends with the last write of its file. On a disk that hangs, this is its beginning.
+    let is_late_report = earlier.is_cut_short && later.rank < earlier.rank;
+    later.start_ms <= end_of(earlier).saturating_add(if is_late_report { REPORT_DELAY_MS } else { SLACK_MS })
 }
 
 /// Compares the full texts, if both members have sent them. Settings of different prefixes have the same public text.

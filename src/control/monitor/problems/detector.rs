@@ -300,7 +300,7 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
         // The members of a cluster do not start at the same moment.
         "no_quorum" | "no_leader" | "member_away" if first < START_TIME => 5_000,
         "no_quorum" | "no_leader" => 1_000,
-        "member_away" => 2_000,
+        "member_away" | "cannot_accept" => 2_000,
         // After a partition, connections in the two directions do not open at the same moment.
         "wrong_address" | "url_unreachable" => 3_000,
         // A replacement takes a moment, and so does the first report of a leader.
@@ -605,6 +605,13 @@ impl Detector {
                 Vec::from_iter(of_kind.map(|((_, reason), count)| format!("{reason} ({count} in the last minute)")));
             if matters && !texts.is_empty() {
                 found.push((kind, texts.join(", ")));
+            }
+        }
+        // A listener tries again several times a second, so only the last observation counts.
+        let previous = self.refusals.back().map(|(_, counts)| counts);
+        for (key @ (kind, error), count) in &now.refusals {
+            if *kind == refusals::Kind::Accept && previous.and_then(|counts| counts.get(key)) != Some(count) {
+                found.push((&kinds::CANNOT_ACCEPT, format!("on {}, {error}", now.name_of(now.own_id))));
             }
         }
         self.refusals.push_back((now.uptime, now.refusals.clone()));

@@ -4,6 +4,8 @@
 //! count as failed (`api::outcome`). One bad second, as during an election, can spoil a tenth of ten seconds, too. So the first and
 //! the last bad second must be ten seconds apart. Good seconds between them do not matter, because timeouts come in waves.
 //!
+//! A process that stands still does not see the requests that fail meanwhile. So repeated freezes count as failures, too.
+//!
 //! Nothing acts on this problem: if a load made a member unready or moved the leader, the next member would get that load.
 
 use std::{
@@ -16,6 +18,10 @@ use super::Observation;
 
 /// A little less than ten seconds, because observations are not exactly a second apart.
 const PERIOD: Duration = Duration::from_millis(9_500);
+/// Observations are a second apart. After this time without one, the process has stood still.
+const FREEZE_MIN: Duration = Duration::from_secs(4);
+/// Two freezes within this time are a tenth of it.
+const FREEZE_PERIOD: Duration = Duration::from_secs(60);
 const FAILURES_MIN: u64 = 5;
 const FAILED_PERCENT_MIN: u64 = 10;
 
@@ -80,6 +86,8 @@ pub(super) struct Failures {
     /// The uptime and the outcomes of each observation. The first one is the last before the [`PERIOD`].
     samples: VecDeque<(Duration, Outcomes)>,
     bad_time: Option<BadTime>,
+    /// The uptimes at which the recent freezes have ended.
+    freezes: Vec<Duration>,
 }
 
 /// The uptimes of the first and the last observation with many failures. No pause between them was longer than the [`PERIOD`].
@@ -92,6 +100,23 @@ struct BadTime {
 impl Failures {
     /// Returns the details of the problem, if it exists.
     pub(super) fn update(&mut self, now: &Observation) -> Option<String> {
+        let freezes = self.describe_freezes(now);
+        self.describe_outcomes(now).or(freezes)
+    }
+
+    fn describe_freezes(&mut self, now: &Observation) -> Option<String> {
+        let (observed_at, _) = self.samples.back()?;
+        let has_clients = now.outcomes.total() > 0;
+        if now.uptime - *observed_at >= FREEZE_MIN && has_clients {
+            self.freezes.push(now.uptime);
+        }
+        self.freezes.retain(|ended| now.uptime - *ended <= FREEZE_PERIOD);
+        let count = Some(self.freezes.len()).filter(|count| *count > 1)?;
+        let name = now.name_of(now.own_id);
+        Some(format!("{name} stood still {count} times in the last minute (frozen, swapped out, or without CPU time)"))
+    }
+
+    fn describe_outcomes(&mut self, now: &Observation) -> Option<String> {
         let previous = self.samples.back().map(|(_, outcomes)| *outcomes).unwrap_or_default();
         if now.outcomes.since(&previous).is_bad() {
             self.bad_time.get_or_insert(BadTime { first: now.uptime, last: now.uptime }).last = now.uptime;
@@ -141,6 +166,17 @@ mod tests {
     #[test]
     fn a_short_outage_is_no_problem_even_if_a_few_requests_always_fail() {
         assert_eq!(reported(100, |second| if second % 20 < 5 { 5_000 } else { 1 }), [0; 0]);
+    }
+
+    #[test]
+    fn a_second_freeze_within_a_minute_counts_although_no_failure_was_seen() {
+        let (mut failures, mut now) = (Failures::default(), healthy());
+        now.outcomes.0[Outcome::Served as usize] = 1;
+        let reported = (0..5).chain(12..16).chain(23..100).filter(|second| {
+            now.uptime = Duration::from_secs(*second);
+            failures.update(&now).is_some()
+        });
+        assert!(reported.eq(23..=72));
     }
 
     #[test]

@@ -502,3 +502,23 @@ fn a_long_checkpoint_on_a_busy_machine_is_not_blamed_on_the_disk() {
     });
     assert_eq!(found, [Some(1), Some(0)]);
 }
+
+#[test]
+fn a_frozen_member_has_no_broken_link_although_its_connections_stay_open() {
+    let mut now = healthy();
+    let outgoing = Some(LinkFault { cause: LinkCause::TimedOut, reason: String::new() });
+    now.members[1].link = Some(Link { outgoing, ..Link::default() });
+    now.members[1].is_connected = false;
+    assert_eq!(ids(&Run::default().observe(30, &now)), ["member_away"]);
+}
+
+#[test]
+fn a_listener_that_fails_again_and_again() {
+    let (mut run, mut now) = (Run::default(), healthy());
+    let counts = [1, 2, 3].map(|errors| {
+        now.refusals.insert((refusals::Kind::Accept, "Too many open files".to_owned()), errors);
+        run.observe(1, &now).len()
+    });
+    assert_eq!(counts, [0, 0, 1]);
+    assert_eq!(run.observe(3, &now), []);
+}

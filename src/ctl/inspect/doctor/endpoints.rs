@@ -21,6 +21,7 @@ use super::{
 };
 use crate::admin::is_same_endpoint;
 
+const OTHER_CLUSTER: &str = "another cluster answers there";
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// Keeps only the answers of the cluster that has answered first.
@@ -30,7 +31,7 @@ pub(super) fn remove_other_clusters(visits: &mut Vec<Visit>, found: &mut Finding
     for visit in visits.iter_mut() {
         if visit.answer.as_ref().is_ok_and(|answer| !is_same_cluster(&mut cluster, answer.cluster())) {
             // A member may advertise `localhost`, which is another machine here.
-            visit.answer = Err(format!("{}: another cluster answers there", visit.endpoint));
+            visit.answer = Err(format!("{}: {OTHER_CLUSTER}", visit.endpoint));
             strangers.extend(visit.is_listed.then(|| visit.endpoint.clone()));
         }
     }
@@ -96,12 +97,14 @@ fn problem_of_error(visit: &Visit, error: &str, members: &[MemberStatus]) -> Opt
     // etcd tells the others nothing about its health.
     let is_healthy = |member: &MemberStatus| {
         let is_ready = member.not_ready_reason.is_none() || !member.is_voter();
-        member.answers && !member.release.is_empty() && is_ready
+        let is_critical = member.problems.iter().any(|problem| problem.severity == Severity::Critical);
+        member.answers && !member.release.is_empty() && is_ready && !is_critical
     };
     // Clients elsewhere would get the same error.
-    let is_reached = visit.port.is_some() && !error.contains("another cluster") || error.contains("tls: ");
+    let is_reached = visit.port.is_some() && !error.contains(OTHER_CLUSTER) || error.contains("tls: ");
     match member {
         _ if members.is_empty() => Some(&NO_ANSWER),
+        Some(member) if !member.answers && error.contains(OTHER_CLUSTER) => Some(&DIFFERENT_CLUSTERS),
         Some(member) if !member.answers && !visit.is_listed => None,
         Some(member) if is_healthy(member) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
         None if members.iter().all(is_healthy) && !is_reached => Some(&NOT_REACHED_FROM_HERE),

@@ -118,7 +118,7 @@ fn comes_with(problem: &Problem, first: &Problem) -> bool {
         is_effect_of_delays
             || is(&[&NO_QUORUM, &NO_LEADER, &MEMBER_AWAY, &ENDPOINT_AWAY, &LEADER_CHANGED, &BACKUP_LATE])
     } else if is_one_of(first, &[&LINK_BROKEN, &URL_UNREACHABLE]) {
-        is_effect_of_delays || is(&[&LEADER_CHANGED])
+        is_effect_of_delays && problem.cause != Some(Cause::Cores)
     } else if first.is(&MEMBER_AWAY) {
         is(&[&ENDPOINT_AWAY])
     } else if first.cause.is_some() {

@@ -26,6 +26,10 @@ struct Broken<'a> {
 }
 
 impl<'a> Broken<'a> {
+    fn find(from: &'a MemberStatus, to: &'a MemberStatus) -> Option<Self> {
+        Some(Self { from, to, fault: direction(from, to)?.err()? })
+    }
+
     fn other_end(&self, end: &MemberStatus) -> Option<&'a MemberStatus> {
         [(self.from, self.to), (self.to, self.from)]
             .into_iter()
@@ -80,11 +84,14 @@ pub(super) fn runs(member: &MemberStatus, members: &[MemberStatus]) -> bool {
 }
 
 /// Replaces what single members say about their links by one finding for each fault.
-pub(super) fn merge(members: &[MemberStatus], found: &mut Findings) {
+pub(super) fn merge<'a>(members: &'a [MemberStatus], found: &mut Findings) {
     let running = Vec::from_iter(members.iter().filter(|member| runs(member, members)));
     let pairs = running.iter().flat_map(|from| running.iter().map(move |to| (*from, *to)));
-    let broken = pairs.filter_map(|(from, to)| Some(Broken { from, to, fault: direction(from, to)?.err()? }));
-    let mut broken = Vec::from_iter(broken.filter(Broken::is_certain));
+    let broken = pairs.filter_map(|(from, to)| Broken::find(from, to));
+    // If one direction is certainly broken, a fault of the other one is no accident either.
+    let reverse = |link: &Broken<'a>| Broken::find(link.to, link.from);
+    let mut broken =
+        Vec::from_iter(broken.filter(|link| link.is_certain() || reverse(link).is_some_and(|link| link.is_certain())));
     if broken.is_empty() {
         return;
     }

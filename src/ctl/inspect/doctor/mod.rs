@@ -22,8 +22,8 @@ use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     MemberStatus,
     problems::{
-        HEAVY_READS, LINK_BROKEN, MEMBER_AWAY, MEMBER_TROUBLE, NO_QUORUM, POSSIBLE_LEAK, PREFIX_FULL, Problem,
-        REQUESTS_FAIL, STORE_FILLS, STORE_FULL, TOO_FEW_PODS, URL_UNREACHABLE, WATCHERS_BEHIND,
+        HEAVY_READS, LINK_BROKEN, MEMBER_AWAY, MEMBER_TROUBLE, NO_QUORUM, POSSIBLE_LEAK, PREFIX_FULL, PROBLEM_KINDS,
+        Problem, STORE_FILLS, STORE_FULL, Severity, TOO_FEW_PODS, URL_UNREACHABLE, WATCHERS_BEHIND,
     },
 };
 use clap::Args;
@@ -106,7 +106,8 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
 fn diagnose(visits: &mut Vec<Visit>) -> (Vec<MemberStatus>, Findings) {
     let mut found = Findings::default();
     endpoints::remove_other_clusters(visits, &mut found);
-    let members = endpoints::members(visits, &mut found);
+    let mut members = endpoints::members(visits, &mut found);
+    add_reported_problems(&mut members);
     add_member_problems(&members, &mut found);
     add_load_problems(&members, &mut found);
     endpoints::add_problems(visits, &members, &mut found);
@@ -135,7 +136,7 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     }
     links::merge(members, found);
     add_silent_voters(members, found);
-    symptoms::add(&with_reported_failures(members), found);
+    symptoms::add(members, found);
     match members.iter().filter(|member| member.is_voter()).count() {
         2 => found.add_own("all", &TWO_VOTERS, ""),
         voters if voters > 2 && voters.is_multiple_of(2) => found.add_own("all", &EVEN_VOTERS, ""),
@@ -143,20 +144,21 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     }
 }
 
-/// With a wrong MTU, the status of a member is too large to arrive. Its small report still tells the others that its requests fail.
-fn with_reported_failures(members: &[MemberStatus]) -> Vec<MemberStatus> {
-    let reports = Vec::from_iter(
-        members.iter().flat_map(|member| &member.problems).filter(|problem| problem.is(&MEMBER_TROUBLE)),
-    );
-    let mut completed = members.to_vec();
-    for member in completed.iter_mut().filter(|member| !member.answers) {
-        let failure = format!("{}: {}", member.name, REQUESTS_FAIL.title);
-        if let Some(report) = reports.iter().find(|report| report.details().split(", ").any(|text| text == failure)) {
-            let details = format!("{} has told the others", member.name);
-            member.problems.push(Problem::new(&REQUESTS_FAIL, report.since.clone(), &details));
+/// The status of a member may not arrive, for example with a wrong MTU. Its small report still tells the others its worst problem.
+fn add_reported_problems(members: &mut [MemberStatus]) {
+    let problems = members.iter().flat_map(|member| &member.problems);
+    let reports = Vec::from_iter(problems.filter(|problem| problem.is(&MEMBER_TROUBLE)).cloned());
+    for member in members.iter_mut().filter(|member| !member.answers) {
+        for kind in PROBLEM_KINDS.iter().filter(|kind| kind.severity == Severity::Critical) {
+            let expected = format!("{}: {}", member.name, kind.title);
+            if let Some(report) =
+                reports.iter().find(|report| report.details().split(", ").any(|text| text == expected))
+            {
+                let details = format!("{} has told the others", member.name);
+                member.problems.push(Problem::new(kind, report.since.clone(), &details));
+            }
         }
     }
-    completed
 }
 
 fn add_silent_voters(members: &[MemberStatus], found: &mut Findings) {

@@ -10,7 +10,7 @@ use actd_client::admin::{
 };
 
 use super::{
-    findings::{Finding, Findings, is_one_of, list},
+    findings::{Finding, Findings, list},
     is_quorum,
     kinds::NOT_READY,
     links, name_of,
@@ -39,14 +39,12 @@ fn effect_on(members: &BTreeSet<String>) -> String {
     format!("Clients of {} get errors, or wait for seconds.", list(members.iter().map(String::as_str)))
 }
 
-fn is_cut_off(member: &MemberStatus) -> bool {
-    member.problems.iter().any(|problem| is_one_of(problem, &CUT_OFF))
-}
-
 fn explain_cut_off_members(members: &[MemberStatus], found: &mut Findings) {
     if !is_quorum(members, |member| links::runs(member, members)) {
         return;
     }
+    let cut_off = BTreeSet::from_iter(found.of_kinds(&CUT_OFF).flat_map(|finding| finding.members.clone()));
+    let is_cut_off = |member: &MemberStatus| cut_off.contains(name_of(member));
     for name in members.iter().filter(|member| is_cut_off(member)).map(name_of) {
         let Some(link) = found.of_kinds(&LINKS).find(|link| link.members.contains(name)) else { continue };
         link.affected.insert(name.to_owned());

@@ -5,7 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use actd_client::admin::links::{LinkCause, LinkFault};
+use actd_client::admin::{
+    links::{LinkCause, LinkFault},
+    problems::CANNOT_ACCEPT,
+};
 use actd_kit::{actor::Turn, go::Url};
 use actd_store::cluster::ids::hex;
 
@@ -94,8 +97,9 @@ impl Core {
         self.wiring.handle.metrics.round_trip.record(answer.round_trip);
         self.state.latency.add(answer.round_trip);
         self.state.latency.clock = Some(answer.clock);
-        // A member that reports its links also answers large probes.
-        let answers_large_probes = answer.report.links.is_some();
+        // A member that reports its links also answers large probes, but each of them needs a new connection.
+        let accepts_connections = answer.report.problems.iter().all(|id| id != CANNOT_ACCEPT.id);
+        let answers_large_probes = answer.report.links.is_some() && accepts_connections;
         self.set_report(answer.report, probe.began_at);
         if !answers_large_probes {
             self.probes.stalls = 0;

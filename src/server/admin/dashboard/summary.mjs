@@ -95,7 +95,7 @@ export function tiles(own, members) {
   const isFull = own.problems.some(problem => problem.id === "store_full");
   return [
     {
-      name: "members", title: "Members up", value: `${answering.length} of ${members.length}`,
+      name: "members", title: "Members that answer", value: `${answering.length} of ${members.length}`,
       note: !hasQuorum ? "no quorum" : leader ? `${nameOf(leader)} leads` : "no leader",
       severity: !hasQuorum || !leader ? "critical" : answering.length < members.length ? "warning" : "",
     },

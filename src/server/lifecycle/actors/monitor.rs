@@ -313,6 +313,9 @@ fn observe(node: &Node) -> Observation {
             false => replica.member_connections().report(member.id),
         };
         let latency = replica.member_connections().latency(member.id);
+        let signs_of_life = replica.member_connections().signs_of_life(member.id);
+        // Any process at the URL answers probes. Only an open stream shows that it belongs to this cluster.
+        let revision_difference = signs_of_life.and_then(|_| replica.view().revisions.difference(&report.revisions));
         MemberObservation {
             id: member.id,
             client_urls: member.client_urls.clone(),
@@ -325,7 +328,7 @@ fn observe(node: &Node) -> Observation {
             is_standby: replica.is_standby(member),
             is_connected: is_self || replica.connected_since(member.id).is_some(),
             connected_for: replica.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
-            signs_of_life: replica.member_connections().signs_of_life(member.id),
+            signs_of_life,
             silent_for: Duration::ZERO,
             round_trip: latency.clock.map(|_| Duration::from_secs_f64(latency.last / 1e3)),
             speed: report.speed,
@@ -338,7 +341,7 @@ fn observe(node: &Node) -> Observation {
             flags: report.flags,
             reaches: replica.reached_by(member.id),
             report_age: report.asked_at.map(|at| now.saturating_duration_since(at)),
-            revision_difference: replica.view().revisions.difference(&report.revisions),
+            revision_difference,
             release: report.release,
             is_disk_full: report.is_disk_full,
             problems: report.problems,
