@@ -127,6 +127,8 @@ async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
         if status.id == *id { Ok(status) } else { Err(client::Error::NoValidResponse { url: url.to_owned(), reason }) }
     };
     match client::ask_member(&member.peer_urls, ask).await {
+        // A new member knows its role only when it has received the member list.
+        Ok(status) if !member.is_started() => MemberStatus { role: listed.role, ..status },
         // The other member may see another leader, for example if it is cut off.
         Ok(status) => status,
         Err(client::Error::Unsupported { .. }) => MemberStatus { answers: true, version: "etcd".to_owned(), ..listed },

@@ -414,3 +414,15 @@ fn a_clean_stop_or_a_long_run_ends_a_row_of_crashes() {
     });
     assert_eq!(counts, [1, 2, 3, 1, 2, 0, 1]);
 }
+
+#[test]
+fn a_late_report_of_a_hanging_disk_continues_the_last_record_that_was_saved() {
+    let hang = |start_ms| Record::new(Kind::Problem, kinds::DISK_HANGS.id, kinds::DISK_HANGS.severity, start_ms, "");
+    let own = Record { rank: 1, is_cut_short: true, ..hang(START_MS) };
+    let now_ms = START_MS + 60_000;
+    let accounts = [own, hang(START_MS + 4_500)].map(|record| {
+        let answer = Answer { member_id: 0, now_ms, log: Log { records: vec![record], ..Log::default() } };
+        Account { name: String::new(), received_ms: now_ms, answer: Ok(answer) }
+    });
+    assert_eq!(tell(accounts.into(), 0, now_ms, true).incidents.len(), 1);
+}
