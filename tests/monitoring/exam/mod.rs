@@ -137,7 +137,7 @@ impl Draw {
         let quota = format!("--quota-backend-bytes={}", rng.random_range(16..48) << 20);
         for (id, member) in members.iter_mut().enumerate() {
             member.add_flags(&[if has(&[FullQuota, NoCompaction]) { &quota } else { "--bcrypt-cost=10" }]);
-            member.add_flags(&["--max-txn-keys=10000000"]);
+            member.add_flags(has(&[ManyTransactions]).then_some("--max-txn-keys=10000000").as_slice());
             member.spawn();
             network.set_process(id as u64, member.pid());
         }
@@ -196,7 +196,13 @@ impl Draw {
         new.spawn();
         self.members.push(new);
         let promote = format!("member promote {:x}", added["member"]["ID"].as_u64().unwrap());
+        // A voter that does not serve yet would rightly be a warning.
+        let is_ready = || {
+            common::http_get(self.members[3].client_port, "/readyz?exclude=non_learner")
+                .is_some_and(|page| page == "ok\n")
+        };
         common::eventually("the promotion", || match check(self) {
+            Ok(_) if !is_ready() => None,
             Ok(_) => run(&self.members[self.position], &promote).status.success().then_some(Ok(())),
             Err(failure) => Some(Err(failure)),
         })
