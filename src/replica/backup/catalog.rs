@@ -588,3 +588,58 @@ fn explain_missing(catalog: &[Series], newest: &Series, goal: Goal) -> String {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    fn changes(indexes: Range<u64>, seconds: Range<u64>) -> Object {
+        Object {
+            from_index: indexes.start,
+            to: Position { index: indexes.end, revision: indexes.end as i64, epoch: 1 },
+            from_second: seconds.start,
+            to_second: seconds.end,
+            member_id: 1,
+            ..Object::default()
+        }
+    }
+
+    #[test]
+    fn a_step_of_the_clock_is_told_from_late_members_and_copied_disks() {
+        // Each case begins with one of these two objects, which end at index 8 and at second 20.
+        let busy = changes(5..8, 10..20);
+        let idle = changes(8..8, 10..20);
+        let own = |seconds| changes(9..12, seconds);
+        let other = |seconds| Object { member_id: 2, ..own(seconds) };
+        let new_epoch = |seconds| Object { to: Position { epoch: 2, ..own(0..0).to }, ..own(seconds) };
+        let late_upload = Object { member_id: 2, ..changes(8..9, 14..14) };
+        let own_without_time = changes(8..9, 14..14);
+
+        // Lists the seconds that count as repeated.
+        let cases = [
+            ("the member goes on", vec![busy, own(20..25)], 0..0),
+            ("the member confirms one second again", vec![busy, own(19..25)], 20..23),
+            ("the member confirms several seconds again", vec![busy, own(14..25)], 15..23),
+            ("the member confirms idle seconds again", vec![idle, own(14..25)], 15..23),
+            ("the member repeats seconds without a change", vec![busy, changes(8..8, 14..25)], 0..0),
+            ("the member confirms no second", vec![busy, own(14..14)], 0..0),
+            ("another member is two seconds late", vec![busy, other(14..18)], 0..0),
+            ("another member is three seconds late", vec![busy, other(14..17)], 15..23),
+            ("another member has changes for idle seconds", vec![idle, other(14..17)], 0..0),
+            ("a copy of the disk is two seconds late", vec![idle, new_epoch(14..18)], 0..0),
+            ("a copy of the disk is three seconds late", vec![idle, new_epoch(14..17)], 15..23),
+            ("a new epoch repeats seconds with changes", vec![busy, new_epoch(14..25)], 15..23),
+            ("the member continues a late upload", vec![busy, late_upload, own(14..20)], 0..0),
+            ("it does so, and ends too early", vec![busy, late_upload, own(14..19)], 15..23),
+            ("it does not begin at the time of that upload", vec![busy, late_upload, own(13..20)], 14..23),
+            ("the old time is its own", vec![busy, own_without_time, own(14..20)], 15..23),
+        ];
+        for (case, objects, expected) in cases {
+            let series = Series::of_changes(objects);
+            let repeated = Vec::from_iter((0..40).filter(|second| series.has_repeated(*second)));
+            assert_eq!(repeated, Vec::from_iter(expected), "{case}");
+        }
+    }
+}
