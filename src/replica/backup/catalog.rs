@@ -43,7 +43,13 @@ pub struct SeriesId {
 impl SeriesId {
     /// Returns whether both series are known to come from the same creation of a cluster.
     pub fn is_same_history(self, other: Self) -> bool {
-        self == other || self.identity != 0 && (self.cluster_id, self.identity) == (other.cluster_id, other.identity)
+        let has_same_identity = self.identity != 0 && self.identity == other.identity;
+        self == other || has_same_identity && self.cluster_id == other.cluster_id
+    }
+
+    /// Returns whether both identities are known, and differ.
+    fn has_other_identity(self, other: Self) -> bool {
+        self.identity != 0 && other.identity != 0 && self.identity != other.identity
     }
 }
 
@@ -106,7 +112,8 @@ impl Object {
     }
 
     pub fn parse(name: &str, bytes: u64) -> Option<Self> {
-        let ((series, path), (_, file)) = name.split_once('/').zip(name.rsplit_once('/'))?;
+        let (series, path) = name.split_once('/')?;
+        let (_, file) = name.rsplit_once('/')?;
         let [from_index, index, revision, from, to, member_id, epoch, ..] =
             file.split('-').chain(["0"]).collect::<Vec<_>>()[..]
         else {
@@ -130,6 +137,16 @@ impl Object {
 
     fn knows_second(&self, second: u64) -> bool {
         self.from_second < second && second <= self.to_second
+    }
+
+    /// Returns whether the object contains no changes, and only confirms seconds.
+    fn is_idle(&self) -> bool {
+        self.from_index == self.to.index
+    }
+
+    /// Returns whether this object has changes after those of `other`, and none in common with it.
+    fn follows(&self, other: &Self) -> bool {
+        self.from_index >= other.to.index && self.to.index > other.to.index
     }
 
     /// Returns whether the time in the name of a base is known to be right.
@@ -260,7 +277,8 @@ impl Series {
 
     /// Splits the objects of one series into branches. `objects` must be sorted from old to new.
     fn branches(objects: &[Object], ancestry: &Ancestry) -> Vec<Self> {
-        let (mut branches, mut is_assigned) = (Vec::new(), vec![false; objects.len()]);
+        let mut branches = Vec::new();
+        let mut is_assigned = vec![false; objects.len()];
         while let Some(last) = is_assigned.iter().rposition(|is_assigned| !is_assigned) {
             // Objects without an epoch belong to each branch.
             let end = (0..=last).rev().find(|i| !is_assigned[*i] && objects[*i].to.epoch != 0).unwrap_or(last);
@@ -269,14 +287,21 @@ impl Series {
             // If only the copy gets writes, the original still uploads empty objects in its old epoch. Those that are
             // later than the next epoch form their own branch. One clock may be wrong, so they must be later by the
             // clocks of both the member and the target.
-            let (mut own, mut current, mut began_at, mut ended_at) = (Vec::new(), epoch, u64::MAX, u64::MAX);
+            let mut own = Vec::new();
+            let mut visited_epoch = epoch;
+            // The earliest time of the objects that were visited so far, and of those in later epochs.
+            let mut earliest_time = u64::MAX;
+            let mut next_epoch_began_at = u64::MAX;
             for (i, object) in objects.iter().enumerate().rev().filter(|(_, object)| !lineage.excludes(object.to)) {
-                if std::mem::replace(&mut current, object.to.epoch) != object.to.epoch {
-                    ended_at = began_at;
+                if object.to.epoch != visited_epoch {
+                    visited_epoch = object.to.epoch;
+                    next_epoch_began_at = earliest_time;
                 }
-                began_at = began_at.min(object.to_second.max(object.stored_at) + CLOCK_TOLERANCE_SECONDS);
-                let is_idle = object.from_index == object.to.index && ![0, epoch].contains(&object.to.epoch);
-                if !is_idle || object.to_second.min(object.stored_at) <= ended_at {
+                earliest_time = earliest_time.min(object.to_second.max(object.stored_at) + CLOCK_TOLERANCE_SECONDS);
+                let is_of_older_epoch = ![0, epoch].contains(&object.to.epoch);
+                let is_after_its_epoch = object.to_second.min(object.stored_at) > next_epoch_began_at;
+                let is_of_original = object.is_idle() && is_of_older_epoch && is_after_its_epoch;
+                if !is_of_original {
                     is_assigned[i] = true;
                     own.push(*object);
                 }
@@ -311,8 +336,7 @@ impl Series {
             return self.branch != other.branch;
         }
         let (earlier, later) = if self.id < other.id { (self, other) } else { (other, self) };
-        let identities = [self.id.identity, other.id.identity];
-        if self.id.cluster_id == other.id.cluster_id && (identities[0] == identities[1] || identities.contains(&0)) {
+        if self.id.cluster_id == other.id.cluster_id && !self.id.has_other_identity(other.id) {
             return !later.lineage.contains(earlier.end()) && !earlier.lineage.contains(later.end());
         }
         // Only a restore or recovery gives the same data a new identity. The old cluster must have stopped by then.
@@ -397,31 +421,40 @@ impl Series {
     fn has_repeated(&self, second: u64) -> bool {
         let confirmed = || self.changes.iter().filter(|object| object.from_second < object.to_second);
         // The last seconds before the step may not have been confirmed.
-        let mut first = confirmed()
-            .filter(|object| (object.from_second + 1..=object.to_second + UNCONFIRMED_SECONDS).contains(&second));
-        let goes_back = |first: &Object, again: &Object| {
-            let is_idle = first.from_index == first.to.index;
-            let is_far_back = again.to_second + CLOCK_TOLERANCE_SECONDS < first.to_second;
-            // An object begins at the time of the one before it. That time is old if it is from another member's late upload.
-            let is_late_upload = |other: &Object| {
-                let times = [other.from_second, other.to_second];
-                other.member_id != again.member_id
-                    && other.to.index == again.from_index
-                    && times == [again.from_second; 2]
-            };
-            match again.member_id == first.member_id {
-                true if again.to_second >= first.to_second && self.changes.iter().any(is_late_upload) => false,
-                // The branch of a copied disk keeps the idle seconds that the original has confirmed just after the copy began.
-                true if is_idle && again.to.epoch != first.to.epoch => is_far_back,
-                true => again.from_second < first.to_second,
-                // Another member may be a little late, and may confirm idle seconds again.
-                false => !is_idle && is_far_back,
-            }
-        };
-        first.any(|first| {
-            let mut later =
-                confirmed().filter(|again| again.from_index >= first.to.index && again.to.index > first.to.index);
-            later.any(|again| again.from_second < second && goes_back(first, again))
+        let has_reached_second =
+            |object: &&Object| object.from_second < second && second <= object.to_second + UNCONFIRMED_SECONDS;
+        confirmed().filter(has_reached_second).any(|earlier| {
+            confirmed()
+                .filter(|later| later.follows(earlier) && later.from_second < second)
+                .any(|later| self.clock_went_back(earlier, later))
+        })
+    }
+
+    /// Returns whether the times of two objects show a step back of the clock. `later` must follow `earlier`.
+    ///
+    /// One process confirms each second only once, so any overlap of its own times is a step. Two processes may confirm the same
+    /// seconds, so `later` must then end before `earlier`, by more than their clocks may differ.
+    fn clock_went_back(&self, earlier: &Object, later: &Object) -> bool {
+        let ends_much_earlier = later.to_second + CLOCK_TOLERANCE_SECONDS < earlier.to_second;
+        if later.member_id != earlier.member_id {
+            // A member that missed the changes reports idle seconds, so those are no evidence.
+            return !earlier.is_idle() && ends_much_earlier;
+        }
+        // The original may have confirmed idle seconds just after a copy of its disk had begun a new epoch.
+        let may_be_copy = earlier.is_idle() && later.to.epoch != earlier.to.epoch;
+        if may_be_copy {
+            return ends_much_earlier;
+        }
+        let first_own_time = if self.begins_at_late_upload(later) { later.to_second } else { later.from_second };
+        first_own_time < earlier.to_second
+    }
+
+    /// An object begins at the time of the one before it. Returns whether that is an old time from another member, whose upload
+    /// was late and confirmed no second.
+    fn begins_at_late_upload(&self, object: &Object) -> bool {
+        self.changes.iter().any(|upload| {
+            let is_predecessor = upload.to.index == object.from_index && upload.to_second == object.from_second;
+            is_predecessor && upload.member_id != object.member_id && upload.from_second == upload.to_second
         })
     }
 
@@ -499,8 +532,8 @@ pub fn check_no_rival(catalog: &[Series], series: &Series) -> Result<(), Error> 
         false => "several clusters use this URL, or a cluster was created again",
     };
     let line = |series: &Series| {
-        let (name, revision, end) = (series.name(), series.last_revision(), format_second(series.last_second()));
-        format!("\n  --series={name}  (revision {revision} at {end})")
+        let end = format_second(series.last_second());
+        format!("\n  --series={}  (revision {} at {end})", series.name(), series.last_revision())
     };
     Err(Error::Failed(format!(
         "the backup contains different histories: {origin}. Choose one, or delete the others with `actdctl backup delete`:{}",
@@ -510,8 +543,10 @@ pub fn check_no_rival(catalog: &[Series], series: &Series) -> Result<(), Error> 
 
 /// Checks whether the user might want `other` instead of `series`. Returns a warning, or an error if that is likely.
 fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option<String>, String> {
-    let (id, end, revision) = (other.id, format_second(other.last_second()), other.last_revision());
+    let id = other.id;
     let name = other.name();
+    let end = format_second(other.last_second());
+    let revision = other.last_revision();
     if other.bases.is_empty() {
         let is_newer =
             plan.goal == Goal::Newest && (other.last_second() > series.last_second() || other.continues(series));
@@ -534,8 +569,9 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
     // The epoch of one of them is unknown, so only ids, times and revisions can be compared.
     let is_same_cluster = id.cluster_id == series.id.cluster_id;
     let overlaps_in_time = id.start < plan.second && other.last_second() > series.id.start + 1;
-    let is_other_history = id.identity != 0 && series.id.identity != 0 && id.identity != series.id.identity;
-    if (!is_same_cluster || is_other_history) && overlaps_in_time && other.last_second() + IDLE_SECONDS >= plan.second {
+    let is_other_history = id.has_other_identity(series.id);
+    let has_run_until_goal = other.last_second() + IDLE_SECONDS >= plan.second;
+    if (!is_same_cluster || is_other_history) && overlaps_in_time && has_run_until_goal {
         return Err("two clusters have written to this backup at the same time".to_owned());
     }
     match plan.goal {
