@@ -39,7 +39,7 @@ use actd_client::admin::problems::{
     STORE_DAMAGED, Severity, WRITES_PAUSED,
 };
 use actd_kit::logs::timestamp;
-pub use detector::{Detector, DiskObservation, MemberObservation, Observation};
+pub use detector::{Detector, DiskObservation, LogSyncs, MemberObservation, Observation};
 use memory::{IndexHistory, LeaderChanges};
 
 /// The problems that a member tells the others, because clients of all members may notice them.

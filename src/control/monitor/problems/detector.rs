@@ -137,8 +137,7 @@ pub struct Observation {
     pub deletable_keys: Option<u64>,
     /// Whether the space of the last deletion comes back only after another write and compaction.
     pub needs_write_to_compact: bool,
-    /// Number of log syncs since the start, and their total time.
-    pub log_syncs: (u64, Duration),
+    pub log_syncs: LogSyncs,
     /// Time since the current write of the log began. Zero if there is none.
     pub log_write_time: Duration,
     /// Time since the current sync of the store began. Zero if there is none.
@@ -162,12 +161,27 @@ pub struct Observation {
 
 type Refusals = BTreeMap<(refusals::Kind, String), u64>;
 
+/// The syncs of the log since the start of the process.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogSyncs {
+    pub count: u64,
+    pub total_time: Duration,
+}
+
+impl LogSyncs {
+    /// Returns the average time of the syncs since `earlier`, if there were any.
+    pub(super) fn average_since(self, earlier: Self) -> Option<Duration> {
+        self.total_time.saturating_sub(earlier.total_time).checked_div((self.count - earlier.count) as u32)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct MemberObservation {
     pub id: u64,
     /// Never empty: a member that has not started yet is described by its address.
     pub name: String,
     pub client_urls: Vec<String>,
+    pub peer_urls: Vec<String>,
     pub has_started: bool,
     pub is_learner: bool,
     pub is_standby: bool,
@@ -185,8 +199,8 @@ pub struct MemberObservation {
     pub speed: Speed,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
-    /// Set if the member runs, but its peer URLs do not lead to its process. With these URLs.
-    pub address_fault: Option<(AddressFault, String)>,
+    /// Set if the member runs, but its peer URLs do not lead to its process.
+    pub address_fault: Option<AddressFault>,
     /// The link between the observing member and this one. `None` for the observing member.
     pub link: Option<Link>,
     /// See [`actd_replica::peer::MemberReport::flags`].
@@ -204,6 +218,12 @@ pub struct MemberObservation {
     pub problems: Vec<String>,
     /// How the settings of its backup differ from those of this member.
     pub backup_difference: Option<&'static str>,
+}
+
+impl MemberObservation {
+    pub(super) fn reports(&self, kind: &ProblemKind) -> bool {
+        self.problems.iter().any(|id| id == kind.id)
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -276,17 +296,20 @@ pub struct Detector {
     finding: Option<Finding>,
     /// By the id of a problem, a number that says how bad it is now. Only problems that are about a delay have one.
     strengths: BTreeMap<&'static str, u64>,
-    /// The leader, and the uptime at which it was first observed.
-    leader_since: (u64, Duration),
+    leader: u64,
+    /// The uptime at which that leader was first observed.
+    leader_since: Duration,
     last_indexes: IndexHistory,
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
     refusals: VecDeque<(Duration, Refusals)>,
     /// Uptime and size of the store in the last [`GROWTH_PERIOD`].
     store_sizes: VecDeque<(Duration, u64)>,
-    log_syncs: (u64, Duration),
-    /// Average time of the last log syncs, and the uptime at which they were observed.
-    last_syncs: (Duration, Duration),
+    log_syncs: LogSyncs,
+    /// The average time of the last log syncs.
+    sync_time: Duration,
+    /// The uptime at which those syncs were observed.
+    synced_at: Duration,
     /// Number of observations in a row with slow log syncs. Those without syncs do not count.
     slow_observations: u32,
     /// The last known [`MemberObservation::revision_difference`] of each member.
@@ -347,7 +370,8 @@ impl Detector {
                 first_unix_time: now.unix_time.saturating_sub(age),
             };
             let observed = self.observed.entry(position).or_insert(new);
-            (observed.details, observed.last) = (details, now.uptime);
+            observed.details = details;
+            observed.last = now.uptime;
         }
         self.observed.retain(|_, observed| now.uptime - observed.last <= END_DELAY);
         let reported = self.observed.iter().map(|(position, observed)| (PROBLEM_KINDS[*position], observed));
@@ -372,7 +396,7 @@ impl Detector {
     pub(crate) fn is_slow(&self, now: &Observation) -> bool {
         self.slowness.needs_cpu_waits()
             || now.store_sync_time >= STORE_SYNC_TIME_SLOW / 2
-            || self.last_syncs.0 > SYNC_TIME_MAX
+            || self.sync_time > SYNC_TIME_MAX
     }
 
     fn describe_links(&mut self, now: &Observation, broken: &[Broken<'_>], found: &mut Findings) {
@@ -414,7 +438,10 @@ impl Detector {
         let Some(Finding { cause, text, symptom, average_ms, .. }) = &finding else { return };
         let had_slow_disk = self.observed.keys().any(|position| PROBLEM_KINDS[*position].id == kinds::DISK_SLOW.id);
         let details = match found.iter_mut().find(|(kind, _)| kind.id == kinds::DISK_SLOW.id) {
-            Some((_, details)) if *cause == Cause::Log => return *details += &format!(", so {symptom}"),
+            Some((_, details)) if *cause == Cause::Log => {
+                *details += &format!(", so {symptom}");
+                return;
+            }
             // The last slow requests end when the disk is fast again.
             None if had_slow_disk && *cause >= Cause::Log => return,
             _ if *cause == Cause::Unknown => format!("on {}, {symptom}", now.name_of(now.own_id)),
@@ -442,8 +469,8 @@ impl Detector {
             self.revision_differences.insert(member.id, difference);
             if difference != 0 {
                 let direction = if difference > 0 { "ahead of" } else { "behind" };
-                let (count, own) = (difference.unsigned_abs(), now.name_of(now.own_id));
-                texts.push(format!("{} is {count} {direction} {own}", member.name));
+                let own = now.name_of(now.own_id);
+                texts.push(format!("{} is {} {direction} {own}", member.name, difference.unsigned_abs()));
             }
         }
         if !texts.is_empty() {
@@ -455,8 +482,10 @@ impl Detector {
     fn find_lag(&mut self, now: &Observation, found: &mut Findings) {
         let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
         let mut late = Vec::new();
-        self.leader_since =
-            if self.leader_since.0 == now.leader { self.leader_since } else { (now.leader, now.uptime) };
+        if self.leader != now.leader {
+            self.leader = now.leader;
+            self.leader_since = now.uptime;
+        }
         for member in now.members.iter().filter(|member| member.is_connected && member.id != now.own_id) {
             // A member that has just joined or returned needs a moment for the entries that it has missed.
             let connected_for = member.connected_for.unwrap_or(Duration::MAX);
@@ -465,7 +494,7 @@ impl Detector {
                 && !is_new
             {
                 // A new leader knows nothing about a member that has not answered it yet.
-                let known_for = connected_for.min(now.uptime - self.leader_since.1);
+                let known_for = connected_for.min(now.uptime - self.leader_since);
                 let age = if matched == 0 { age.min(known_for) } else { age };
                 late.extend((age >= LAG_MAX).then_some((&*member.name, age.as_secs())));
             }
@@ -478,22 +507,24 @@ impl Detector {
     }
 
     fn find_disk_problems(&mut self, now: &Observation, found: &mut Findings) {
-        let (count, time) = (now.log_syncs.0 - self.log_syncs.0, now.log_syncs.1.saturating_sub(self.log_syncs.1));
-        self.log_syncs = now.log_syncs;
-        if let Some(average) = time.checked_div(count as u32) {
-            self.last_syncs = (average, now.uptime);
+        let earlier_syncs = std::mem::replace(&mut self.log_syncs, now.log_syncs);
+        if let Some(average) = now.log_syncs.average_since(earlier_syncs) {
+            self.sync_time = average;
+            self.synced_at = now.uptime;
             self.slow_observations = if average > SYNC_TIME_MAX { self.slow_observations + 1 } else { 0 };
         }
-        let ((sync_time, synced_at), name) = (self.last_syncs, now.name_of(now.own_id));
+        let is_log_slow =
+            self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - self.synced_at <= SYNC_AGE_MAX;
+        let name = now.name_of(now.own_id);
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s")));
         } else if now.store_sync_time > STORE_SYNC_TIME_MAX {
             let seconds = now.store_sync_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
-        } else if self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - synced_at <= SYNC_AGE_MAX {
-            self.strengths.insert(kinds::DISK_SLOW.id, sync_time.as_millis() as u64);
-            let details = format!("on {name}, a sync of the log takes {} ms", sync_time.as_millis());
+        } else if is_log_slow {
+            self.strengths.insert(kinds::DISK_SLOW.id, self.sync_time.as_millis() as u64);
+            let details = format!("on {name}, a sync of the log takes {} ms", self.sync_time.as_millis());
             found.push((&kinds::DISK_SLOW, details));
         } else if now.store_sync_time >= STORE_SYNC_TIME_SLOW {
             let seconds = now.store_sync_time.as_secs();
@@ -622,28 +653,25 @@ impl Detector {
 type Findings = Vec<(&'static ProblemKind, String)>;
 
 impl Observation {
-    /// Returns the number of connected voters that fulfil a condition, and the size of a quorum.
-    fn count_voters(&self, condition: impl Fn(&MemberObservation) -> bool) -> (usize, usize) {
+    /// Returns whether the connected voters that fulfil a condition are a quorum.
+    fn is_quorum(&self, condition: impl Fn(&MemberObservation) -> bool) -> bool {
         let voters = || self.members.iter().filter(|member| !member.is_learner);
-        (voters().filter(|member| member.is_connected && condition(member)).count(), voters().count() / 2 + 1)
+        voters().filter(|member| member.is_connected && condition(member)).count() > voters().count() / 2
     }
 
     /// Returns whether this member is connected to a quorum, which includes itself.
     pub fn has_quorum(&self) -> bool {
-        let (connected, quorum) = self.count_voters(|_| true);
-        connected >= quorum
+        self.is_quorum(|_| true)
     }
 
     /// Returns whether so many other members have free disk space that they form a quorum without this member.
     pub(crate) fn others_have_space(&self) -> bool {
-        let (count, quorum) = self.count_voters(|member| member.id != self.own_id && !member.is_disk_full);
-        count >= quorum
+        self.is_quorum(|member| member.id != self.own_id && !member.is_disk_full)
     }
 
     /// Returns whether a quorum is connected, but the disks of too many of these members are almost full.
     pub(crate) fn lacks_space_quorum(&self) -> bool {
-        let (with_space, quorum) = self.count_voters(|member| !member.is_disk_full);
-        self.has_quorum() && with_space < quorum
+        self.has_quorum() && !self.is_quorum(|member| !member.is_disk_full)
     }
 
     pub(super) fn name_of(&self, id: u64) -> &str {
@@ -694,7 +722,7 @@ fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &
         [(&kinds::WRONG_ADDRESS, AddressFault::OtherProcess), (&kinds::URL_UNREACHABLE, AddressFault::NoAnswer)]
     {
         let describe = |member: &MemberObservation| {
-            let (_, urls) = member.address_fault.as_ref().filter(|(found, _)| *found == fault)?;
+            let urls = member.peer_urls.join(" and ");
             match fault {
                 AddressFault::OtherProcess => Some(format!("{} is not at {urls}", member.name)),
                 // A member also gets no answer from itself if its certificate is wrong.
@@ -702,7 +730,8 @@ fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &
                 AddressFault::NoAnswer => Some(format!("nobody reaches {} at {urls}", member.name)),
             }
         };
-        let elsewhere: Vec<_> = now.members.iter().filter_map(describe).collect();
+        let elsewhere: Vec<_> =
+            now.members.iter().filter(|member| member.address_fault == Some(fault)).filter_map(describe).collect();
         if !elsewhere.is_empty() {
             found.push((kind, elsewhere.join(", ")));
         }
@@ -714,7 +743,7 @@ fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &
         found.push((kind, names(with_full_disk)));
     }
     let reported = now.members.iter().filter(|member| member.is_connected).filter_map(|member| {
-        let worst = PROBLEM_KINDS.iter().find(|kind| member.problems.iter().any(|id| id == kind.id))?;
+        let worst = PROBLEM_KINDS.iter().find(|kind| member.reports(kind))?;
         Some(format!("{}: {}", member.name, worst.title))
     });
     let reported: Vec<_> = reported.collect();

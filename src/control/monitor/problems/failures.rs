@@ -47,33 +47,37 @@ const FAILURES: [(Outcome, &str); 6] = [
 ];
 
 #[derive(Debug, Default)]
-pub struct OutcomeCounters([AtomicU64; 1 + FAILURES.len()]);
+pub struct OutcomeCounters {
+    by_outcome: [AtomicU64; 1 + FAILURES.len()],
+}
 
 impl OutcomeCounters {
     pub fn add(&self, outcome: Outcome) {
-        self.0[outcome as usize].fetch_add(1, Relaxed);
+        self.by_outcome[outcome as usize].fetch_add(1, Relaxed);
     }
 
     pub fn read(&self) -> Outcomes {
-        Outcomes(self.0.each_ref().map(|count| count.load(Relaxed)))
+        Outcomes { by_outcome: self.by_outcome.each_ref().map(|count| count.load(Relaxed)) }
     }
 }
 
 /// The number of requests with each outcome.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Outcomes([u64; 1 + FAILURES.len()]);
+pub struct Outcomes {
+    by_outcome: [u64; 1 + FAILURES.len()],
+}
 
 impl Outcomes {
     pub fn failed(&self) -> u64 {
-        self.total() - self.0[Outcome::Served as usize]
+        self.total() - self.by_outcome[Outcome::Served as usize]
     }
 
     fn total(&self) -> u64 {
-        self.0.iter().sum()
+        self.by_outcome.iter().sum()
     }
 
     fn since(&self, earlier: &Self) -> Self {
-        Self(std::array::from_fn(|outcome| self.0[outcome].saturating_sub(earlier.0[outcome])))
+        Self { by_outcome: std::array::from_fn(|i| self.by_outcome[i].saturating_sub(earlier.by_outcome[i])) }
     }
 
     fn is_bad(&self) -> bool {
@@ -133,7 +137,7 @@ impl Failures {
         if !has_lasted || !recent.is_bad() || recent.failed() < FAILURES_MIN {
             return None;
         }
-        let (_, reason) = FAILURES.into_iter().max_by_key(|(outcome, _)| recent.0[*outcome as usize])?;
+        let (_, reason) = FAILURES.into_iter().max_by_key(|(outcome, _)| recent.by_outcome[*outcome as usize])?;
         let name = now.name_of(now.own_id);
         Some(format!("{} of {} through {name} in the last 10 s (mostly {reason})", recent.failed(), recent.total()))
     }
@@ -149,8 +153,8 @@ mod tests {
         let (mut failures, mut now) = (Failures::default(), healthy());
         Vec::from_iter((0..60).filter(|second| {
             now.uptime = Duration::from_secs(*second);
-            now.outcomes.0[Outcome::Served as usize] += served;
-            now.outcomes.0[Outcome::TimedOut as usize] += timeouts(*second);
+            now.outcomes.by_outcome[Outcome::Served as usize] += served;
+            now.outcomes.by_outcome[Outcome::TimedOut as usize] += timeouts(*second);
             failures.update(&now).is_some()
         }))
     }
@@ -171,7 +175,7 @@ mod tests {
     #[test]
     fn a_second_freeze_within_a_minute_counts_although_no_failure_was_seen() {
         let (mut failures, mut now) = (Failures::default(), healthy());
-        now.outcomes.0[Outcome::Served as usize] = 1;
+        now.outcomes.by_outcome[Outcome::Served as usize] = 1;
         let reported = (0..5).chain(12..16).chain(23..100).filter(|second| {
             now.uptime = Duration::from_secs(*second);
             failures.update(&now).is_some()

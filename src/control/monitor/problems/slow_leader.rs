@@ -18,7 +18,7 @@ use actd_replica::{
 };
 
 use super::{
-    MemberObservation, Observation,
+    LogSyncs, MemberObservation, Observation,
     broken_link::{BrokenLink, unreached_voters},
     detector::{STORE_SYNC_TIME_MAX, SYNC_TIME_MAX},
     successor::{HandOver, candidates, other_voters, reaches_fewer},
@@ -82,7 +82,7 @@ pub(crate) struct SlowLeader {
     /// The speed of this member.
     pub speed: Speed,
     /// The values of the last observation.
-    log_syncs: (u64, Duration),
+    log_syncs: LogSyncs,
     commit: u64,
     /// For each of [`CAUSES`], the number of observations in a row in which this leader was slow.
     slow_observations: [u32; CAUSES.len()],
@@ -171,8 +171,8 @@ impl SlowLeader {
 
     /// Returns the delays since the last observation.
     fn measure(&mut self, now: &Observation) -> Speed {
-        let (count, time) = std::mem::replace(&mut self.log_syncs, now.log_syncs);
-        let sync_time = now.log_syncs.1.saturating_sub(time).checked_div((now.log_syncs.0 - count) as u32);
+        let earlier_syncs = std::mem::replace(&mut self.log_syncs, now.log_syncs);
+        let sync_time = now.log_syncs.average_since(earlier_syncs);
         let unfinished = Some(now.log_write_time).filter(|time| time.as_secs() > 0);
         let mut round_trips: Vec<_> = other_voters(now).filter_map(|member| member.round_trip).collect();
         round_trips.sort_unstable();
@@ -243,7 +243,7 @@ mod tests {
     /// Like [`run`] for 30 s, in which each sync of the leader takes 300 ms.
     fn with_slow_log(change: impl Fn(&mut Observation, u32)) -> Vec<(u32, u64)> {
         let slow = |now: &mut Observation, second: u32| {
-            now.log_syncs = (second.into(), 300 * second * MS);
+            now.log_syncs = LogSyncs { count: second.into(), total_time: 300 * second * MS };
             change(now, second);
         };
         run(30, slow).0
@@ -268,7 +268,10 @@ mod tests {
             };
             run(61, slow).0.first().map(|(second, _)| *second)
         };
-        assert_eq!(hand_overs(|now, second| now.log_syncs = (second.into(), 300 * second * MS)), Some(60));
+        assert_eq!(
+            hand_overs(|now, second| now.log_syncs = LogSyncs { count: second.into(), total_time: 300 * second * MS }),
+            Some(60)
+        );
         assert_eq!(hand_overs(|now, second| now.store_sync_time = 1000 * second * MS), Some(60));
         assert_eq!(hand_overs(|now, second| now.apply_time = 1000 * second * MS), Some(6));
         let fills_the_memory = |now: &mut Observation, second| {
@@ -287,7 +290,11 @@ mod tests {
         assert_eq!(with_slow_log(|now, _| now.members[1].round_trip = None), [], "its report is old");
         assert_eq!(with_slow_log(|now, _| now.members.iter_mut().for_each(|m| m.speed.store_ms = Some(5000))), []);
         assert_eq!(run(30, |now, _| now.members[1].round_trip = Some(200 * MS)).0, [], "only one link is slow");
-        assert_eq!(run(30, |now, _| now.log_syncs = (1, 900 * MS)).0, [], "only one sync was slow");
+        assert_eq!(
+            run(30, |now, _| now.log_syncs = LogSyncs { count: 1, total_time: 900 * MS }).0,
+            [],
+            "only one sync was slow"
+        );
     }
 
     #[test]

@@ -23,10 +23,14 @@ use actd_client::admin::problems::{Cause, DISK_SLOW, SLOW_REQUESTS};
 use actd_kit::actor::{knobs::Reading, threads::CpuWaits};
 use actd_store::request::stages::{STAGE_NAMES, Stage};
 
-use super::{MemberObservation, Observation};
+use super::{LogSyncs, MemberObservation, Observation};
 
-/// Seconds.
+/// Requests are slow if they take more than so many seconds on average.
 const SLOW: f64 = 0.1;
+/// While other members have slow requests, a greedy writer is named if this member's writes take so many seconds.
+const DELAYED: f64 = SLOW / 5.0;
+/// An observation is late if it comes so many seconds after the one before.
+const LATE_OBSERVATION: f64 = 1.5;
 /// Requests must have been slow in so many of the last [`PERIODS`] times between two observations.
 const SLOW_PERIODS: usize = 3;
 const PERIODS: usize = 5;
@@ -66,19 +70,65 @@ pub struct Requests {
     pub stages: [f64; STAGE_NAMES.len()],
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Writes,
+    Reads,
+    Logins,
+    Lists,
+}
+
+impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Writes => "writes",
+            Self::Reads => "reads",
+            Self::Logins => "logins",
+            Self::Lists => "lists",
+        }
+    }
+}
+
+impl Requests {
+    fn time_in(&self, stage: Stage) -> f64 {
+        self.stages[stage as usize]
+    }
+
+    fn time_in_stages(&self) -> f64 {
+        self.stages.iter().sum()
+    }
+
+    fn time_after_gate(&self) -> f64 {
+        self.stages[Stage::Raft as usize..].iter().sum()
+    }
+}
+
 impl Counters {
+    fn requests(&self, kind: Kind) -> &Requests {
+        match kind {
+            Kind::Writes => &self.writes,
+            Kind::Reads => &self.reads,
+            Kind::Logins => &self.logins,
+            Kind::Lists => &self.lists,
+        }
+    }
+
     /// Returns the average times of some requests since `earlier`, without their waits for budgets.
-    fn average_since(&self, earlier: &Self, of: fn(&Self) -> &Requests) -> Requests {
-        let (new, old) = (of(self), of(earlier));
+    fn average_since(&self, earlier: &Self, kind: Kind) -> Requests {
+        let (new, old) = (self.requests(kind), earlier.requests(kind));
         let count = (new.count - old.count).max(1.0);
-        let mut stages: [f64; _] = std::array::from_fn(|stage| (new.stages[stage] - old.stages[stage]) / count);
-        let time = (new.time - old.time) / count;
+        let mut average = Requests {
+            count,
+            time: (new.time - old.time) / count,
+            stages: std::array::from_fn(|stage| (new.stages[stage] - old.stages[stage]) / count),
+        };
         // It is unknown which requests have waited, but they did so before or at the gate. A wait counts when it begins, and its
         // request when it ends, so there is a margin.
-        let before_raft = (time - stages[Stage::Raft as usize..].iter().sum::<f64>()).max(0.0);
+        let before_raft = (average.time - average.time_after_gate()).max(0.0);
         let for_budgets = before_raft.min(4.0 * (self.budget_wait - earlier.budget_wait) / count);
-        stages[Stage::Gate as usize] = (stages[Stage::Gate as usize] - for_budgets).max(0.0);
-        Requests { count, time: time - for_budgets, stages }
+        average.stages[Stage::Gate as usize] = (average.time_in(Stage::Gate) - for_budgets).max(0.0);
+        average.time -= for_budgets;
+        average
     }
 }
 
@@ -108,8 +158,8 @@ impl Finding {
         Self { cause, text, advice: advice.into(), symptom: String::new(), average_ms: 0 }
     }
 
-    fn with_symptom(self, what: &str, slow: &Requests) -> Self {
-        let mut symptom = format!("{what} take {} on average", millis(slow.time));
+    fn with_symptom(self, kind: Kind, slow: &Requests) -> Self {
+        let mut symptom = format!("{} take {} on average", kind.name(), millis(slow.time));
         if self.cause == Cause::Unknown {
             let stages = STAGE_NAMES.iter().zip(slow.stages).filter(|(_, time)| *time >= slow.time / 10.0);
             symptom.extend(stages.map(|(name, time)| format!(", {} in the stage {name}", millis(time))));
@@ -118,38 +168,63 @@ impl Finding {
     }
 }
 
+/// What one observation has found.
+struct Sample {
+    uptime: Duration,
+    log_syncs: LogSyncs,
+    counters: Counters,
+}
+
 #[derive(Default)]
 pub(crate) struct Slowness {
-    /// The uptime, the log syncs and the counters of the last observations.
-    samples: VecDeque<(Duration, (u64, Duration), Counters)>,
+    /// The last observations, the oldest first. The time between two of them is a period.
+    samples: VecDeque<Sample>,
 }
 
 impl Slowness {
     /// Whether requests were slow or an observation was late in the last seconds. The waits for the CPU must then be measured.
     pub(crate) fn needs_cpu_waits(&self) -> bool {
-        let times = || self.samples.iter().map(|(time, ..)| time.as_secs_f64());
-        self.slow_periods(|c| &c.writes, SLOW).chain(self.slow_periods(|c| &c.reads, SLOW)).any(|slow| slow)
-            || times().zip(times().skip(1)).any(|(old, new)| new - old > 1.5)
+        let was_slow = |kind| self.slow_periods(kind, SLOW).any(|is_slow| is_slow);
+        let was_late = self.periods().any(|(old, new)| (new.uptime - old.uptime).as_secs_f64() > LATE_OBSERVATION);
+        was_slow(Kind::Writes) || was_slow(Kind::Reads) || was_late
     }
 
-    fn slow_periods(&self, of: fn(&Counters) -> &Requests, limit: f64) -> impl Iterator<Item = bool> {
-        let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
-        pairs.map(move |(old, new)| new.2.average_since(&old.2, of).time > limit)
+    /// Returns the samples at the beginning and the end of each period.
+    fn periods(&self) -> impl Iterator<Item = (&Sample, &Sample)> {
+        self.samples.iter().zip(self.samples.iter().skip(1))
+    }
+
+    /// Returns for each period whether requests took more than `limit` seconds on average.
+    fn slow_periods(&self, kind: Kind, limit: f64) -> impl Iterator<Item = bool> {
+        self.periods().map(move |(old, new)| new.counters.average_since(&old.counters, kind).time > limit)
+    }
+
+    /// If requests are slow, returns the position of the sample at which this began.
+    fn slow_since(&self, kind: Kind, limit: f64) -> Option<usize> {
+        let periods = Vec::from_iter(self.slow_periods(kind, limit));
+        let slow_count = periods.iter().filter(|is_slow| **is_slow).count();
+        let is_lasting = slow_count >= SLOW_PERIODS && periods.last() == Some(&true);
+        // A throttled member observes rarely, and finishes no request in many periods. So one slow period is enough.
+        let is_throttled = self.cpu_waits().throttled > MISSING;
+        periods.iter().position(|is_slow| *is_slow).filter(|_| is_lasting || is_throttled)
     }
 
     fn cpu_samples(&self) -> impl DoubleEndedIterator<Item = (Duration, CpuWaits)> {
-        self.samples.iter().filter_map(|(time, _, counters)| Some((*time, counters.cpu?)))
+        self.samples.iter().filter_map(|sample| Some((sample.uptime, sample.counters.cpu?)))
     }
 
     /// In seconds per second.
     fn cpu_waits(&self) -> CpuWaits {
-        let ends = self.cpu_samples().next().zip(self.cpu_samples().next_back());
-        ends.map(|((began, old), (ended, new))| new.per_second_since(&old, ended - began)).unwrap_or_default()
+        match (self.cpu_samples().next(), self.cpu_samples().next_back()) {
+            (Some((began, old)), Some((ended, new))) => new.per_second_since(&old, ended - began),
+            _ => CpuWaits::default(),
+        }
     }
 
     /// Whether this member is throttled, or this is not known yet. Throttling makes syncs seem long on any disk.
     pub(super) fn may_be_throttled(&self) -> bool {
-        self.cpu_waits().throttled > MISSING || self.cpu_samples().count() == 1 && self.samples.len() > 1
+        let has_just_begun_to_measure = self.cpu_samples().count() == 1 && self.samples.len() > 1;
+        self.cpu_waits().throttled > MISSING || has_just_begun_to_measure
     }
 
     /// Whether threads wait for a core. A checkpoint needs much CPU time, so it then takes long on any disk.
@@ -159,68 +234,73 @@ impl Slowness {
 
     /// Returns how many leases have expired between the last two observations.
     pub(super) fn expired_leases(&self) -> f64 {
-        let mut totals = self.samples.iter().rev().map(|(.., counters)| counters.expired_leases);
-        totals.next().zip(totals.next()).map_or(0.0, |(new, old)| new - old)
+        self.periods().last().map_or(0.0, |(old, new)| new.counters.expired_leases - old.counters.expired_leases)
     }
 
     /// Names the load that has made the applier fall behind by `lag`. This needs no times of requests: they are known only
     /// when requests end, and few do then.
     pub(super) fn explain_lag(&self, now: &Observation, lag: Duration) -> Option<Finding> {
         // The lag began at least three observations ago.
-        let period = self.period_since(self.samples.len().checked_sub(SLOW_PERIODS)?, now)?;
-        let found = period.throttling().or_else(|| period.applier(period.rate(|counters| counters.apply_time)))?;
+        let evidence = self.evidence_since(self.samples.len().checked_sub(SLOW_PERIODS)?, now)?;
+        let found = evidence.throttling().or_else(|| evidence.applier())?;
         let symptom = format!("writes wait {} s for the applier", lag.as_secs());
         Some(Finding { symptom, average_ms: lag.as_millis() as u64, ..found })
     }
 
-    /// Returns the period from the sample at `position` until now.
-    fn period_since<'a>(&'a self, position: usize, now: &'a Observation) -> Option<Period<'a>> {
-        let (began, old_syncs, old) = &self.samples[position];
-        Some(Period {
+    /// Returns what has happened from the sample at `position` until now.
+    fn evidence_since<'a>(&'a self, position: usize, now: &'a Observation) -> Option<Evidence<'a>> {
+        let first = &self.samples[position];
+        Some(Evidence {
             now,
-            old,
-            new: &self.samples.back()?.2,
-            seconds: (now.uptime - *began).as_secs_f64(),
-            sync_time: (now.log_syncs.1 - old_syncs.1).as_secs_f64() / (now.log_syncs.0 - old_syncs.0).max(1) as f64,
+            old: &first.counters,
+            new: &self.samples.back()?.counters,
+            seconds: (now.uptime - first.uptime).as_secs_f64(),
+            sync_time: now.log_syncs.average_since(first.log_syncs).unwrap_or_default().as_secs_f64(),
             cpu: self.cpu_waits(),
         })
     }
 
-    /// `is_outage` says that another problem stops requests. Their times then say nothing about slowness.
-    pub(super) fn update(&mut self, now: &Observation, is_outage: bool) -> Option<Finding> {
+    fn add_sample(&mut self, now: &Observation, is_outage: bool) {
         let mut counters = now.counters.clone();
-        if let Some((time, _, last)) = self.samples.back() {
-            counters.lists.time = last.lists.time + counters.waiting_lists * (now.uptime - *time).as_secs_f64();
+        if let Some(last) = self.samples.back() {
+            let waited = counters.waiting_lists * (now.uptime - last.uptime).as_secs_f64();
+            counters.lists.time = last.counters.lists.time + waited;
         }
         let kept = if is_outage { 0 } else { PERIODS };
         self.samples.drain(..self.samples.len().saturating_sub(kept));
-        self.samples.push_back((now.uptime, now.log_syncs, counters));
+        self.samples.push_back(Sample { uptime: now.uptime, log_syncs: now.log_syncs, counters });
+    }
+
+    /// `is_outage` says that another problem stops requests. Their times then say nothing about slowness.
+    pub(super) fn update(&mut self, now: &Observation, is_outage: bool) -> Option<Finding> {
+        self.add_sample(now, is_outage);
         // Evidence from before the slowness would hide its cause.
-        let first_slow = |of, limit| {
-            let periods = Vec::from_iter(self.slow_periods(of, limit));
-            let is_slow = periods.iter().filter(|slow| **slow).count() >= SLOW_PERIODS && periods.ends_with(&[true]);
-            // A throttled member observes rarely, and finishes no request in many periods.
-            periods.iter().position(|slow| *slow).filter(|_| is_slow || self.cpu_waits().throttled > MISSING)
-        };
-        let (writes, reads) = (first_slow(|c| &c.writes, SLOW), first_slow(|c| &c.reads, SLOW));
-        let (logins, lists) = (first_slow(|c| &c.logins, SLOW), first_slow(|c| &c.lists, SLOW));
-        // All members apply the writes of a client, but only the one that receives them knows its name.
-        let are_others_slow = now.members.iter().any(|member| member.problems.iter().any(|id| id == SLOW_REQUESTS.id));
-        let delayed_writes = first_slow(|c| &c.writes, SLOW / 5.0).filter(|_| are_others_slow);
-        let period = self.period_since(writes.or(reads).or(lists).or(logins).or(delayed_writes)?, now)?;
-        match (writes, reads) {
-            (None, None) if lists.is_some() => {
-                Some(period.lister().with_symptom("lists", &period.average(|c| &c.lists)))
+        let while_slow = |kind, limit| self.evidence_since(self.slow_since(kind, limit)?, now);
+        let are_reads_slow = self.slow_since(Kind::Reads, SLOW).is_some();
+        for kind in [Kind::Writes, Kind::Reads] {
+            if let Some(evidence) = while_slow(kind, SLOW) {
+                let do_reads_wait_for_lists = are_reads_slow && evidence.do_reads_wait_for_lists();
+                return Some(match do_reads_wait_for_lists {
+                    true => evidence.diagnose_lists(Kind::Reads),
+                    false => evidence.diagnose(kind),
+                });
             }
-            (None, None) if logins.is_some() => Some(period.diagnose_logins()),
-            (None, None) => Some(period.diagnose(true, false)).filter(|found| found.cause == Cause::Writer),
-            _ => Some(period.diagnose(writes.is_some(), reads.is_some())),
         }
+        if let Some(evidence) = while_slow(Kind::Lists, SLOW) {
+            return Some(evidence.diagnose_lists(Kind::Lists));
+        }
+        if let Some(evidence) = while_slow(Kind::Logins, SLOW) {
+            return Some(evidence.diagnose_logins());
+        }
+        // All members apply the writes of a client, but only the one that receives them knows its name.
+        let are_others_slow = now.members.iter().any(|member| member.reports(&SLOW_REQUESTS));
+        let found = while_slow(Kind::Writes, DELAYED)?.diagnose(Kind::Writes);
+        (are_others_slow && found.cause == Cause::Writer).then_some(found)
     }
 }
 
-/// The time in which requests were slow.
-struct Period<'a> {
+/// What has happened while requests were slow.
+struct Evidence<'a> {
     now: &'a Observation,
     old: &'a Counters,
     new: &'a Counters,
@@ -230,15 +310,16 @@ struct Period<'a> {
     cpu: CpuWaits,
 }
 
-impl Period<'_> {
+impl Evidence<'_> {
     fn name(&self) -> &str {
         self.now.name_of(self.now.own_id)
     }
 
-    fn average(&self, of: fn(&Counters) -> &Requests) -> Requests {
-        self.new.average_since(self.old, of)
+    fn average(&self, kind: Kind) -> Requests {
+        self.new.average_since(self.old, kind)
     }
 
+    /// Returns by how much a counter has grown in each second.
     fn rate(&self, of: impl Fn(&Counters) -> f64) -> f64 {
         (of(self.new) - of(self.old)) / self.seconds
     }
@@ -251,22 +332,40 @@ impl Period<'_> {
         Some((self.new.knobs.iter().find(is_it)?, self.rate(waited)))
     }
 
-    fn diagnose(&self, are_writes_slow: bool, are_reads_slow: bool) -> Finding {
-        let (writes, reads) = (self.average(|c| &c.writes), self.average(|c| &c.reads));
-        let list_wait = self.rate(|counters| counters.lists.time);
-        let do_lists_wait = are_reads_slow && list_wait > 0.5 && reads.stages.iter().sum::<f64>() < reads.time / 2.0;
-        let (what, slow) = if are_writes_slow && !do_lists_wait { ("writes", writes) } else { ("reads", reads) };
-        let found = do_lists_wait.then(|| self.lister()).or_else(|| self.throttling());
-        let found = found.or_else(|| self.by_stage(&slow)).or_else(|| self.lack_of_cores());
-        let unknown = || Finding::new(Cause::Unknown, String::new(), SLOW_REQUESTS.advice);
-        found.unwrap_or_else(unknown).with_symptom(what, &slow)
+    fn is_applier_busy(&self) -> bool {
+        self.rate(|counters| counters.apply_time) >= BUSY
     }
 
-    fn lister(&self) -> Finding {
-        let advice = "`actdctl top` shows who reads most. Give these owners a budget with `actdctl limit owner`.";
+    /// Returns whether lists mostly wait at their gates, and reads spend most of their time outside the read round.
+    fn do_reads_wait_for_lists(&self) -> bool {
+        let reads = self.average(Kind::Reads);
+        self.rate(|counters| counters.lists.time) > 0.5 && reads.time_in_stages() < reads.time / 2.0
+    }
+
+    fn diagnose(&self, kind: Kind) -> Finding {
+        let slow = self.average(kind);
+        self.throttling()
+            .or_else(|| self.gate_limit(&slow))
+            .or_else(|| self.main_stage(&slow))
+            .or_else(|| self.sync_rate_limit(&slow))
+            .or_else(|| self.lack_of_cores())
+            .unwrap_or_else(|| Finding::new(Cause::Unknown, String::new(), SLOW_REQUESTS.advice))
+            .with_symptom(kind, &slow)
+    }
+
+    /// `kind` is the kind of requests that are slow because lists wait at their gates.
+    fn diagnose_lists(&self, kind: Kind) -> Finding {
+        let found = match &self.now.greedy_reader {
+            Some(owner) => blame(Cause::Reader, owner),
+            None => self.throttling().unwrap_or_else(|| self.several_readers()),
+        };
+        found.with_symptom(kind, &self.average(kind))
+    }
+
+    fn several_readers(&self) -> Finding {
         let text = format!("on {}, the lists of several clients wait for each other", self.name());
-        let several = || self.throttling().unwrap_or_else(|| Finding::new(Cause::Reader, text, advice));
-        self.now.greedy_reader.as_ref().map_or_else(several, |owner| blame(Cause::Reader, owner))
+        let advice = "`actdctl top` shows who reads most. Give these owners a budget with `actdctl limit owner`.";
+        Finding::new(Cause::Reader, text, advice)
     }
 
     fn diagnose_logins(&self) -> Finding {
@@ -274,27 +373,45 @@ impl Period<'_> {
         let text = format!("{} gets more passwords than it can check{owner}", self.name());
         let advice = "Find out why clients log in so often, or with wrong passwords.";
         let found = Finding::new(Cause::Logins, text, advice);
-        found.with_symptom("logins", &self.average(|c| &c.logins))
+        found.with_symptom(Kind::Logins, &self.average(Kind::Logins))
     }
 
-    fn by_stage(&self, slow: &Requests) -> Option<Finding> {
-        let busy = self.rate(|counters| counters.apply_time);
-        let total_wait = slow.time * slow.count / self.seconds;
-        let mut gate = ["slots", "bytes"].into_iter().filter_map(|key| self.knob("proposals", key));
-        if let Some((knob, _)) = gate.find(|(_, waited)| *waited > total_wait / 2.0 && busy < BUSY) {
-            return Some(too_low(self.name(), knob));
+    /// A limit of the gate is the cause if requests wait for it for most of their time, although the applier could do more.
+    fn gate_limit(&self, slow: &Requests) -> Option<Finding> {
+        let request_time_per_second = slow.time * slow.count / self.seconds;
+        let mut limits = ["slots", "bytes"].into_iter().filter_map(|key| self.knob("proposals", key));
+        let (knob, _) = limits.find(|(_, waited)| *waited > request_time_per_second / 2.0)?;
+        (!self.is_applier_busy()).then(|| too_low(self.name(), knob))
+    }
+
+    /// Looks at the resource behind the stage that takes most of the time after the gate.
+    fn main_stage(&self, slow: &Requests) -> Option<Finding> {
+        let is_mostly_in_stages = slow.time_in_stages() > slow.time / 2.0;
+        if !is_mostly_in_stages {
+            return None;
         }
-        let after_gate: f64 = slow.stages[Stage::Gate as usize + 1..].iter().sum();
-        let is_main = |time: &f64| *time > after_gate / 2.0 && slow.stages.iter().sum::<f64>() > slow.time / 2.0;
-        let [wal, replicate, apply] =
-            [Stage::Wal, Stage::Replicate, Stage::Apply].map(|stage| slow.stages[stage as usize]);
+        let is_main = |time: f64| time > slow.time_after_gate() / 2.0;
         // A member applies an entry only when it is in its own log, so reads wait for the log in the stage `apply`. A follower
         // with a slow log also learns late of commits, so up to half of the time is then in the stage `replicate`.
-        let own_log = || Some(1.5 * (wal + apply)).filter(is_main).and_then(|_| self.own_log(wal + apply));
-        let applier = || Some(apply).filter(is_main).and_then(|_| self.applier(busy));
-        let rate = || self.knob("wal", "syncs_per_second").filter(|(_, waited)| *waited > 0.5 && after_gate < 0.5);
-        let others = || Some(replicate).filter(is_main).and_then(|time| self.other_members(time));
-        own_log().or_else(applier).or_else(others).or_else(|| rate().map(|(knob, _)| too_low(self.name(), knob)))
+        let for_log = slow.time_in(Stage::Wal) + slow.time_in(Stage::Apply);
+        if is_main(1.5 * for_log)
+            && let Some(found) = self.own_log(for_log)
+        {
+            return Some(found);
+        }
+        if is_main(slow.time_in(Stage::Apply)) {
+            self.applier()
+        } else if is_main(slow.time_in(Stage::Replicate)) {
+            self.other_members(slow.time_in(Stage::Replicate))
+        } else {
+            None
+        }
+    }
+
+    /// The limit on syncs is the cause if the log writer mostly waits for it, and the delay is as short as that limit makes it.
+    fn sync_rate_limit(&self, slow: &Requests) -> Option<Finding> {
+        let (knob, waited) = self.knob("wal", "syncs_per_second")?;
+        (waited > 0.5 && slow.time_after_gate() < 0.5).then(|| too_low(self.name(), knob))
     }
 
     /// A write waits for the sync in progress, and then for its own.
@@ -303,12 +420,12 @@ impl Period<'_> {
         (self.sync_time > time / 3.0).then(|| Finding::new(Cause::Log, text, DISK_SLOW.advice))
     }
 
-    fn applier(&self, busy: f64) -> Option<Finding> {
+    fn applier(&self) -> Option<Finding> {
         let expired = self.rate(|counters| counters.expired_leases);
         if self.rate(|counters| counters.store_wait) > MISSING {
             let text = format!("the disk of {} does not store new data fast enough", self.name());
             Some(Finding::new(Cause::Store, text, "Use a faster disk for the data directory, or write less."))
-        } else if busy < BUSY {
+        } else if !self.is_applier_busy() {
             None
         } else if let Some(writer) = &self.now.greedy_writer {
             Some(blame(Cause::Writer, writer))
@@ -319,21 +436,26 @@ impl Period<'_> {
         }
     }
 
-    fn other_members(&self, time: f64) -> Option<Finding> {
-        let delays = |member: &MemberObservation| {
-            [member.speed.log_ms.unwrap_or(0) as f64 / 1e3, member.round_trip.unwrap_or_default().as_secs_f64()]
-        };
+    /// Returns the member that requests wait for: the leader, or, on the leader, the last member of the fastest quorum.
+    fn needed_member(&self) -> Option<&MemberObservation> {
         let Observation { members, own_id, leader, .. } = self.now;
         let voters = members.iter().filter(|member| !member.is_learner);
         let mut others = Vec::from_iter(voters.clone().filter(|member| member.id != *own_id && member.is_connected));
-        others.sort_by(|a, b| delays(a).iter().sum::<f64>().total_cmp(&delays(b).iter().sum()));
-        // A follower waits for the leader, and the leader for the last member of the fastest quorum.
+        let delay = |member: &MemberObservation| sync_seconds(member) + round_trip_seconds(member);
+        others.sort_by(|a, b| delay(a).total_cmp(&delay(b)));
         let last_of_quorum = (voters.count() / 2).checked_sub(1).and_then(|position| others.get(position));
-        let needed = others.iter().find(|member| member.id == *leader).or(last_of_quorum)?;
-        let ([sync, round_trip], name) = (delays(needed), &needed.name);
+        others.iter().find(|member| member.id == *leader).or(last_of_quorum).copied()
+    }
+
+    /// `time` is how long requests wait for other members.
+    fn other_members(&self, time: f64) -> Option<Finding> {
+        let needed = self.needed_member()?;
+        let name = &needed.name;
+        let sync = sync_seconds(needed);
+        let round_trip = round_trip_seconds(needed);
         if sync > round_trip {
             // Only that member knows whether its disk is slow, or whether it gets no CPU time.
-            let is_disk_slow = sync > time / 4.0 && needed.problems.iter().any(|id| id == DISK_SLOW.id);
+            let is_disk_slow = sync > time / 4.0 && needed.reports(&DISK_SLOW);
             let text = format!("{} waits for {name}, where a sync of the log takes {}", self.name(), millis(sync));
             return is_disk_slow.then(|| Finding::new(Cause::Member, text, format!("Check the disk of {name}.")));
         }
@@ -354,6 +476,14 @@ impl Period<'_> {
         let advice = "Find out what keeps the cores of its machine busy, or give it more cores.";
         (self.cpu.for_core > MISSING).then(|| Finding::new(Cause::Cores, text, advice))
     }
+}
+
+fn sync_seconds(member: &MemberObservation) -> f64 {
+    member.speed.log_ms.unwrap_or(0) as f64 / 1e3
+}
+
+fn round_trip_seconds(member: &MemberObservation) -> f64 {
+    member.round_trip.unwrap_or_default().as_secs_f64()
 }
 
 fn blame(cause: Cause, owner: &Greedy) -> Finding {

@@ -167,7 +167,8 @@ fn only_the_last_syncs_decide_whether_the_disk_is_slow() {
     let mut sync = |run: &mut Run, seconds, count, time| {
         let mut problems = Vec::new();
         for _ in 0..seconds {
-            now.log_syncs = (now.log_syncs.0 + count, now.log_syncs.1 + time * count as u32);
+            now.log_syncs.count += count;
+            now.log_syncs.total_time += time * count as u32;
             problems = run.observe(1, &now);
         }
         ids(&problems).iter().map(|id| id.to_string()).collect::<Vec<_>>()
@@ -316,7 +317,8 @@ fn other_problems() {
         now.paused_actors.extend(is_paused.then(|| "apply".to_owned()));
         for second in 0..9 {
             now.uptime = Duration::from_secs(second);
-            now.log_syncs = (second, Duration::from_millis(if has_slow_syncs { 400 * second } else { 0 }));
+            now.log_syncs.count = second;
+            now.log_syncs.total_time = Duration::from_millis(if has_slow_syncs { 400 * second } else { 0 });
             let time = second as f64;
             now.counters.writes = Requests { count: 2.0 * time, time, stages: [0.0, 0.0, time, 0.0, 0.0, 0.0] };
             now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled: throttled * time, for_core: 0.0 });
@@ -403,9 +405,12 @@ fn different_revisions_are_reported_until_they_are_known_to_be_equal() {
 #[test]
 fn a_member_that_is_not_at_its_peer_url() {
     use actd_replica::peer::AddressFault::{NoAnswer, OtherProcess};
-    let at_url = |fault| Some((fault, "http://b:2380".to_owned()));
-    check(&["url_unreachable"], |now| now.members[1].address_fault = at_url(NoAnswer));
-    let text = check(&["wrong_address"], |now| now.members[1].address_fault = at_url(OtherProcess));
+    let at_url = |now: &mut Observation, fault| {
+        now.members[1].peer_urls = vec!["http://b:2380".to_owned()];
+        now.members[1].address_fault = Some(fault);
+    };
+    check(&["url_unreachable"], |now| at_url(now, NoAnswer));
+    let text = check(&["wrong_address"], |now| at_url(now, OtherProcess));
     assert_eq!(text, "Another process answers at the peer URL of a member: b is not at http://b:2380");
 }
 

@@ -17,7 +17,7 @@ use super::{
         NO_TLS, NOT_REACHED_FROM_HERE, OLD_VERSION, TLS_FLAGS_WRONG,
     },
     name_of,
-    visits::{Answer, NO_USER, Port, Visit},
+    visits::{Answer, ClusterIds, NO_USER, Port, Visit},
 };
 use crate::admin::is_same_endpoint;
 
@@ -26,13 +26,16 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// Keeps only the answers of the cluster that has answered first.
 pub(super) fn remove_other_clusters(visits: &mut Vec<Visit>, found: &mut Findings) {
-    let mut cluster = <[String; 2]>::default();
+    let mut cluster = ClusterIds::default();
     let mut strangers = Vec::new();
     for visit in visits.iter_mut() {
-        if visit.answer.as_ref().is_ok_and(|answer| !is_same_cluster(&mut cluster, answer.cluster())) {
+        let Ok(answered) = visit.answer.as_ref().map(Answer::cluster) else { continue };
+        if cluster.differs_from(&answered) {
             // A member may advertise `localhost`, which is another machine here.
             visit.answer = Err(format!("{}: {OTHER_CLUSTER}", visit.endpoint));
             strangers.extend(visit.is_listed.then(|| visit.endpoint.clone()));
+        } else {
+            cluster.complete_from(answered);
         }
     }
     visits.retain(|visit| !strangers.contains(&visit.endpoint));
@@ -156,13 +159,6 @@ pub(super) fn add_port_problems(endpoint: &str, port: &Port, uses_tls: bool, fou
     if versions.release() != versions.reported_release {
         found.add_own("all", &OLD_VERSION, &versions.reported_release);
     }
-}
-
-/// Compares the result of [`Answer::cluster`] with the values `known` from earlier answers, and fills in those that are unknown.
-fn is_same_cluster(known: &mut [String; 2], new: [String; 2]) -> bool {
-    let is_same = known.iter().zip(&new).all(|(known, new)| known.is_empty() || new.is_empty() || known == new);
-    known.iter_mut().zip(new).filter(|(known, _)| is_same && known.is_empty()).for_each(|(known, new)| *known = new);
-    is_same
 }
 
 /// Adds the members of one answer. Two endpoints can describe the same member differently, for example if the network

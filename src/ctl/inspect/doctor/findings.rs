@@ -30,16 +30,18 @@ pub(super) struct Finding {
 
 /// The problems that were found so far.
 #[derive(Default)]
-pub(super) struct Findings(pub Vec<Finding>);
+pub(super) struct Findings {
+    pub all: Vec<Finding>,
+}
 
 impl Findings {
     /// Adds a problem. If several members report it with the same words, it is shown once.
     pub(super) fn add(&mut self, member: &str, problem: Problem) {
-        match self.0.iter_mut().find(|known| known.problem.text == problem.text) {
+        match self.all.iter_mut().find(|known| known.problem.text == problem.text) {
             Some(known) => _ = known.members.insert(member.to_owned()),
             None => {
                 let members = BTreeSet::from([member.to_owned()]);
-                self.0.push(Finding { members, problem, affected: BTreeSet::new(), symptoms: Vec::new() });
+                self.all.push(Finding { members, problem, affected: BTreeSet::new(), symptoms: Vec::new() });
             }
         }
     }
@@ -49,20 +51,20 @@ impl Findings {
     }
 
     pub(super) fn has(&self, kinds: &[&ProblemKind]) -> bool {
-        self.0.iter().any(|finding| is_one_of(&finding.problem, kinds))
+        self.all.iter().any(|finding| is_one_of(&finding.problem, kinds))
     }
 
     pub(super) fn of_kinds(&mut self, kinds: &[&ProblemKind]) -> impl Iterator<Item = &mut Finding> {
-        self.0.iter_mut().filter(move |finding| is_one_of(&finding.problem, kinds))
+        self.all.iter_mut().filter(move |finding| is_one_of(&finding.problem, kinds))
     }
 
     pub(super) fn remove(&mut self, kinds: &[&ProblemKind]) {
-        self.0.retain(|finding| !is_one_of(&finding.problem, kinds));
+        self.all.retain(|finding| !is_one_of(&finding.problem, kinds));
     }
 
     /// Returns the problems as text, the worst first. A problem that usually comes with an earlier one gets one line below it.
     pub(super) fn text(&self) -> String {
-        let mut sorted: Vec<_> = self.0.iter().collect();
+        let mut sorted: Vec<_> = self.all.iter().collect();
         sorted.sort_by_key(|finding| finding.problem.rank());
         let mut blocks: Vec<(&Finding, String)> = Vec::new();
         for finding @ Finding { members, problem, symptoms, .. } in sorted {
@@ -86,7 +88,7 @@ impl Findings {
     }
 
     pub(super) fn exit_code(&self) -> u8 {
-        match self.0.iter().map(|finding| finding.problem.severity).min() {
+        match self.all.iter().map(|finding| finding.problem.severity).min() {
             Some(Severity::Critical) => CLIENTS_AFFECTED,
             Some(Severity::Warning) => WARNINGS,
             Some(Severity::Note) | None => 0,

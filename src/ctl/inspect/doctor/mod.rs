@@ -78,9 +78,9 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         keys_behind_problems(&prober, &endpoints, &found)
     );
     let keys_text = keys.text();
-    found.0.extend(keys.0);
+    found.all.extend(keys.all);
     if format == Format::Json {
-        let report = serde_json::json!({ "members": members, "problems": found.0, "incidents": story.ok() });
+        let report = serde_json::json!({ "members": members, "problems": found.all, "incidents": story.ok() });
         write(json_line(&report))?;
     } else {
         let answering = members.iter().filter(|member| member.answers).count();
@@ -89,7 +89,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
             (Err(error), Some(_)) => format!("Cannot tell the incidents: {error}\n"),
             (story, None) => story.as_ref().map(incidents::reminder).unwrap_or_default(),
         };
-        let summary = match (found.0.len(), members.len()) {
+        let summary = match (found.all.len(), members.len()) {
             (_, 0) => String::new(),
             (0, all) if past.is_empty() => format!("No problems found: {answering} of {all} members checked.\n"),
             (0, all) => format!("No problems now: {answering} of {all} members checked.\n"),
@@ -199,7 +199,7 @@ async fn keys_behind_problems(prober: &Prober, endpoints: &[String], found: &Fin
             || problem.text.contains("a prefix has reached")
     };
     let mut keys = Findings::default();
-    if found.0.iter().any(omits_keys) {
+    if found.all.iter().any(omits_keys) {
         let ask = |endpoint| tokio::time::timeout(2 * TIMEOUT, prober.keys_behind_problems(endpoint));
         let answers = join_all(endpoints.iter().map(|endpoint| ask(endpoint.as_str()))).await;
         for (endpoint, texts) in endpoints.iter().zip(answers) {

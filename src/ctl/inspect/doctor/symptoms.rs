@@ -27,7 +27,7 @@ pub(super) fn add(members: &[MemberStatus], found: &mut Findings) {
     explain_cut_off_members(members, found);
     add_failed_requests(members, found);
     add_unready_voters(members, found);
-    for Finding { problem, affected, .. } in &mut found.0 {
+    for Finding { problem, affected, .. } in &mut found.all {
         if !affected.is_empty() && problem.severity != Severity::Critical {
             problem.severity = Severity::Critical;
             problem.effect = effect_on(affected);
@@ -50,7 +50,7 @@ fn explain_cut_off_members(members: &[MemberStatus], found: &mut Findings) {
         link.affected.insert(name.to_owned());
         found.of_kinds(&CUT_OFF).for_each(|finding| _ = finding.members.remove(name));
     }
-    found.0.retain(|finding| !finding.members.is_empty());
+    found.all.retain(|finding| !finding.members.is_empty());
     if is_quorum(members, |member| member.answers && !is_cut_off(member)) {
         for finding in found.of_kinds(&CUT_OFF) {
             finding.affected = finding.members.clone();
@@ -74,7 +74,7 @@ fn cause_for<'a>(name: &str, found: &'a mut Findings) -> Option<&'a mut Finding>
         ];
         from_best_to_worst.iter().position(|fits| *fits)
     };
-    found.0.iter_mut().filter(|finding| rank(finding).is_some()).min_by_key(|finding| rank(finding))
+    found.all.iter_mut().filter(|finding| rank(finding).is_some()).min_by_key(|finding| rank(finding))
 }
 
 fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
@@ -94,7 +94,7 @@ fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
     let details = Vec::from_iter(unexplained.iter().map(|(_, failure)| failure.details()));
     let affected = BTreeSet::from_iter(unexplained.iter().map(|(name, _)| (*name).to_owned()));
     let problem = Problem { effect: effect_on(&affected), ..Problem::new(&REQUESTS_FAIL, since, &details.join("; ")) };
-    found.0.push(Finding { members: affected.clone(), problem, affected, symptoms: Vec::new() });
+    found.all.push(Finding { members: affected.clone(), problem, affected, symptoms: Vec::new() });
 }
 
 /// A voter is also not ready for a moment after its start, so this is critical only with a broken link, or on most voters.

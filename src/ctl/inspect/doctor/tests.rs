@@ -60,7 +60,7 @@ fn a_recovery_is_advised_only_if_no_quorum_works() {
         members[cut_off].problems = vec![Problem::new(&NO_QUORUM, String::new(), "")];
         let mut found = Findings::default();
         add_member_problems(&members, &mut found);
-        found.0.remove(0).problem.advice
+        found.all.remove(0).problem.advice
     });
     assert_eq!(advice, [CUT_OFF_ADVICE, NO_QUORUM.advice]);
 }
@@ -73,7 +73,7 @@ fn only_voters_count_for_the_size_of_the_cluster() {
         members.iter_mut().for_each(|member| member.answers = true);
         let mut found = Findings::default();
         add_member_problems(&members, &mut found);
-        assert_eq!(found.0.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(), expected);
+        assert_eq!(found.all.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(), expected);
     };
     check(1, &[]);
     check(2, &["two_voters"]);
@@ -87,7 +87,7 @@ fn what_a_client_port_shows() {
         let mut found = Findings::default();
         let port = Port { clock_ahead, versions: serde_json::from_str(versions).expect("versions") };
         add_port_problems(endpoint, &port, endpoint.starts_with("https"), &mut found);
-        assert_eq!(found.0.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(), expected);
+        assert_eq!(found.all.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(), expected);
     };
     let same = r#"{"etcdserver":"3.7.1"}"#;
     check("http://127.0.0.1:2379", Some(0.4), same, &[]);
@@ -110,7 +110,7 @@ fn members_that_run_etcd() {
     let errors = vec!["etcdserver: no leader".to_owned(), "memberID:1 alarm:NOSPACE ".to_owned()];
     add_etcd_problems("x", &StatusResponse { errors, ..Default::default() }, &mut found);
     assert_eq!(
-        found.0.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(),
+        found.all.iter().map(|finding| finding.problem.id.as_str()).collect::<Vec<_>>(),
         ["no_leader", "store_full"]
     );
 }
@@ -163,7 +163,7 @@ fn visit_with(members: &[MemberStatus], change: impl FnOnce(&mut [Visit])) -> Fi
 #[track_caller]
 fn only_finding(members: &[MemberStatus]) -> String {
     let found = visit_with(members, |_| ());
-    assert_eq!(found.0.len(), 1, "{}", found.text());
+    assert_eq!(found.all.len(), 1, "{}", found.text());
     found.text()
 }
 

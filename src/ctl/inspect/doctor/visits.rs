@@ -56,16 +56,39 @@ impl Answer {
         }
     }
 
-    /// Returns the id and the identity of the cluster. An empty text is unknown.
-    pub(super) fn cluster(&self) -> [String; 2] {
+    pub(super) fn cluster(&self) -> ClusterIds {
         match self {
-            Self::Cluster(members) => {
-                let own = members.iter().find(|member| member.is_self);
-                own.map(|own| [own.cluster_id.clone(), own.identity.clone()]).unwrap_or_default()
-            }
-            Self::Etcd(status) => {
-                [status.header.map(|header| hex(header.cluster_id)).unwrap_or_default(), String::new()]
-            }
+            Self::Cluster(members) => match members.iter().find(|member| member.is_self) {
+                Some(own) => ClusterIds { id: own.cluster_id.clone(), identity: own.identity.clone() },
+                None => ClusterIds::default(),
+            },
+            Self::Etcd(status) => ClusterIds {
+                id: status.header.map(|header| hex(header.cluster_id)).unwrap_or_default(),
+                identity: String::new(),
+            },
+        }
+    }
+}
+
+/// Tells clusters apart. An empty text is unknown.
+#[derive(Default)]
+pub(super) struct ClusterIds {
+    id: String,
+    identity: String,
+}
+
+impl ClusterIds {
+    pub(super) fn differs_from(&self, other: &Self) -> bool {
+        let differs = |own: &str, other: &str| !own.is_empty() && !other.is_empty() && own != other;
+        differs(&self.id, &other.id) || differs(&self.identity, &other.identity)
+    }
+
+    pub(super) fn complete_from(&mut self, other: Self) {
+        if self.id.is_empty() {
+            self.id = other.id;
+        }
+        if self.identity.is_empty() {
+            self.identity = other.identity;
         }
     }
 }

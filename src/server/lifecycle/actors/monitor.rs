@@ -16,7 +16,7 @@ use actd_control::{
         incidents,
         load::Sample,
         problems::{
-            MemberObservation, Observation,
+            LogSyncs, MemberObservation, Observation,
             leaks::Holdings,
             slowness::{Counters, Requests},
         },
@@ -319,6 +319,7 @@ fn observe(node: &Node) -> Observation {
         MemberObservation {
             id: member.id,
             client_urls: member.client_urls.clone(),
+            peer_urls: member.peer_urls.clone(),
             has_started: member.is_started(),
             name: match member.name.is_empty() {
                 true => format!("the new member at {}", member.peer_urls.join(" and ")),
@@ -333,10 +334,7 @@ fn observe(node: &Node) -> Observation {
             round_trip: latency.clock.map(|_| Duration::from_secs_f64(latency.last / 1e3)),
             speed: report.speed,
             matched: None,
-            address_fault: replica
-                .member_connections()
-                .address_fault(member.id)
-                .map(|fault| (fault, member.peer_urls.join(" and "))),
+            address_fault: replica.member_connections().address_fault(member.id),
             link: links.iter().find(|link| link.peer == hex(member.id)).cloned(),
             flags: report.flags,
             reaches: replica.reached_by(member.id),
@@ -382,7 +380,7 @@ fn observe(node: &Node) -> Observation {
             .chain(replica.accounts().prefixes.reached_limits(now, shows_keys))
             .collect(),
         exhausted_knobs: node.exhausted_knobs(),
-        log_syncs: (syncs.counts().total(), syncs.sum()),
+        log_syncs: LogSyncs { count: syncs.counts().total(), total_time: syncs.sum() },
         is_store_full: store.backlog() == Backlog::Full,
         applies_before_sync: actors.iter().any(|actor| actor.name == "wal" && actor.knob("unsynced_bytes").value() > 0),
         log_write_time: turn_time("wal"),

@@ -33,7 +33,8 @@ fn cause(stage: Stage, mut evidence: impl FnMut(&mut Observation)) -> String {
 }
 
 fn slow_syncs(now: &mut Observation) {
-    now.log_syncs = (now.log_syncs.0 + 4, now.log_syncs.1 + Duration::from_secs(1));
+    now.log_syncs.count += 4;
+    now.log_syncs.total_time += Duration::from_secs(1);
 }
 
 fn alice() -> Option<Greedy> {
@@ -101,7 +102,7 @@ fn the_slow_log_of_a_follower_explains_its_wait_for_commits_and_ends_without_ano
                 add(&mut now.counters.writes, &[(Stage::Wal, 0.49), (Stage::Replicate, 0.51)], 0.0);
                 slow_syncs(now);
             }
-            false => now.log_syncs.0 += 100,
+            false => now.log_syncs.count += 100,
         })
     };
     assert_eq!([4, 5].map(|seconds| found(seconds).map(|found| found.cause)), [Some(Cause::Log), None]);
