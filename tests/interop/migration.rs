@@ -333,6 +333,15 @@ fn doctor_logs_in_at_a_member_that_runs_etcd() {
     assert!(anonymous.contains("1 of 1 members checked") || anonymous.contains("without a login"), "{anonymous}");
 }
 
+/// etcd 3.4 has no `/readyz`, so `doctor` asks its `/health`.
+#[test]
+#[ignore = "needs etcd"]
+fn doctor_runs_the_health_check_of_a_member_that_runs_etcd() {
+    let servers = start_cluster(&common::tool("etcd"), 1);
+    let output = actdctl(&servers[0]).arg("doctor").output().expect("run the tool");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+}
+
 trait NormalExit {
     /// Returns whether the process has stopped normally: with exit code 0 or with the signal SIGTERM.
     fn has_stopped_normally(&self) -> bool;

@@ -1,6 +1,8 @@
 //! The other half of the exam: `doctor` must not raise a false alarm. `EXAM_HEALTHY_SECONDS=600` is the full form.
 
 use std::{
+    io::{self, Read},
+    net::{TcpListener, TcpStream},
     process::Command,
     time::{Duration, Instant},
 };
@@ -138,4 +140,33 @@ fn a_rolling_restart_is_never_critical() {
             assert!(code != Some(2) && !text.contains(super::faults::BROKEN_LINK), "{text}");
         }
     });
+}
+
+#[test]
+fn all_voters_are_checked_although_the_member_list_comes_late() {
+    let members = common::start_cluster(common::actd(), 3);
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = proxy.local_addr().unwrap().to_string();
+    let port = members[0].client_port;
+    std::thread::spawn(move || {
+        for client in proxy.incoming().flatten() {
+            std::thread::spawn(move || forward_unless_it_asks_for_actors(client, port));
+        }
+    });
+    let checks = r#"etcd_server_healthchecks_total{name="linearizable_read",status="success",type="readyz"}"#;
+    let before = members[2].metric(checks).unwrap_or(0.0);
+    let (_, text) = doctor(&endpoint);
+    assert!(members[2].metric(checks) > Some(before), "{text}");
+}
+
+fn forward_unless_it_asks_for_actors(mut client: TcpStream, port: u16) -> io::Result<u64> {
+    let mut first_bytes = [0; 11];
+    client.read_exact(&mut first_bytes)?;
+    if first_bytes == *b"GET /actors" {
+        return io::copy(&mut client, &mut io::sink());
+    }
+    let mut member = TcpStream::connect(("127.0.0.1", port))?;
+    let (mut responses, mut to_client) = (member.try_clone()?, client.try_clone()?);
+    std::thread::spawn(move || io::copy(&mut responses, &mut to_client));
+    io::copy(&mut first_bytes.chain(client), &mut member)
 }

@@ -244,3 +244,12 @@ fn the_exit_code_is_zero_only_if_all_voters_serve() {
     members[2].role = "standby".to_owned();
     assert!(!visit_with(&members, unready).has(&[&NOT_READY]));
 }
+
+#[test]
+fn a_voter_that_does_not_report_its_readiness_must_be_reached() {
+    let mut members = cluster();
+    // This is how release 0.1.0 answers.
+    members[2].links = Vec::new();
+    assert_eq!(visit_with(&members, |_| ()).exit_code(), 0);
+    assert_eq!(visit_with(&members, |visits| visits[2].answer = Err("no route".to_owned())).exit_code(), WARNINGS);
+}
