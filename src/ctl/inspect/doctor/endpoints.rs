@@ -97,22 +97,26 @@ fn problem_of_error(visit: &Visit, error: &str, members: &[MemberStatus]) -> Opt
         let is_checked = kind.id == LOGIN_NEEDED.id && member.is_some() && visit.readiness.is_ok();
         return (!is_checked).then_some(kind);
     }
-    // etcd tells the others nothing about its health.
-    let is_healthy = |member: &MemberStatus| {
-        let is_ready = member.not_ready_reason.is_none() || !member.is_voter();
-        let is_critical = member.problems.iter().any(|problem| problem.severity == Severity::Critical);
-        member.answers && !member.release.is_empty() && is_ready && !is_critical
-    };
     // Clients elsewhere would get the same error.
     let is_reached = visit.port.is_some() && !error.contains(OTHER_CLUSTER) || error.contains("tls: ");
     match member {
         _ if members.is_empty() => Some(&NO_ANSWER),
         Some(member) if !member.answers && error.contains(OTHER_CLUSTER) => Some(&DIFFERENT_CLUSTERS),
         Some(member) if !member.answers && !visit.is_listed => None,
-        Some(member) if is_healthy(member) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
-        None if members.iter().all(is_healthy) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
+        Some(member) if is_reported_healthy(member) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
+        None if members.iter().all(is_reported_healthy) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
         _ => Some(&ENDPOINT_AWAY),
     }
+}
+
+/// Returns whether a member has told another one that it serves. Silence is no evidence: etcd tells the others nothing about its
+/// health, and release 0.1.0 does not say whether it is ready. Neither reports links.
+fn is_reported_healthy(member: &MemberStatus) -> bool {
+    let reports_readiness = !member.links.is_empty();
+    let is_ready = reports_readiness && member.not_ready_reason.is_none();
+    let is_critical = member.problems.iter().any(|problem| problem.severity == Severity::Critical);
+    let runs_actd = member.answers && !member.release.is_empty();
+    runs_actd && !is_critical && (is_ready || !member.is_voter())
 }
 
 /// Returns the kind of problem if an error shows that a member runs: it waits, or the flags of this command do not fit it.

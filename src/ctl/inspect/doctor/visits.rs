@@ -103,21 +103,31 @@ impl Prober {
     /// Visits all endpoints at the same time. The listed ones come first in the result.
     pub(super) async fn visit_all(&self, is_whole_cluster: bool) -> Vec<Visit> {
         let listed = &self.target.endpoints;
-        let visit_others = async {
-            if !is_whole_cluster || listed.is_empty() {
-                return Vec::new();
-            }
+        let visit_listed = join_all(listed.iter().map(|endpoint| self.visit(endpoint, true)));
+        if !is_whole_cluster || listed.is_empty() {
+            return visit_listed.await;
+        }
+        let visit_unlisted = async {
             let first_list = select_ok(listed.iter().map(|endpoint| Box::pin(self.client_urls(endpoint)))).await;
-            let mut urls = first_list.map(|(urls, _)| urls).unwrap_or_default();
-            urls.retain(|url| !listed.iter().any(|known| admin::is_same_endpoint(url, known)));
-            urls.sort_unstable();
-            urls.dedup();
-            join_all(urls.iter().map(|url| self.visit(url, false))).await
+            let (urls, _) = first_list.ok()?;
+            Some(self.visit_unlisted(urls).await)
         };
-        let (mut visits, others) =
-            tokio::join!(join_all(listed.iter().map(|endpoint| self.visit(endpoint, true))), visit_others);
-        visits.extend(others);
+        let (mut visits, unlisted) = tokio::join!(visit_listed, visit_unlisted);
+        let unlisted = match unlisted {
+            Some(unlisted) => unlisted,
+            // No list has arrived in time, but the answers to the visits may name the members, too.
+            None => self.visit_unlisted(named_client_urls(&visits)).await,
+        };
+        visits.extend(unlisted);
         visits
+    }
+
+    /// Visits those of `urls` that are not in `--endpoints`.
+    async fn visit_unlisted(&self, mut urls: Vec<String>) -> Vec<Visit> {
+        urls.retain(|url| !self.target.endpoints.iter().any(|listed| admin::is_same_endpoint(url, listed)));
+        urls.sort_unstable();
+        urls.dedup();
+        join_all(urls.iter().map(|url| self.visit(url, false))).await
     }
 
     /// Returns the client URLs of all members. Unlike `/cluster`, this does not wait for other members.
@@ -205,6 +215,15 @@ impl Prober {
         let body = get(Some(TIMEOUT), &target, Some(&client), "/causes").await.ok()?;
         admin::parse_answer(&self.call, &body).ok()
     }
+}
+
+/// Returns the client URLs in the first answer that lists the members.
+fn named_client_urls(visits: &[Visit]) -> Vec<String> {
+    let members = visits.iter().find_map(|visit| match &visit.answer {
+        Ok(Answer::Cluster(members)) => Some(members),
+        _ => None,
+    });
+    members.into_iter().flatten().flat_map(|member| member.client_urls.clone()).collect()
 }
 
 const HTTP_DATE: &[time::format_description::BorrowedFormatItem<'_>] = time::macros::format_description!(
