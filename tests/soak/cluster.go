@@ -2,6 +2,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -29,19 +30,27 @@ const (
 	password  = "soak-test"
 	backupURL = "s3://bucket/soak"
 	minio     = "10.77.0.1:9000"
-	// Partitions and short outages take less time than this.
-	replaceAfter = 20 * time.Second
 )
 
+// replaceAfter is longer than the partitions and the short outages. In the upgrade test, no voter is replaced.
+func replaceAfter() time.Duration {
+	if *older != "" {
+		return time.Hour
+	}
+	return 20 * time.Second
+}
+
 type member struct {
-	name, ip  string
+	name, ip string
+	// The directory with actd and actdctl.
+	programs  string
 	process   *exec.Cmd
 	ended     chan struct{}
 	shouldRun atomic.Bool
 }
 
 type cluster struct {
-	// The first member is never killed, restarted or replaced.
+	// The first member is never killed, restarted or replaced, except in the upgrade test.
 	members      []*member
 	authority    *x509.Certificate
 	authorityKey *ecdsa.PrivateKey
@@ -77,7 +86,7 @@ func startCluster() *cluster {
 	c := &cluster{}
 	c.authority, c.authorityKey = writeCertificate("ca", nil, nil, nil)
 	for n := 1; n <= 4; n++ {
-		m := &member{name: fmt.Sprint("m", n), ip: fmt.Sprint("10.77.0.1", n)}
+		m := &member{name: fmt.Sprint("m", n), ip: fmt.Sprint("10.77.0.1", n), programs: cmp.Or(*older, *programs)}
 		shell(`m=%s; ip netns add $m; ip link add to-$m type veth peer name eth0 netns $m; ip link set to-$m master bridge0 up
 			ip -n $m address add %s/24 dev eth0; ip -n $m link set eth0 up; ip -n $m link set lo up
 			truncate -s 3G $m.disk; mkfs.ext4 -q $m.disk; mkdir $m; mount -o loop $m.disk $m`, m.name, m.ip)
@@ -172,12 +181,12 @@ func (c *cluster) start(m *member) {
 
 func (m *member) startWith(flags ...string) {
 	args := []string{
-		"--net=/run/netns/" + m.name, *programs + "/actd", "--name=" + m.name, "--data-dir=" + m.name + "/data", "--initial-cluster-state=auto",
+		"--net=/run/netns/" + m.name, m.programs + "/actd", "--name=" + m.name, "--data-dir=" + m.name + "/data", "--initial-cluster-state=auto",
 		"--listen-client-urls=" + m.endpoint(), "--advertise-client-urls=" + m.endpoint(), "--listen-metrics-urls=http://" + m.ip + ":2381",
 		"--listen-peer-urls=" + m.peerURL(), "--initial-advertise-peer-urls=" + m.peerURL(),
 		"--cert-file=" + m.name + ".crt", "--key-file=" + m.name + ".key", "--auth-root-password-file=password",
 		"--peer-cert-file=" + m.name + ".crt", "--peer-key-file=" + m.name + ".key", "--peer-trusted-ca-file=ca.crt", "--peer-client-cert-auth",
-		"--backup-url=" + backupURL, "--backup-keep=every 1s for 5m, every 2m for 10m", "--replace-after=" + replaceAfter.String(),
+		"--backup-url=" + backupURL, "--backup-keep=every 1s for 5m, every 2m for 10m", "--replace-after=" + replaceAfter().String(),
 		// These make rare things frequent.
 		"--auto-compaction-retention=30s", "--snapshot-count=2000", "--snapshot-catchup-entries=500", "--max-wals=2",
 	}
@@ -242,9 +251,9 @@ func (c *cluster) connect(user string, members ...*member) (client *etcd.Client)
 	return client
 }
 
-// actdctl runs a command as root, with the member that always runs.
+// actdctl runs a command as root, with the first member and the tool of its release.
 func (c *cluster) actdctl(args ...string) string {
-	return run(*programs+"/actdctl", append([]string{"--endpoints=" + c.members[0].endpoint(), "--cacert=ca.crt", "--user=root:" + password}, args...)...)
+	return run(c.members[0].programs+"/actdctl", append([]string{"--endpoints=" + c.members[0].endpoint(), "--cacert=ca.crt", "--user=root:" + password}, args...)...)
 }
 
 // roles returns the ids of the voters by their names, and the leader.

@@ -34,7 +34,7 @@ func (f *faults) until(end time.Time) {
 		{"rolling restarts", f.restartAll}, {"members that lost their disk", f.loseDisk}, {"voters that a standby replaced", f.stayAway},
 		{"renewals of all certificates", f.renewCertificates}, {"restores beside the cluster", f.restore},
 		{"moves of the leadership", f.moveLeader}, {"defragmentations and downloads", f.maintain},
-		{"frozen disks", f.freezeDisk}, {"slow disks", f.slowDisk},
+		{"frozen disks", f.freezeDisk}, {"slow disks", f.slowDisk}, {"broken links", f.breakLink},
 	}
 	for {
 		f.random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
@@ -70,13 +70,30 @@ func (f *faults) partition() {
 		if other == victim || isPartial && f.random.Intn(2) == 0 {
 			continue
 		}
-		for _, pair := range [][2]*member{{victim, other}, {other, victim}} {
-			// Nobody has this hardware address.
-			shell("ip -n %s neighbour replace %s lladdr 02:00:00:00:00:00 nud permanent dev eth0", pair[0].name, pair[1].ip)
-			defer shell("ip -n %s neighbour delete %s dev eth0", pair[0].name, pair[1].ip)
-		}
+		defer cutLink(victim, other)()
 	}
 	f.last()
+}
+
+// cutLink drops the packets between two members, until the result is called.
+func cutLink(a, b *member) (repair func()) {
+	// Nobody has this hardware address.
+	const drop = "ip -n %s neighbour replace %s lladdr 02:00:00:00:00:00 nud permanent dev eth0"
+	shell(drop, a.name, b.ip)
+	shell(drop, b.name, a.ip)
+	return func() {
+		shell("ip -n %s neighbour delete %s dev eth0", a.name, b.ip)
+		shell("ip -n %s neighbour delete %s dev eth0", b.name, a.ip)
+	}
+}
+
+// breakLink cuts the link between the leader and a voter, for so long that the leader may hand over.
+func (f *faults) breakLink() {
+	voters, _ := f.otherVoters()
+	_, leader := f.waitUntilWhole()
+	followers := slices.DeleteFunc(voters, func(m *member) bool { return m == leader })
+	defer cutLink(leader, followers[f.random.Intn(len(followers))])()
+	time.Sleep(15 * time.Second)
 }
 
 func (f *faults) kill() {
@@ -164,11 +181,18 @@ func (f *faults) stayAway() {
 
 // moveLeader lets the member that never fails lead, or takes the leadership from it.
 func (f *faults) moveLeader() {
-	voters, ids := f.otherVoters()
-	_, leader := f.waitUntilWhole()
-	next := f.members[0]
+	voters, _ := f.otherVoters()
+	if _, leader := f.waitUntilWhole(); leader == f.members[0] {
+		f.makeLeader(voters[0])
+	} else {
+		f.makeLeader(f.members[0])
+	}
+}
+
+func (f *faults) makeLeader(next *member) {
+	ids, leader := f.waitUntilWhole()
 	if leader == next {
-		next = voters[0]
+		return
 	}
 	client := f.connect("root", leader)
 	defer client.Close()
@@ -188,7 +212,8 @@ func (f *faults) maintain() {
 // restore starts a server on the newest second of the backup, and compares all its keys with those of the cluster.
 func (f *faults) restore() {
 	const peer, endpoint = "http://127.0.0.1:2380", "http://127.0.0.1:2379"
-	printed := run(*programs+"/actdctl", "restore", "--from="+backupURL, "--initial-cluster=restored="+peer)
+	programs := f.members[0].programs
+	printed := run(programs+"/actdctl", "restore", "--from="+backupURL, "--initial-cluster=restored="+peer)
 	revision, err := strconv.ParseInt(regexp.MustCompile(`revision (\d+)`).FindStringSubmatch(printed)[1], 10, 64)
 	must(err)
 	list := func(client *etcd.Client) (response *etcd.GetResponse) {
@@ -199,7 +224,7 @@ func (f *faults) restore() {
 		return response
 	}
 	expected := list(f.root)
-	server := startLogged("restored.log", exec.Command(*programs+"/actd", "--name=restored", "--initial-advertise-peer-urls="+peer, "--listen-peer-urls="+peer))
+	server := startLogged("restored.log", exec.Command(programs+"/actd", "--name=restored", "--initial-advertise-peer-urls="+peer, "--listen-peer-urls="+peer))
 	var client *etcd.Client
 	eventually("the restored server", func(context.Context) error {
 		client, err = etcd.New(etcd.Config{Endpoints: []string{endpoint}, Username: "app", Password: password, DialTimeout: 2 * time.Second, Logger: zap.NewNop()})

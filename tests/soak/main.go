@@ -17,6 +17,7 @@ import (
 var (
 	duration = flag.Duration("duration", time.Minute, "time in which faults begin")
 	programs = flag.String("programs", "", "directory with actd and actdctl")
+	older    = flag.String("older", "", "directory with the programs of an older release; selects the upgrade test")
 	dir      = flag.String("dir", "", "empty directory for disks, logs and results")
 	seed     = flag.Int64("seed", 1, "decides the order of the faults")
 )
@@ -90,10 +91,16 @@ func main() {
 	log.Printf("seed %d, %s", *seed, run(*programs+"/actd", "--version"))
 	cluster := startCluster()
 	startClients(cluster)
-	history, measures := startHistory(cluster), startMeasures(cluster)
+	history := startHistory(cluster)
 	faults := &faults{cluster, rand.New(rand.NewSource(*seed))}
-	faults.until(time.Now().Add(*duration))
-	samples := measures.stop()
+	var samples []sample
+	if *older != "" {
+		faults.upgradeAndGoBack()
+	} else {
+		measures := startMeasures(cluster)
+		faults.until(time.Now().Add(*duration))
+		samples = measures.stop()
+	}
 	history.finishAfter(faults.cutAllPower)
 	cluster.compareHashes()
 	cluster.countEvents()
@@ -106,6 +113,8 @@ func main() {
 			fail("no %s", what)
 		}
 	}
-	judgeMeasures(samples)
+	if *older == "" {
+		judgeMeasures(samples)
+	}
 	fmt.Println("passed")
 }

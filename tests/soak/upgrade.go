@@ -1,0 +1,193 @@
+// The upgrade test: moves a cluster from an older release to this one and back, while the clients of the soak test run.
+package main
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"math/rand"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+)
+
+const (
+	// Each round deletes so many keys at once.
+	bulkKeys = 20_000
+	// More entries than a leader keeps for a follower, with the flags in `startWith`.
+	entriesForSnapshot = 5_000
+)
+
+// upgradeAndGoBack begins with a cluster of the older release, and ends with one of this release.
+func (f *faults) upgradeAndGoBack() {
+	f.actdctl("limit", "gate", "proposals", "slots=555")
+	m1, m2, m3 := f.members[0], f.members[1], f.members[2]
+
+	f.step("upgrade one voter", func() { f.restartWith(*programs, syscall.SIGTERM, m2) })
+	f.workBesideOtherRelease(m2, m3)
+	f.workBesideOtherRelease(m1, m2)
+	f.step("upgrade the others", func() { f.restartWith(*programs, syscall.SIGTERM, m3, f.members[3], m1) })
+	f.step("restore with this release", f.restore)
+
+	f.step("go back, each member after a crash", func() { f.restartWith(*older, syscall.SIGKILL, f.members...) })
+	f.step("restore with the older release", f.restore)
+
+	f.step("upgrade again, each member after a crash", func() { f.restartWith(*programs, syscall.SIGKILL, f.members...) })
+	f.step("finish the upgrade", func() { f.actdctl("cluster", "finish") })
+	f.step("go back although it is finished", func() { f.restartWith(*older, syscall.SIGTERM, f.members...) })
+	f.step("upgrade for the third time", func() { f.restartWith(*programs, syscall.SIGTERM, f.members...) })
+	f.step("restore what both releases have written", f.restore)
+}
+
+// step checks after its work that the cluster is whole, and has kept its data and its limits.
+func (f *faults) step(name string, work func()) {
+	log.Print(name)
+	work()
+	f.waitUntilWhole()
+	f.compareHashes()
+	if limits := f.actdctl("limit"); !strings.Contains(limits, " 555 ") {
+		fail("the limit of the gate is lost: %s", limits)
+	}
+	// Members compare their revisions all the time, also the standby.
+	if lines := shell("grep -h different_revisions m?.log || :"); lines != "" {
+		fail("%s", lines)
+	}
+}
+
+func (f *faults) restartWith(programs string, signal syscall.Signal, members ...*member) {
+	for _, m := range members {
+		m.stop(signal)
+		m.programs = programs
+		f.start(m)
+		f.waitUntilWhole()
+		count("changes of a member's release", 1)
+		// Each mix of releases serves the clients, and writes the backup, for a moment.
+		time.Sleep(2 * time.Second)
+	}
+}
+
+// workBesideOtherRelease lets `leader` lead a cluster in which `follower` runs the other release.
+func (f *faults) workBesideOtherRelease(leader, follower *member) {
+	release := "this release"
+	if leader.programs == *older {
+		release = "the older release"
+	}
+	step := func(name string, work func()) {
+		f.makeLeader(leader)
+		f.step(release+" leads: "+name, work)
+	}
+	step("a snapshot", func() { f.needSnapshot(follower) })
+	step("the follower's disk hangs", func() { f.freezeDiskFor(follower, 5*time.Second) })
+	step("the leader's disk hangs", func() { f.freezeDiskFor(leader, 5*time.Second) })
+	for _, through := range []*member{leader, follower} {
+		step("writes that the releases admit differently, through "+through.name, func() { f.sendDifficultWrites(through) })
+	}
+}
+
+func (f *faults) needSnapshot(follower *member) {
+	received := func() string { return shell("grep -c 'received a database snapshot' %s.log || :", follower.name) }
+	before := received()
+	follower.stop(syscall.SIGTERM)
+	inParallel(entriesForSnapshot, func(n int) {
+		eventually("a write", func(ctx context.Context) error {
+			_, err := f.root.Put(ctx, fmt.Sprint("/missed/", n%100), "")
+			return err
+		})
+	})
+	f.start(follower)
+	f.waitUntilWhole()
+	if received() == before {
+		fail("%s has caught up without a snapshot", follower.name)
+	}
+	count("snapshots from one release to the other", 1)
+}
+
+func (f *faults) freezeDiskFor(m *member, length time.Duration) {
+	shell("m=%s; fsfreeze --freeze $m; sleep %.0f; fsfreeze --unfreeze $m", m.name, length.Seconds())
+}
+
+// sendDifficultWrites sends requests that one release may refuse or shorten. All members must still apply the same changes.
+func (f *faults) sendDifficultWrites(through *member) {
+	client := f.connect("app", through)
+	defer client.Close()
+	f.copyValuesBeyondBudget(client)
+	createBulkKeys(client)
+	abandonTransactions(client)
+	eventually("a large deletion", func(ctx context.Context) error {
+		deleted, err := client.Delete(ctx, "/bulk/", etcd.WithPrefix())
+		if err == nil {
+			count("keys in large deletions", int(deleted.Deleted))
+		}
+		return err
+	})
+}
+
+func (f *faults) copyValuesBeyondBudget(client *etcd.Client) {
+	prefix := fmt.Sprintf("/budget/%d/", f.random.Int())
+	f.actdctl("limit", "prefix", prefix, "bytes=1MiB")
+	eventually("a value to copy", func(ctx context.Context) error {
+		_, err := client.Put(ctx, prefix+"key", strings.Repeat("v", 100_000))
+		return err
+	})
+	inParallel(100, func(int) {
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		defer cancel()
+		if _, err := client.Put(ctx, prefix+"key", "", etcd.WithIgnoreValue()); err == nil {
+			count("puts with ignore_value that succeeded", 1)
+		} else {
+			count("puts with ignore_value that failed", 1)
+		}
+	})
+}
+
+func createBulkKeys(client *etcd.Client) {
+	const keysInRequest = 100
+	inParallel(bulkKeys/keysInRequest, func(request int) {
+		var puts []etcd.Op
+		for n := range keysInRequest {
+			puts = append(puts, etcd.OpPut(fmt.Sprint("/bulk/", request, "/", n), "value"))
+		}
+		eventually("keys to delete", func(ctx context.Context) error {
+			_, err := client.Txn(ctx).Then(puts...).Commit()
+			return err
+		})
+	})
+}
+
+// abandonTransactions sends transactions with a long list and a put, whose clients give up at random moments.
+func abandonTransactions(client *etcd.Client) {
+	inParallel(100, func(n int) {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Duration(1+rand.Intn(300))*time.Millisecond)
+		defer cancel()
+		list, put := etcd.OpGet("/bulk/", etcd.WithPrefix()), etcd.OpPut(fmt.Sprint("/bulk/abandoned/", n), "")
+		if _, err := client.Txn(ctx).Then(list, put).Commit(); err != nil {
+			count("transactions whose client gave up", 1)
+		}
+	})
+	eventually("the result of these transactions", func(ctx context.Context) error {
+		written, err := client.Get(ctx, "/bulk/abandoned/", etcd.WithPrefix(), etcd.WithCountOnly())
+		if err == nil {
+			count("of the transactions with long lists, those that were applied", int(written.Count))
+		}
+		return err
+	})
+}
+
+// inParallel calls work with the numbers below `calls`, 20 at a time.
+func inParallel(calls int, work func(n int)) {
+	const workers = 20
+	var running sync.WaitGroup
+	for worker := range workers {
+		running.Add(1)
+		go func() {
+			defer running.Done()
+			for n := worker; n < calls; n += workers {
+				work(n)
+			}
+		}()
+	}
+	running.Wait()
+}
