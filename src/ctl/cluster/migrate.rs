@@ -41,7 +41,7 @@ static MIGRATE: Command = Command::new(
 
 static FINISH: Command = Command::new(
     "finish",
-    "Lets the cluster use the newest features. You cannot go back to an older release after this",
+    "Lets the cluster use the newest features. You cannot go back to an older etcd after this",
 )
 .remote(|| Task::new(finish));
 
