@@ -201,6 +201,20 @@ mod tests {
         assert_eq!(clock.seconds_ahead(read_at + secs(7), secs(4607)), -3600.0);
     }
 
+    /// The fixture has each field that the report has gained since release 0.1.0.
+    #[test]
+    fn the_report_of_release_0_2_0_is_read_without_a_loss() {
+        let fixture = include_str!("../../../tests/data/formats/0.2.0/report.json").trim_end();
+        let mut headers = HeaderMap::new();
+        headers.insert(wire::PROTOCOL_HEADER, 1.into());
+        headers.insert(REPORT_HEADER, fixture.parse().unwrap());
+        let read = serde_json::to_value(report_in(&headers)).unwrap();
+        let written: serde_json::Map<_, _> = serde_json::from_str(fixture).unwrap();
+        for (field, value) in written {
+            assert_eq!(read[&field], value, "{field}");
+        }
+    }
+
     #[test]
     fn rfc_3339_times_are_parsed() {
         for (text, seconds) in [
