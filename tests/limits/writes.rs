@@ -1,7 +1,7 @@
 //! Tests that small writes are admitted by what they cause: the values that they store again, and their responses.
 
 use actd_client::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest,
     compare::{CompareResult, TargetUnion},
     range_request::SortOrder,
 };
@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::support::{STARTED_TRANSACTIONS, get_json, run_successfully, start, wait_for_proposals};
+use crate::support::{OTHER_ADDRESS, STARTED_TRANSACTIONS, get_json, run_successfully, start, wait_for_proposals};
 
 const MIB: usize = 1 << 20;
 
@@ -196,5 +196,32 @@ fn a_branch_that_will_not_run_makes_no_transaction_wait() {
         wait_for_proposals(&server, "slots_used", 10).await;
         run_successfully(&server, "limit actor apply state=running");
         assert_eq!(calls.join_all().await, [true; 10]);
+    });
+}
+
+#[test]
+fn a_new_budget_also_applies_to_long_writes_that_already_wait() {
+    let server = start(&["--election-timeout=20000"]);
+    run_successfully(&server, "limit gate long_writes bytes=1MiB");
+    block_on(async {
+        let mut client = Client::connect_from(&server, OTHER_ADDRESS).await;
+        for n in 0..3 {
+            let puts = Vec::from_iter((0..100).map(|key| put(format!("/p/{n}/{key}"), "").op()));
+            client.txn(unconditional_txn(puts)).await.expect("the puts succeed");
+        }
+        // One of these fills the gate.
+        let exists = compare("/p/", CompareResult::Greater, TargetUnion::Version(0));
+        let all_exist = Compare { range_end: "/p0".into(), ..exists };
+        let transaction = TxnRequest { compare: vec![all_exist; 120], ..unconditional_txn([put("a", "").op()]) };
+        run_successfully(&server, "limit actor apply state=paused");
+        let mut calls = JoinSet::new();
+        for (mut client, transaction) in vec![(client, transaction); 100] {
+            calls.spawn(async move { client.txn(transaction).await.is_ok() });
+        }
+        eventually_async(async || get_json(&server, "/gates/long_writes")["waiting"] == 99).await;
+        run_successfully(&server, &format!("limit owner {OTHER_ADDRESS} requests_per_second=1 --member=m0"));
+        run_successfully(&server, "limit actor apply state=running");
+        let served = calls.join_all().await.into_iter().filter(|is_served| *is_served).count();
+        assert!((1..50).contains(&served), "{served} of 100 were served");
     });
 }

@@ -297,7 +297,10 @@ pub fn greedy_writer(reports: &[Report], voters: usize) -> Option<Greedy> {
     let percent = 100.0 * owner.per_second.apply_seconds.min(1.0);
     let text = format!("the writes of {} take {percent:.0} % of the applier's time", owner.name);
     // A client whose requests time out sends many more than are applied.
-    Some(greedy(reports, owner, text, &quarter_of_requests(owner.per_second.applied_writes)))
+    let applied_writes = owner.per_second.applied_writes;
+    let found = greedy(reports, owner, text, &quarter_of_requests(applied_writes));
+    // The lowest budget is one request a second. It is no advice if it does not even halve the load.
+    Some(if applied_writes < 2.0 { Greedy { budget: None, ..found } } else { found })
 }
 
 /// Returns the owner for which this member reads and sends most of the data.
@@ -451,10 +454,8 @@ mod tests {
         b.usage.add_write(100, Duration::from_secs(5));
         let reports_under_load = owners.reports(start + Duration::from_secs(10));
         let Greedy { text, budget, .. } = greedy_writer(&reports_under_load, 1).unwrap();
-        assert_eq!(
-            (&*text, &*budget.unwrap()),
-            ("the writes of b take 50 % of the applier's time", "owner b requests_per_second=1")
-        );
+        assert_eq!(text, "the writes of b take 50 % of the applier's time");
+        assert_eq!(budget, None, "no budget is as low as one write in ten seconds");
         // Owner `a` reads many rows but receives no bytes. It is still named.
         assert!(greedy_reader(&reports_under_load).unwrap().text.starts_with("a reads 500000 keys"));
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];

@@ -39,11 +39,9 @@ static MIGRATE: Command = Command::new(
 .runs_program()
 .remote(|| Task::new(migrate));
 
-static FINISH: Command = Command::new(
-    "finish",
-    "Lets the cluster use the newest features. You cannot go back to an older etcd after this",
-)
-.remote(|| Task::new(finish));
+static FINISH: Command =
+    Command::new("finish", "Lets the cluster use the newest features. You cannot go back to an older etcd after this")
+        .remote(|| Task::new(finish));
 
 /// Pause before a failed step is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);

@@ -156,6 +156,7 @@ impl Replica {
         admission: &mut Admission,
     ) -> Result<Permit, Error> {
         let stored_bytes = entry_bytes + cost.copied_bytes as usize;
+        let had_budget = caller.limited_owner().is_some_and(|owner| !owner.limits.is_unlimited());
         if let Some(delay) = self.take_budget(caller, stored_bytes)? {
             delay.await;
         }
@@ -179,6 +180,11 @@ impl Replica {
         let likely = predicted.map_or(cost, |branch| branch.cost);
         if let Some(bytes) = long_write_bytes(&likely) {
             admission.permits.push(enter(&self.limits.long_writes.gate, bytes).await?);
+            // This queue can take seconds, so a budget that an operator has set meanwhile must refuse its part, too. The delay
+            // is skipped, because the write would hold its permit meanwhile.
+            if !had_budget {
+                self.take_budget(caller, stored_bytes)?;
+            }
             admission.timer = Some(self.limits.long_writes.begin(deadline)?);
         }
         // A long response has its memory from another gate.

@@ -50,11 +50,15 @@ pub(super) struct Times(Arc<Mutex<Vec<Option<Ended>>>>);
 
 impl Times {
     pub(super) fn p99_of_next(&self, count: usize) -> f64 {
+        self.percentile_of_next(99, count)
+    }
+
+    pub(super) fn percentile_of_next(&self, percent: usize, count: usize) -> f64 {
         let first = self.0.lock().unwrap().len();
         let ended = || self.0.lock().unwrap().get(first..first + count)?.iter().copied().collect::<Option<Vec<_>>>();
         let mut times = Vec::from_iter(common::eventually("requests", ended).iter().map(|request| request.seconds));
         times.sort_by(f64::total_cmp);
-        times[(times.len() * 99).div_ceil(100) - 1]
+        times[(times.len() * percent).div_ceil(100) - 1]
     }
 
     /// Returns whether a request has failed 15 s ago, and a fifth of them in each five seconds since.

@@ -38,6 +38,8 @@ const QUICK_FAULTS: [Fault; 7] = {
 };
 /// After this time, requests that time out have failed for 15 s, and a leader with a broken link has handed over.
 const LASTING_TIME: Duration = Duration::from_secs(28);
+/// A member looks back for 10 s, and a problem ends 2 s after it was last seen. The rest is for the requests in progress.
+const RECOVERY_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 enum Failure {
@@ -266,7 +268,11 @@ impl Draw {
             return Ok(result);
         }
         match fault {
-            Fault::WrongMtu | Fault::ManyTransactions => self.check_while_it_lasts(began, "")?,
+            Fault::WrongMtu => self.check_while_it_lasts(began, "")?,
+            Fault::ManyTransactions => {
+                self.check_while_it_lasts(began, "")?;
+                self.check_that_failures_leave_readiness_alone()?;
+            }
             Fault::Firewall | Fault::CutLink => self.check_while_it_lasts(began, "warning: ")?,
             Fault::NoCompaction if !output.contains("--auto-compaction-retention") => {
                 return Err(Failure::Wrong(output));
@@ -274,7 +280,7 @@ impl Draw {
             _ => {}
         }
         match output.split_once("Try: `actdctl ").and_then(|(_, rest)| rest.split('`').next()) {
-            Some(command) => result += &self.try_command(command)?,
+            Some(command) => result += &self.try_command(fault, command)?,
             None if [Fault::GreedyWriter, Fault::GreedyLister, Fault::ManyTransactions].contains(&fault) => {
                 return Err(Failure::Wrong(output));
             }
@@ -326,16 +332,38 @@ impl Draw {
         }
     }
 
-    /// The command must make the requests of the other clients faster by a third.
-    fn try_command(&self, command: &str) -> Result<String, Failure> {
+    fn check_that_failures_leave_readiness_alone(&self) -> Result<(), Failure> {
+        match common::http_get(self.members[self.position].client_port, "/readyz") {
+            Some(page) if page == "ok\n" => Ok(()),
+            page => Err(Failure::Wrong(format!("/readyz says {page:?}"))),
+        }
+    }
+
+    /// The command must make the requests of the other clients faster by a third. If requests fail, it must end that.
+    fn try_command(&self, fault: Fault, command: &str) -> Result<String, Failure> {
+        // The gate `long_writes` admits about one of these transactions at a time. So with any budget, the slowest requests of
+        // others wait for one of them. A budget makes that rare, which shows in the median.
+        let percent = if fault == Fault::ManyTransactions { 50 } else { 99 };
         let times = &self.times[self.position];
-        let before = times.p99_of_next(101);
+        let before = times.percentile_of_next(percent, 101);
         run_successfully(&self.members[self.position], command);
+        let tried_at = Instant::now();
         // The requests that are already admitted go first.
         times.p99_of_next(120);
-        let after = times.p99_of_next(101);
-        let text = format!("; `{command}`: p99 {before:.3} s, then {after:.3} s");
-        if after < before * 2.0 / 3.0 { Ok(text) } else { Err(Failure::Wrong(text)) }
+        let after = times.percentile_of_next(percent, 101);
+        let text = format!("; `{command}`: p{percent} {before:.3} s, then {after:.3} s");
+        if after >= before * 2.0 / 3.0 {
+            return Err(Failure::Wrong(text));
+        }
+        loop {
+            let output = self.doctor("")?;
+            if !output.contains("critical: ") {
+                return Ok(text + &format!(", not critical after {:.0?}", tried_at.elapsed()));
+            } else if tried_at.elapsed() > RECOVERY_TIME {
+                return Err(Failure::Wrong(format!("{text}, but {output}")));
+            }
+            common::long_pause();
+        }
     }
 }
 

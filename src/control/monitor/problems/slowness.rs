@@ -136,7 +136,7 @@ impl Counters {
 #[derive(Clone, Debug, Default)]
 pub struct Greedy {
     pub text: String,
-    /// The arguments of `actdctl limit` that slow it down. `None` if its name is not safe in a shell.
+    /// The arguments of `actdctl limit` that slow it down. `None` if no budget would help, or its name is not safe in a shell.
     pub budget: Option<String>,
     /// Whether no other owner sends requests to this member.
     pub is_only_owner: bool,
