@@ -120,7 +120,8 @@ impl RaftActor {
 
     /// Logs in plain words what has happened in elections since the last turn. `state` is the new state.
     fn log_elections(&mut self, state: &CurrentState) {
-        let (old_leader, term) = (self.wiring.status.read().leader, state.term);
+        let old_leader = self.wiring.status.read().leader;
+        let term = state.term;
         let is_new_leader = state.leader != old_leader;
         if is_new_leader && state.leader == 0 {
             let last_leader = format!("{old_leader:x}");
@@ -198,7 +199,9 @@ impl RaftActor {
         if is_due {
             self.core.tick(now);
         }
-        for _ in 0..self.clock.take_advance(now, self.core.has_leader(), || self.wiring.network.count_connected()) {
+        let extra_ticks =
+            self.clock.take_advance(now, self.core.has_leader(), || self.wiring.network.count_connected());
+        for _ in 0..extra_ticks {
             self.core.tick(now);
         }
         is_due
@@ -206,9 +209,10 @@ impl RaftActor {
 
     fn report_unsynced_bytes(&mut self, now: Instant) {
         self.unsynced_bytes.set_used(self.core.unsynced_bytes() as f64);
-        if let Some(at) = std::mem::replace(&mut self.log_full_at, (!self.core.has_log_room()).then_some(now)) {
-            self.unsynced_bytes.add_wait(now - at);
+        if let Some(full_at) = self.log_full_at {
+            self.unsynced_bytes.add_wait(now - full_at);
         }
+        self.log_full_at = (!self.core.has_log_room()).then_some(now);
     }
 
     /// Begins to remove the entries up to `synced` from the log, unless other members may need them.
@@ -301,7 +305,8 @@ impl Actor for RaftActor {
             self.collect_until = Some(turn.now + delay);
         }
         self.core.poll(applied, room, &mut self.output);
-        // Only now, because the last messages may have committed proposals, such as the removal itself.
+        // A removed member stops only after the poll, because the last messages may have committed proposals, such as the
+        // removal itself.
         if std::mem::take(&mut self.is_removed) {
             self.core.stop();
             self.core.poll(applied, room, &mut self.output);
@@ -340,7 +345,7 @@ impl Actor for RaftActor {
     /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the inboxes
     /// of the log writer and the applier have room for them. If an inbox is full, its actor wakes raft later.
     fn has_work(&self) -> bool {
-        (self.core.can_dispatch() || self.core.can_propose() && self.wiring.wal.stats.room() > 0)
-            && self.wiring.apply.stats.room() > 0
+        let can_append = || self.core.can_propose() && self.wiring.wal.stats.room() > 0;
+        (self.core.can_dispatch() || can_append()) && self.wiring.apply.stats.room() > 0
     }
 }

@@ -19,8 +19,34 @@ use raft::{
 
 use super::log::MemLog;
 
-/// The term and the index of a candidate's last entry, the term that it asks for, and its id.
-type Rank = (u64, u64, u64, Reverse<u64>);
+/// Orders the candidates: the greater one is better. The fields are compared in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    last_term: u64,
+    last_index: u64,
+    requested_term: u64,
+    id: Reverse<u64>,
+}
+
+impl Rank {
+    fn of_this_member(raft: &Raft<MemLog>) -> Self {
+        Self {
+            last_term: raft.raft_log.last_term(),
+            last_index: raft.raft_log.last_index(),
+            requested_term: raft.term + 1,
+            id: Reverse(raft.id),
+        }
+    }
+
+    fn of_sender(request: &Message) -> Self {
+        Self {
+            last_term: request.log_term,
+            last_index: request.index,
+            requested_term: request.term,
+            id: Reverse(request.from),
+        }
+    }
+}
 
 pub(super) struct Candidacy {
     role: Role,
@@ -49,7 +75,8 @@ impl Candidacy {
 
     /// Returns false when this candidacy has timed out.
     pub(super) fn tick(&mut self) -> bool {
-        (self.wait_ticks, self.ticks_left) = (self.wait_ticks.saturating_sub(1), self.ticks_left - 1);
+        self.wait_ticks = self.wait_ticks.saturating_sub(1);
+        self.ticks_left -= 1;
         self.ticks_left > 0
     }
 
@@ -66,7 +93,8 @@ impl Candidacy {
     /// Called when another member has crashed. It may have been the best candidate, so this member stops waiting.
     pub(super) fn on_crash(&mut self, raft: &Raft<MemLog>) {
         if raft.state == StateRole::Follower {
-            (self.wait_ticks, self.best) = (0, None);
+            self.wait_ticks = 0;
+            self.best = None;
         }
     }
 
@@ -88,14 +116,17 @@ impl Candidacy {
             // The sender has ignored the request for its vote, because it still had its leader then.
             self.wait_ticks = 0;
         }
-        if raft.state == StateRole::Candidate || self.role == Role::Voted && !has_voted_for_sender {
+        let has_voted_for_another = self.role == Role::Voted && !has_voted_for_sender;
+        if raft.state == StateRole::Candidate || has_voted_for_another {
             return false;
         }
-        let own = (raft.raft_log.last_term(), raft.raft_log.last_index(), raft.term + 1, Reverse(raft.id));
-        let rank = (request.log_term, request.index, request.term, Reverse(request.from));
+        let own = Rank::of_this_member(raft);
+        let rank = Rank::of_sender(request);
         if rank > own && Some(rank) > self.best {
             forget_leader(raft);
-            (self.role, self.wait_ticks, self.best) = (Role::Withdrawn, candidate_timeout_ticks(raft), Some(rank));
+            self.role = Role::Withdrawn;
+            self.wait_ticks = candidate_timeout_ticks(raft);
+            self.best = Some(rank);
         }
         match self.role {
             Role::Withdrawn => Some(rank) == self.best,
@@ -111,10 +142,13 @@ impl Candidacy {
     /// Returns true if this member should ask for pre-votes now.
     pub(super) fn must_ask(&mut self, last_leader: u64, raft: &mut Raft<MemLog>) -> bool {
         if raft.state == StateRole::Candidate {
-            let (voters, votes) = (raft.prs().conf().voters().ids(), raft.prs().votes());
+            let voters = raft.prs().conf().voters().ids();
+            let votes = raft.prs().votes();
+            // A voter that has not responded may still agree, unless it is the last leader.
             let may_agree = |id: &u64| votes.get(id).copied().unwrap_or(*id != last_leader);
             let is_rejected = votes.values().any(|is_granted| !is_granted);
-            if is_rejected && voters.iter().filter(may_agree).count() <= voters.len() / 2 {
+            let can_win = || voters.iter().filter(may_agree).count() > voters.len() / 2;
+            if is_rejected && !can_win() {
                 self.wait_ticks = 0;
             } else if !is_rejected && self.wait_ticks == 0 {
                 repeat_vote_requests(raft);
@@ -123,7 +157,8 @@ impl Candidacy {
         }
         let is_due = self.wait_ticks == 0;
         if is_due {
-            (self.role, self.wait_ticks) = (Role::Asking, 1);
+            self.role = Role::Asking;
+            self.wait_ticks = 1;
         }
         is_due
     }
@@ -143,7 +178,8 @@ fn repeat_vote_requests(raft: &mut Raft<MemLog>) {
         index: raft.raft_log.last_index(),
         ..Default::default()
     };
-    let (voters, votes) = (raft.prs().conf().voters().ids(), raft.prs().votes());
+    let voters = raft.prs().conf().voters().ids();
+    let votes = raft.prs().votes();
     let requests: Vec<_> = voters.iter().filter(|id| !votes.contains_key(id)).map(request).collect();
     raft.msgs.extend(requests);
 }

@@ -24,8 +24,16 @@ pub(crate) struct Clock {
     tick_at: Option<Instant>,
     /// Whether the next tick is further away than a heartbeat.
     is_quiet: bool,
-    /// The time of the next count of connections, and the time when counting ends. `None` after the first election.
-    first_election: Option<(Instant, Instant)>,
+    /// `None` after the first election.
+    first_election: Option<FirstElection>,
+}
+
+/// The wait for enough connections to shorten the first election.
+#[derive(Clone, Copy)]
+struct FirstElection {
+    /// When the connections are counted next.
+    count_at: Instant,
+    ends_at: Instant,
 }
 
 impl Clock {
@@ -36,12 +44,14 @@ impl Clock {
     /// Returns whether raft must tick now. Missed ticks are not repeated.
     pub(crate) fn take_tick(&mut self, now: Instant) -> bool {
         if self.tick_at.is_none() && self.settings.first_election_advance > 0 {
-            self.first_election = Some((now, now + FIRST_ELECTION_TIME));
+            self.first_election = Some(FirstElection { count_at: now, ends_at: now + FIRST_ELECTION_TIME });
         }
-        let (tick_at, heartbeat) = (self.tick_at.unwrap_or(now), self.settings.heartbeat);
+        let tick_at = self.tick_at.unwrap_or(now);
+        let heartbeat = self.settings.heartbeat;
         if now >= tick_at {
             // Count from the planned time, because timers are always a little late.
-            (self.tick_at, self.is_quiet) = (Some((tick_at + heartbeat).max(now + heartbeat / 2)), false);
+            self.tick_at = Some((tick_at + heartbeat).max(now + heartbeat / 2));
+            self.is_quiet = false;
         }
         now >= tick_at
     }
@@ -53,29 +63,31 @@ impl Clock {
         has_leader: bool,
         count_connected: impl FnOnce() -> usize,
     ) -> u64 {
-        self.first_election.take_if(|(_, end)| has_leader || now >= *end);
-        let Some((_, end)) = self.first_election.take_if(|(count_at, _)| now >= *count_at) else { return 0 };
+        self.first_election.take_if(|election| has_leader || now >= election.ends_at);
+        let Some(election) = self.first_election.take_if(|election| now >= election.count_at) else { return 0 };
         if count_connected() >= 2 {
             return self.settings.first_election_advance;
         }
-        self.first_election = Some((now + CONNECTIONS_INTERVAL, end));
+        self.first_election = Some(FirstElection { count_at: now + CONNECTIONS_INTERVAL, ..election });
         0
     }
 
     /// Delays the next tick until `at`. The delay ends early if this member is no longer the leader and only member.
     pub(crate) fn be_quiet_until(&mut self, at: Instant) {
-        (self.tick_at, self.is_quiet) = (self.tick_at.max(Some(at)), true);
+        self.tick_at = self.tick_at.max(Some(at));
+        self.is_quiet = true;
     }
 
     /// Must be called at the end of each turn.
     pub(crate) fn update(&mut self, state: &CurrentState, now: Instant) {
         if self.is_quiet && !(state.is_leader && state.is_only_member) {
-            (self.tick_at, self.is_quiet) = (Some(now), false);
+            self.tick_at = Some(now);
+            self.is_quiet = false;
         }
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let count_at = self.first_election.map(|(count_at, _)| count_at);
+        let count_at = self.first_election.map(|election| election.count_at);
         [self.tick_at, count_at].into_iter().flatten().min()
     }
 }

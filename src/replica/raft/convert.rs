@@ -195,19 +195,20 @@ pub(crate) fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<r
 /// message gave the previous entry the term 0, raft-rs would accept the new entries even if the previous entry is
 /// missing.
 fn check_append(message: &raftpb::Message, entries: &[rs::Entry]) -> Result<(), &'static str> {
-    let (index, mut term) = (message.index.unwrap_or(0), message.log_term.unwrap_or(0));
-    if index > 0 && term == 0 {
+    let mut previous_index = message.index.unwrap_or(0);
+    let mut previous_term = message.log_term.unwrap_or(0);
+    if previous_index > 0 && previous_term == 0 {
         return Err("previous entry has no term");
     }
-    let mut last = index;
     for entry in entries {
-        if last >= INDEX_MAX || entry.index != last + 1 {
+        if previous_index >= INDEX_MAX || entry.index != previous_index + 1 {
             return Err("gap between entries");
         }
-        if entry.term == 0 || entry.term < term || entry.term > message.term.unwrap_or(0) {
+        if entry.term == 0 || entry.term < previous_term || entry.term > message.term.unwrap_or(0) {
             return Err("entry terms are out of order");
         }
-        (last, term) = (entry.index, entry.term);
+        previous_index = entry.index;
+        previous_term = entry.term;
     }
     Ok(())
 }

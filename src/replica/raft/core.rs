@@ -259,7 +259,9 @@ impl Core {
     fn take_disk_space(&mut self, message: &rs::Message) -> bool {
         let Some(left) = &mut self.entry_bytes_left else { return true };
         let bytes = message.entries.iter().map(|entry| entry.data.len()).sum();
-        left.checked_sub(bytes).map(|rest| *left = rest).is_some()
+        let Some(rest) = left.checked_sub(bytes) else { return false };
+        *left = rest;
+        true
     }
 
     /// Queues proposals from another member until a leader is known. Without the queue the proposals would be lost, and
@@ -287,8 +289,8 @@ impl Core {
     /// further entries.
     fn has_backlog(&self) -> bool {
         let unwritten_bytes = self.node.raft.raft_log.unstable.entries_size;
-        unwritten_bytes + self.dispatch.queue_bytes() >= self.options.backlog_bytes_max
-            || !self.has_log_room() && unwritten_bytes >= self.queued_bytes_max()
+        let is_log_far_behind = || !self.has_log_room() && unwritten_bytes >= self.queued_bytes_max();
+        unwritten_bytes + self.dispatch.queue_bytes() >= self.options.backlog_bytes_max || is_log_far_behind()
     }
 
     /// The membership that raft currently uses to count quorums.
@@ -341,7 +343,7 @@ impl Core {
         if !waits_for_own_vote {
             self.election.tick();
         }
-        let (election_ticks, was_leader) = (self.options.election_ticks as u64, self.is_leader());
+        let was_leader = self.is_leader();
         self.check_disk_of_leader(now);
         // A member whose disk is stuck starts no election, so that a member with a working disk can lead.
         let must_not_lead = !self.is_leader() && self.is_disk_stuck() && !membership::is_sole_voter(&self.node.raft);
@@ -353,13 +355,15 @@ impl Core {
         if was_leader && !self.is_leader() {
             self.election.begin(&self.node.raft);
         }
-        // After a kill, `--force-new-cluster` keeps only the entries that the files call committed, or all of a sole voter.
+        // Write the commit index at each tick: after a kill, `--force-new-cluster` keeps only the entries up to the commit
+        // index in the log. A sole voter keeps all entries, so it needs no such write.
         if !membership::is_sole_voter(&self.node.raft) {
             self.writes.request_commit_write();
         }
         self.campaign_if_sole_voter();
         self.membership.send_commit_if_removed(&mut self.node.raft);
         // Drop forwarded proposals that have waited for two election timeouts.
+        let election_ticks = self.options.election_ticks as u64;
         self.proposals.expire_forwarded((self.ticks + 1).saturating_sub(2 * election_ticks));
         let members = self.node.raft.prs();
         self.snapshots.expire(self.ticks, |id| members.get(id).is_some());
@@ -467,7 +471,7 @@ impl Core {
         if id == self.node.raft.leader_id {
             self.unreachable_leader = Some(id);
         }
-        // A leader that is only suspected may return.
+        // The message may also have been for the leader if none is known, because a suspected leader may return.
         if [id, raft::INVALID_ID].contains(&self.node.raft.leader_id) {
             self.proposals.on_message_lost();
         }
@@ -565,7 +569,8 @@ impl Core {
             sim::count_branch("raft waited for the log writer");
             snapshots::truncate_messages(&mut self.node.raft.msgs, UNSENT_MESSAGES_MAX);
         }
-        // After a transfer, the successor answers revocations without a delay. So an earlier round must not allow renewals.
+        // After a transfer, the successor revokes leases without a delay. So this member must not renew leases on the basis
+        // of an earlier read round.
         if !self.is_leader() || self.node.raft.lead_transferee.is_some() {
             self.reads.confirmed_at = None;
         }
@@ -611,7 +616,8 @@ impl Core {
     pub fn has_leader(&self) -> bool {
         let raft = &self.node.raft;
         let is_transferring = self.is_leader() && raft.lead_transferee.is_some();
-        let must_wait = is_transferring || membership::awaits_old_entries(raft) && self.proposals.has_waiting_change();
+        let is_change_too_early = || membership::awaits_old_entries(raft) && self.proposals.has_waiting_change();
+        let must_wait = is_transferring || is_change_too_early();
         raft.leader_id != raft::INVALID_ID && self.unreachable_leader != Some(raft.leader_id) && !must_wait
     }
 
@@ -686,7 +692,8 @@ impl Core {
     /// [`Core::send_commit`].
     pub(crate) fn has_unsent_commit(&self) -> bool {
         let raft = &self.node.raft;
-        self.is_leader() && raft.raft_log.committed > self.sent_commit && raft.prs().iter().nth(1).is_some()
+        let has_followers = || raft.prs().iter().nth(1).is_some();
+        self.is_leader() && raft.raft_log.committed > self.sent_commit && has_followers()
     }
 
     /// Sends the commit index to all followers if it has not been sent yet.
@@ -739,7 +746,9 @@ impl Core {
 
     fn start_read_round(&mut self) {
         let (leader, term) = (self.node.raft.leader_id, self.node.raft.term);
-        if leader == raft::INVALID_ID || self.is_leader() && !self.node.raft.commit_to_current_term() {
+        // A new leader must commit an entry of its term before it can answer reads.
+        let is_new_leader = || self.is_leader() && !self.node.raft.commit_to_current_term();
+        if leader == raft::INVALID_ID || is_new_leader() {
             return;
         }
         if let Some(context) = self.reads.start_round(term, self.ticks, self.election.now) {

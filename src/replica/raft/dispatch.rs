@@ -29,8 +29,10 @@ pub(crate) struct DispatchQueue {
     snapshot_index: u64,
     /// Whether the applier is still installing the newest snapshot.
     is_installing: bool,
-    /// The applied index, and the last tick at which the applier made progress or had nothing to do.
-    applier_progress: (u64, u64),
+    /// The last tick at which the applier made progress or had nothing to do.
+    progress_tick: u64,
+    /// The applied index at `progress_tick`.
+    applied_index: u64,
 }
 
 impl DispatchQueue {
@@ -44,7 +46,8 @@ impl DispatchQueue {
             delayed_messages: Vec::new(),
             snapshot_index: 0,
             is_installing: false,
-            applier_progress: (applied, 0),
+            progress_tick: 0,
+            applied_index: applied,
         }
     }
 
@@ -58,14 +61,16 @@ impl DispatchQueue {
     }
 
     pub(crate) fn record_applied(&mut self, applied: u64, tick: u64) {
-        if applied > self.applier_progress.0 || applied >= self.dispatched_index && self.queue.is_empty() {
-            self.applier_progress = (applied, tick);
+        let is_applier_idle = applied >= self.dispatched_index && self.queue.is_empty();
+        if applied > self.applied_index || is_applier_idle {
+            self.progress_tick = tick;
+            self.applied_index = applied;
         }
     }
 
     /// Whether entries have waited for `timeout_ticks`, and the applier has completed none of them.
     pub(crate) fn is_applier_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
-        tick - self.applier_progress.1 >= timeout_ticks
+        tick - self.progress_tick >= timeout_ticks
     }
 
     pub(crate) fn snapshot_index(&self) -> u64 {
@@ -90,7 +95,8 @@ impl DispatchQueue {
     /// Moves about `room` bytes of queued entries to `output`. Stops after a membership change. Returns the index up to
     /// which raft may treat the entries as applied.
     pub(crate) fn dispatch(&mut self, room: usize, output: &mut Vec<CommittedEntry>) -> Option<u64> {
-        let (mut applied, mut bytes) = (None, 0);
+        let mut applied = None;
+        let mut bytes = 0;
         while bytes < room
             && self.is_ready()
             && let Some(entry) = self.queue.pop_front()

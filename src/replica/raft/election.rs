@@ -61,9 +61,16 @@ pub(crate) struct Election {
     leader: LastLeader,
     /// The time of the last [`Self::update`].
     pub now: Option<Instant>,
-    /// A leader that was suspected after a silence of this length. If it sends a message before the given time, its replacement
-    /// was needless.
-    silent_leader: Option<(u64, Duration, Instant)>,
+    silent_leader: Option<SilentLeader>,
+}
+
+/// A leader that was suspected because of its silence.
+struct SilentLeader {
+    id: u64,
+    /// The silence after which it was suspected.
+    timeout: Duration,
+    /// If it sends a message before this time, its replacement was needless.
+    until: Instant,
 }
 
 /// The last known leader, which may be this member.
@@ -116,24 +123,28 @@ impl Election {
             return;
         }
         let is_transfer = raft.lead_transferee.is_some() || message.context == raft::CAMPAIGN_TRANSFER;
-        let (leader, term_and_vote) = (raft.leader_id, (raft.term, raft.vote));
+        let had_leader = raft.leader_id != INVALID_ID;
+        let old_term_and_vote = (raft.term, raft.vote);
         // raft-rs returns errors only for proposals.
         let _ = raft.step(message);
-        if leader != INVALID_ID && raft.leader_id == INVALID_ID && !is_transfer {
+        if had_leader && raft.leader_id == INVALID_ID && !is_transfer {
             self.begin(raft);
         }
-        if let Some(candidacy) = self.leader.candidacy.as_mut().filter(|_| term_and_vote != (raft.term, raft.vote)) {
+        if (raft.term, raft.vote) != old_term_and_vote
+            && let Some(candidacy) = &mut self.leader.candidacy
+        {
             candidacy.on_term_or_vote(raft);
         }
     }
 
     fn accepts(&mut self, message: &Message, raft: &mut Raft<MemLog>) -> bool {
-        if let Some((_, timeout, _)) = self.silent_leader.take_if(|(id, ..)| *id == message.from)
-            && (raft.term > self.leader.term || self.leader.id != message.from)
+        let is_sender_deposed = raft.term > self.leader.term || self.leader.id != message.from;
+        if let Some(silent) = self.silent_leader.take_if(|silent| silent.id == message.from)
+            && is_sender_deposed
         {
             sim::count_branch("an election was needless");
             tracing::info!("the last leader was only slow, so this member waits longer before the next election");
-            self.silence_timeout.on_needless_election(timeout);
+            self.silence_timeout.on_needless_election(silent.timeout);
         }
         match message.msg_type {
             _ if self.leader.is_removed && message.from == self.leader.id => false,
@@ -154,13 +165,15 @@ impl Election {
         if term != self.leader.term {
             self.leader = LastLeader { id, term, ..LastLeader::default() };
         }
-        (self.leader.is_heard, self.leader.candidacy) = (true, None);
+        self.leader.is_heard = true;
+        self.leader.candidacy = None;
     }
 
     fn on_vote_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
         if announced_timeout(request).is_none() {
-            let is_in_time = self.leader.candidacy.is_none() || self.silence() >= self.election_timeout;
-            return is_in_time || request.context == raft::CAMPAIGN_TRANSFER;
+            // A candidate without the announcement gets no early vote, except in a transfer.
+            let is_early_vote = self.leader.candidacy.is_some() && self.silence() < self.election_timeout;
+            return !is_early_vote || request.context == raft::CAMPAIGN_TRANSFER;
         }
         if request.from == raft.leader_id && request.term > raft.term {
             self.suspect(request.from, Suspicion::Resigned, raft);
@@ -170,10 +183,13 @@ impl Election {
 
     /// Starts an early election if the member `id` is the leader.
     pub(crate) fn suspect(&mut self, id: u64, reason: Suspicion, raft: &mut Raft<MemLog>) {
-        if let Some(candidacy) = self.leader.candidacy.as_mut().filter(|_| id != self.leader.id) {
+        if id != self.leader.id
+            && let Some(candidacy) = &mut self.leader.candidacy
+        {
             candidacy.on_crash(raft);
         }
-        if raft.leader_id != id || !can_suspect(raft) || reason == Suspicion::Refused && !self.is_early {
+        let is_reason_disabled = reason == Suspicion::Refused && !self.is_early;
+        if raft.leader_id != id || !can_suspect(raft) || is_reason_disabled {
             return;
         }
         let text = match reason {
@@ -201,7 +217,8 @@ impl Election {
     /// Must be called after each batch of messages, after each tick, and at [`Self::suspect_at`]. Returns true if this member
     /// should ask for pre-votes now.
     pub(crate) fn update(&mut self, now: Instant, raft: &mut Raft<MemLog>) -> bool {
-        let since_update = now.saturating_duration_since(self.now.replace(now).unwrap_or(now));
+        let last_update = self.now.replace(now).unwrap_or(now);
+        let since_update = now.saturating_duration_since(last_update);
         if raft.state == StateRole::Leader {
             self.hear_from(raft.id, raft.term);
         }
@@ -214,10 +231,10 @@ impl Election {
             }
             self.leader.heard_at = Some(now);
         }
-        self.silent_leader.take_if(|(.., until)| now >= *until);
+        self.silent_leader.take_if(|silent| now >= silent.until);
         if self.suspect_at(raft).is_some_and(|at| now >= at) {
             let until = self.leader.heard_at.map(|at| at + self.election_timeout);
-            self.silent_leader = until.map(|until| (self.leader.id, self.timeout(), until));
+            self.silent_leader = until.map(|until| SilentLeader { id: self.leader.id, timeout: self.timeout(), until });
             self.suspect(raft.leader_id, Suspicion::Silent, raft);
         }
         self.leader.candidacy.as_mut().is_some_and(|candidacy| candidacy.must_ask(self.leader.id, raft))

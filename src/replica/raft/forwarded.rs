@@ -71,9 +71,16 @@ impl ForwardedRequests {
 #[derive(Default)]
 pub(crate) struct AppendedNumbers {
     term: u64,
-    /// By the id of the sender's process: the number up to which all count as appended, and the appended ones above it. An id is
-    /// kept for the whole term, because a copy can arrive late.
-    senders: BTreeMap<u64, (u64, BTreeSet<u64>)>,
+    /// By the id of the sender's process. An id is kept for the whole term, because a copy can arrive late.
+    senders: BTreeMap<u64, SenderNumbers>,
+}
+
+#[derive(Default)]
+struct SenderNumbers {
+    /// All numbers up to this one count as appended.
+    floor: u64,
+    /// The appended numbers above `floor`.
+    above: BTreeSet<u64>,
 }
 
 impl AppendedNumbers {
@@ -83,16 +90,20 @@ impl AppendedNumbers {
         if message.log_term != self.term {
             *self = Self { term: message.log_term, ..Self::default() };
         }
-        let (floor, above) = self.senders.entry(message.commit).or_default();
-        let is_new = message.index > *floor && above.insert(message.index);
-        while let Some(first) =
-            above.first().copied().filter(|first| *first == *floor + 1 || above.len() > MESSAGES_MAX)
+        // `proposals` explains this use of the fields.
+        let process_id = message.commit;
+        let number = message.index;
+        let SenderNumbers { floor, above } = self.senders.entry(process_id).or_default();
+        let is_new = number > *floor && above.insert(number);
+        // Raise the floor up to the next gap, or beyond it if too many numbers are stored.
+        while let Some(first) = above.first().copied()
+            && (first == *floor + 1 || above.len() > MESSAGES_MAX)
         {
             above.remove(&first);
             *floor = first;
         }
         // The number 0 comes from an older actd, which repeats nothing to the same leader.
-        is_new || message.index == 0 || sim::has(Bug::DuplicateAppended)
+        is_new || number == 0 || sim::has(Bug::DuplicateAppended)
     }
 }
 
@@ -119,7 +130,7 @@ mod tests {
         assert!(insert(1, 8, 1), "another process");
         assert!((5..6 + MESSAGES_MAX as u64).all(|number| insert(1, 7, number)));
         assert!(!insert(1, 7, 4) && !insert(1, 7, 5));
-        assert!(numbers.senders.values().all(|(_, above)| above.is_empty()));
+        assert!(numbers.senders.values().all(|sender| sender.above.is_empty()));
     }
 
     #[test]

@@ -42,7 +42,8 @@ impl GroupCommit {
         }
         let is_busy = self.busy_until.is_some_and(|until| now < until);
         self.peak = if is_busy { self.peak.max(waiting + uncommitted) } else { 0 };
-        self.is_collecting = is_busy && waiting > 0 && !is_overdue && (uncommitted > 0 || waiting < self.peak / 2);
+        let has_reason_to_wait = uncommitted > 0 || waiting < self.peak / 2;
+        self.is_collecting = is_busy && waiting > 0 && !is_overdue && has_reason_to_wait;
         if self.is_collecting && self.deadline.is_none() {
             self.deadline = Some(now + DELAY_MAX);
             return Some(DELAY_MAX);

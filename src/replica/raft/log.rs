@@ -8,13 +8,20 @@ use raft::{
     eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata},
 };
 
+/// Identifies a log entry.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EntryId {
+    pub index: u64,
+    pub term: u64,
+}
+
 /// All log entries after the index `last_compacted`, in memory. The WAL on disk contains them, too.
 pub(crate) struct MemLog {
     entries: VecDeque<Entry>,
     /// Approximate memory use of the entries.
     bytes: usize,
-    /// Index and term of the last entry that was dropped from memory.
-    last_compacted: (u64, u64),
+    /// The last entry that was dropped from memory.
+    last_compacted: EntryId,
     pub hard_state: HardState,
     pub conf_state: ConfState,
     /// Index up to which raft-rs treats the entries as applied. A snapshot for another member must contain the effects
@@ -27,7 +34,7 @@ const ENTRY_OVERHEAD: usize = 128;
 
 impl MemLog {
     pub(crate) fn new(
-        last_compacted: (u64, u64),
+        last_compacted: EntryId,
         entries: Vec<Entry>,
         hard_state: HardState,
         conf_state: ConfState,
@@ -38,18 +45,18 @@ impl MemLog {
             last_compacted,
             hard_state,
             conf_state,
-            applied: last_compacted.0,
+            applied: last_compacted.index,
         };
         log.append(entries);
         log
     }
 
     fn first(&self) -> u64 {
-        self.last_compacted.0 + 1
+        self.last_compacted.index + 1
     }
 
     pub(crate) fn last(&self) -> u64 {
-        self.last_compacted.0 + self.entries.len() as u64
+        self.last_compacted.index + self.entries.len() as u64
     }
 
     /// Panics if the log does not have this entry.
@@ -62,7 +69,7 @@ impl MemLog {
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
         assert!(
-            first.index > self.last_compacted.0,
+            first.index > self.last_compacted.index,
             "entries below the compacted index are committed and never replaced"
         );
         assert!(first.index <= self.last() + 1, "gap in the log before index {}", first.index);
@@ -79,11 +86,11 @@ impl MemLog {
 
     /// Drops all entries up to `index` from memory.
     pub(crate) fn compact(&mut self, index: u64) {
-        while self.last_compacted.0 < index
+        while self.last_compacted.index < index
             && let Some(entry) = self.entries.pop_front()
         {
             self.bytes -= entry.data.len() + ENTRY_OVERHEAD;
-            self.last_compacted = (entry.index, entry.term);
+            self.last_compacted = EntryId { index: entry.index, term: entry.term };
         }
     }
 
@@ -91,7 +98,7 @@ impl MemLog {
     pub(crate) fn install(&mut self, index: u64, term: u64, conf_state: ConfState) {
         self.entries.clear();
         self.bytes = 0;
-        self.last_compacted = (index, term);
+        self.last_compacted = EntryId { index, term };
         self.conf_state = conf_state;
     }
 
@@ -99,7 +106,7 @@ impl MemLog {
     /// dropped. Of the entries up to `synced_index`, the last `keep_count` stay in memory for slow followers, or fewer
     /// if the whole log would exceed `keep_bytes`.
     pub(crate) fn compactable_index(&self, synced_index: u64, keep_count: u64, keep_bytes: usize) -> u64 {
-        let mut index = synced_index.saturating_sub(keep_count).max(self.last_compacted.0);
+        let mut index = synced_index.saturating_sub(keep_count).max(self.last_compacted.index);
         let mut bytes = self.bytes;
         for entry in self.entries.iter().take_while(|e| e.index <= synced_index) {
             if bytes <= keep_bytes && entry.index > index {
@@ -149,10 +156,10 @@ impl Storage for MemLog {
     }
 
     fn term(&self, index: u64) -> Result<u64> {
-        if index == self.last_compacted.0 {
-            return Ok(self.last_compacted.1);
+        if index == self.last_compacted.index {
+            return Ok(self.last_compacted.term);
         }
-        if index < self.last_compacted.0 {
+        if index < self.last_compacted.index {
             return Err(Error::Store(StorageError::Compacted));
         }
         match self.entries.get((index - self.first()) as usize) {
@@ -197,7 +204,8 @@ mod tests {
 
     fn log(entries: std::ops::RangeInclusive<u64>) -> MemLog {
         let first = *entries.start();
-        MemLog::new((first - 1, 1), entries.map(|i| entry(i, 1)).collect(), HardState::default(), ConfState::default())
+        let last_compacted = EntryId { index: first - 1, term: 1 };
+        MemLog::new(last_compacted, entries.map(|i| entry(i, 1)).collect(), HardState::default(), ConfState::default())
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use raft::{RaftLog, eraftpb as rs};
 
-use super::log::MemLog;
+use super::log::{EntryId, MemLog};
 
 /// Panics if the commit index of a leader's heartbeat is above the end of this member's log. In that case the log
 /// has lost entries, because the commit index in a heartbeat is never above the last entry that its receiver has
@@ -23,12 +23,12 @@ pub(crate) fn assert_none_here(log: &RaftLog<MemLog>, heartbeat: &rs::Message) {
 /// leader has all committed entries unless a quorum has lost them.
 pub(crate) fn replaced_by_leader(log: &RaftLog<MemLog>, append: &rs::Message) -> Option<u64> {
     // raft-rs returns the term 0 for entries that are no longer in the log. Their term is at most that of later entries.
-    let differs = |(index, term): &(u64, u64)| match log.term(*index).unwrap_or(0) {
-        0 => log.term(log.committed).is_ok_and(|newest| *term > newest),
-        own => *term != own,
+    let differs = |sent: &EntryId| match log.term(sent.index).unwrap_or(0) {
+        0 => log.term(log.committed).is_ok_and(|newest_term| sent.term > newest_term),
+        own_term => sent.term != own_term,
     };
-    let entries = append.entries.iter().map(|entry| (entry.index, entry.term));
-    let mut committed =
-        [(append.index, append.log_term)].into_iter().chain(entries).take_while(|(index, _)| *index <= log.committed);
-    committed.find(differs).map(|(index, _)| index)
+    let previous = EntryId { index: append.index, term: append.log_term };
+    let entries = append.entries.iter().map(|entry| EntryId { index: entry.index, term: entry.term });
+    let mut committed = [previous].into_iter().chain(entries).take_while(|sent| sent.index <= log.committed);
+    committed.find(differs).map(|sent| sent.index)
 }

@@ -24,8 +24,13 @@ pub(crate) struct Membership {
 struct RemovedLeader {
     /// The term in which this member was the leader.
     term: u64,
-    /// Id of each other member, and the index up to which its log is known to match the log of this member.
-    others: Vec<(u64, u64)>,
+    followers: Vec<Follower>,
+}
+
+struct Follower {
+    id: u64,
+    /// Its log is known to match the log of the removed leader up to this index.
+    matched: u64,
 }
 
 impl Membership {
@@ -52,8 +57,9 @@ impl Membership {
     /// leader.
     pub(crate) fn step_down_if_removed(&mut self, raft: &mut Raft<MemLog>) {
         if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
-            let others = raft.prs().iter().map(|(id, progress)| (*id, progress.matched)).collect();
-            self.removed_leader = Some(RemovedLeader { term: raft.term, others });
+            let followers =
+                raft.prs().iter().map(|(id, progress)| Follower { id: *id, matched: progress.matched }).collect();
+            self.removed_leader = Some(RemovedLeader { term: raft.term, followers });
             raft.become_follower(raft.term, raft::INVALID_ID);
             self.send_commit_if_removed(raft);
         }
@@ -62,13 +68,14 @@ impl Membership {
     /// If this member was the leader until it was removed, sends the commit index to the other members.
     pub(crate) fn send_commit_if_removed(&self, raft: &mut Raft<MemLog>) {
         let Some(removed) = self.removed_leader.as_ref().filter(|removed| removed.term == raft.term) else { return };
-        let (from, commit) = (raft.id, raft.raft_log.committed);
-        raft.msgs.extend(removed.others.iter().map(|(id, matched)| rs::Message {
+        let from = raft.id;
+        let commit = raft.raft_log.committed;
+        raft.msgs.extend(removed.followers.iter().map(|follower| rs::Message {
             msg_type: MessageType::MsgHeartbeat,
             from,
-            to: *id,
+            to: follower.id,
             term: removed.term,
-            commit: commit.min(*matched),
+            commit: commit.min(follower.matched),
             ..Default::default()
         }));
     }
@@ -111,8 +118,13 @@ pub(crate) fn propose_as_leader(raft: &mut Raft<MemLog>, mut message: rs::Messag
         }
     }
     raft.step(message)?;
-    changes.retain(|(position, data)| !insert_change_data(raft, first_index + *position as u64, data));
-    Ok(changes.into_iter().map(|(position, _)| position).collect())
+    let mut refused = Vec::new();
+    for (position, data) in changes {
+        if !insert_change_data(raft, first_index + position as u64, &data) {
+            refused.push(position);
+        }
+    }
+    Ok(refused)
 }
 
 /// Puts the data of the membership change at `index` into the log and the outgoing messages of raft-rs. Returns false
@@ -140,7 +152,7 @@ mod tests {
     /// Creates the raft-rs node of member 1 in a cluster with these members.
     fn member(voters: &[u64], learners: &[u64]) -> RawNode<MemLog> {
         let conf_state = rs::ConfState { voters: voters.into(), learners: learners.into(), ..Default::default() };
-        let log = MemLog::new((0, 0), Vec::new(), rs::HardState::default(), conf_state);
+        let log = MemLog::new(crate::raft::EntryId::default(), Vec::new(), rs::HardState::default(), conf_state);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let config = Config { id: 1, max_size_per_msg: raft::NO_LIMIT, ..Default::default() };
         RawNode::new(&config, log, &logger).unwrap()

@@ -109,6 +109,7 @@ mod writes;
 
 pub use core::{Core, InboxRoom, Output};
 pub use leader_changes::{ChangeCause, LeaderChange};
+pub use log::EntryId;
 pub use options::{Options, Recovered};
 
 use actd_client::pb::raftpb;

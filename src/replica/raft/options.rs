@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use actd_client::pb::raftpb;
 
+use super::EntryId;
+
 /// Raft settings of a member.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -36,7 +38,7 @@ pub struct Options {
 #[derive(Debug, Default)]
 pub struct Recovered {
     /// Index and term of the newest valid snapshot record in the WAL. The log in `entries` begins after this index.
-    pub last_compacted: (u64, u64),
+    pub last_compacted: EntryId,
     pub entries: Vec<raftpb::Entry>,
     pub hard_state: raftpb::HardState,
     /// The membership that the store contains. It includes all changes up to `applied`.

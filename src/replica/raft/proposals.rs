@@ -162,10 +162,15 @@ impl Proposals {
     }
 
     fn new_message(&self, attempt: Attempt, number: u64) -> rs::Message {
-        let (log_term, commit, index) =
-            if attempt.is_loss_detectable { (attempt.term, self.process_id, number) } else { (0, 0, 0) };
-        let (msg_type, from) = (rs::MessageType::MsgPropose, self.member_id);
-        rs::Message { msg_type, from, log_term, commit, index, ..Default::default() }
+        let mut message =
+            rs::Message { msg_type: rs::MessageType::MsgPropose, from: self.member_id, ..Default::default() };
+        if attempt.is_loss_detectable {
+            // The head of this file explains this use of the fields.
+            message.log_term = attempt.term;
+            message.commit = self.process_id;
+            message.index = number;
+        }
+        message
     }
 
     /// Called when a message to the leader may have been lost. [`Self::take_repeats`] then returns the pending proposals.
@@ -297,8 +302,10 @@ impl Proposals {
     /// Returns the proposals of other members. Drops duplicates, and those for another leader or term, which their senders retry.
     /// `leader_term` is the current term if this member leads.
     pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> Vec<rs::Message> {
-        let is_wanted = |message: &rs::Message| {
-            message.log_term == 0 || Some(message.log_term) == leader_term && self.appended.insert(message)
+        let is_wanted = |message: &rs::Message| match message.log_term {
+            // A proposal that names no term is valid for any leader.
+            0 => true,
+            term => Some(term) == leader_term && self.appended.insert(message),
         };
         self.forwarded.take_all().filter(is_wanted).collect()
     }

@@ -83,9 +83,10 @@ impl PendingReads {
     /// `now` must not be later than the real time.
     pub(crate) fn start_round(&mut self, term: u64, tick: u64, now: Option<Instant>) -> Option<Bytes> {
         if let Some(round) = self.in_flight.as_mut().filter(|round| round.term == term && !round.requests.is_empty()) {
-            if std::mem::replace(&mut round.sent_tick, tick) == tick {
+            if round.sent_tick == tick {
                 return None;
             }
+            round.sent_tick = tick;
             if sim::has(Bug::ReusedReadRoundId) {
                 round.requests.append(&mut self.queued);
             }

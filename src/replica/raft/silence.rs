@@ -49,11 +49,12 @@ impl Silence {
         let silent = |id| self.members.get(&id).map_or(0, |ticks| ticks.silent);
         let mut silences: Vec<u64> = raft.prs().conf().voters().ids().iter().map(silent).collect();
         silences.sort_unstable();
+        // The median is the time within which a quorum has responded.
         self.leaderless = silences.get(silences.len() / 2).copied().unwrap_or(0);
     }
 
     /// Whether 3.5 election timeouts have passed without a leader. etcd needs 3.5 to 4.3 to notice it. A client must learn of it
-    /// soon enough to renew its lease elsewhere, but a cut of three timeouts should end no stream.
+    /// soon enough to renew its lease elsewhere, but an outage of three timeouts should end no stream.
     pub(crate) fn has_no_leader_for_long(&self, election_ticks: u64) -> bool {
         self.leaderless > election_ticks * 7 / 2
     }

@@ -18,8 +18,10 @@ pub(crate) struct SilenceTimeout {
     is_enabled: bool,
     heartbeat: Duration,
     election_timeout: Duration,
-    /// The longest gap in the current period, and in the one before.
-    longest_gaps: [Duration; 2],
+    /// The longest gap in the current period.
+    longest_gap: Duration,
+    /// The longest gap in the period before.
+    previous_longest_gap: Duration,
     period_end: Option<Instant>,
     valid_from: Option<Instant>,
     /// The lower limit of the timeout, and when it is halved.
@@ -30,12 +32,12 @@ pub(crate) struct SilenceTimeout {
 
 impl SilenceTimeout {
     pub(crate) fn new(is_enabled: bool, heartbeat: Duration, election_timeout: Duration) -> Self {
-        let longest_gaps = [Duration::ZERO; 2];
         Self {
             is_enabled,
             heartbeat,
             election_timeout,
-            longest_gaps,
+            longest_gap: Duration::ZERO,
+            previous_longest_gap: Duration::ZERO,
             period_end: None,
             valid_from: None,
             floor: Duration::ZERO,
@@ -51,17 +53,20 @@ impl SilenceTimeout {
 
     pub(crate) fn add_gap(&mut self, gap: Duration, now: Instant) {
         if self.period_end.is_none_or(|end| now >= end) {
-            (self.longest_gaps, self.period_end) = ([Duration::ZERO, self.longest_gaps[0]], Some(now + PERIOD));
+            self.previous_longest_gap = std::mem::take(&mut self.longest_gap);
+            self.period_end = Some(now + PERIOD);
         }
         // A longer gap was an outage, and says nothing about normal delays.
         if gap < self.election_timeout {
-            self.longest_gaps[0] = self.longest_gaps[0].max(gap);
+            self.longest_gap = self.longest_gap.max(gap);
+            // A gap that would exceed the halved floor restarts the recovery.
             self.halve_floor_at.take_if(|_| gap > self.floor / 2);
         }
         if now >= *self.halve_floor_at.get_or_insert(now + RECOVERY) {
-            (self.floor, self.halve_floor_at) = (self.floor / 2, Some(now + RECOVERY));
+            self.floor /= 2;
+            self.halve_floor_at = Some(now + RECOVERY);
         }
-        let measured = 2 * self.longest_gaps[0].max(self.longest_gaps[1]) + self.heartbeat;
+        let measured = 2 * self.longest_gap.max(self.previous_longest_gap) + self.heartbeat;
         let is_valid = self.is_enabled && now >= *self.valid_from.get_or_insert(now + WARM_UP);
         let timeout = measured.max(HEARTBEATS_MIN * self.heartbeat).max(self.floor);
         self.timeout = (is_valid && timeout < self.election_timeout).then_some(timeout);
@@ -69,7 +74,8 @@ impl SilenceTimeout {
 
     /// `timeout` is the silence after which the election has begun.
     pub(crate) fn on_needless_election(&mut self, timeout: Duration) {
-        (self.floor, self.halve_floor_at) = (self.floor.max(2 * timeout), None);
+        self.floor = self.floor.max(2 * timeout);
+        self.halve_floor_at = None;
     }
 }
 

@@ -62,6 +62,8 @@ impl Transfer {
         let voters = raft.prs().conf().voters().ids();
         let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
         let able = others.filter(|(_, progress)| progress.matched >= index);
-        able.max_by_key(|(id, progress)| (!self.poor_successors.contains(id), progress.matched)).map(|(id, _)| *id)
+        // Prefer voters that are not poor successors, and among them the one with the longest log.
+        let best = able.max_by_key(|(id, progress)| (!self.poor_successors.contains(id), progress.matched));
+        best.map(|(id, _)| *id)
     }
 }

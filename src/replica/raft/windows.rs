@@ -1,8 +1,8 @@
 //! Limits the appends that a leader has sent to a follower without an acknowledgement.
 //!
 //! raft-rs counts messages, and allows 512 as etcd does. A follower whose disk stalls needs more to go on applying: one for each
-//! write of a client. But a follower that catches up gets a megabyte in each, and must not get more of those. So the window grows
-//! only while its bytes are few.
+//! write of a client. But a follower that catches up gets a megabyte in each message, so more messages would use too much memory.
+//! So the window grows only while the unacknowledged bytes are below a limit.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -213,7 +213,7 @@ impl Core {
     fn may_lead_without_disk(&self) -> bool {
         let election_ticks = self.options.election_ticks as u64;
         let stall_ticks_max = STALL_TIME_MAX.div_duration_f64(self.options.election_timeout) * election_ticks as f64;
-        // A commit that needs this disk, or a membership change.
+        // An entry waits for this disk if the quorum needs it, or if the entry is a membership change.
         let has_waiting_entry = self.ticks - self.slow_disk.progress_tick >= election_ticks;
         self.unsynced_bytes_max > 0
             && !has_waiting_entry
@@ -234,9 +234,10 @@ impl Core {
     /// even on shared storage.
     fn hand_over_from_slow_disk(&mut self, now: Instant) {
         let has_handed_over = self.slow_disk.handed_over_at.is_some_and(|time| now < time + HAND_OVER_PAUSE);
-        let Some(index) = self.writes.oldest_index_in_flight().filter(|_| !has_handed_over) else {
+        if has_handed_over {
             return;
-        };
+        }
+        let Some(index) = self.writes.oldest_index_in_flight() else { return };
         if let Some(to) = self.transfer.best_successor(&self.node.raft, index) {
             tracing::warn!(
                 to = format!("{to:x}"),

@@ -11,7 +11,7 @@ use actd_control::membership::{identity_file, json_file, recovery_file};
 use actd_kit::actor::jobs;
 use actd_replica::{
     peer::identity::random,
-    raft::Recovered,
+    raft::{EntryId, Recovered},
     snapshot::import,
     wal::{self, ReadLog, Wal},
 };
@@ -253,7 +253,7 @@ fn write(
     member_id: u64,
 ) -> anyhow::Result<(Wal, Recovered)> {
     let (members, applied, learners_max) = (apply_core.members(), apply_core.applied_index(), config.learners_max());
-    let last_compacted = (log.recovered().snapshot.index(), log.recovered().snapshot.term());
+    let last_compacted = EntryId { index: log.recovered().snapshot.index(), term: log.recovered().snapshot.term() };
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
     if plan.records_first_revision {
         identity.first_revision = apply_core.view().kv.revision;

@@ -63,7 +63,7 @@ impl Pipeline {
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, first_peers, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());
         let transport = wiring::transport(config, actor_threads, handles, &stores, self);
-        let (snapshot_index, _) = recovered.last_compacted;
+        let snapshot_index = recovered.last_compacted.index;
         // The entries with which a cluster is created have the term 1.
         let replay_end = recovered.entries.last().filter(|entry| entry.term() > 1).map_or(0, |entry| entry.index());
         let recovered_bytes = recovered.entries.iter().map(|entry| entry.data().len() as u64).sum();
