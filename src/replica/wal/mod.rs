@@ -44,6 +44,7 @@ use prost::Message;
 
 use self::{
     record::Encoder,
+    recovery::TornEnd,
     segment::{Segment, SegmentName},
 };
 pub use self::{
@@ -169,12 +170,12 @@ impl ReadLog {
         }
         let last = self.log.segments.last().expect("a log has at least one segment");
         let segment = self.options.dir.join(last.name.to_string());
-        let (offset, reason) = match self.log.torn_end {
+        let has_data_after_end =
+            || segment::has_data_after(last.file.as_ref(), self.log.end).map_err(Error::io("read", &segment));
+        let TornEnd { offset, reason } = match self.log.torn_end {
             Some(torn_end) => torn_end,
-            None if segment::has_data_after(last.file.as_ref(), self.log.end)
-                .map_err(Error::io("read", &segment))? =>
-            {
-                (self.log.end, "a length field is zero, but there is data after it")
+            None if has_data_after_end()? => {
+                TornEnd { offset: self.log.end, reason: "a length field is zero, but there is data after it" }
             }
             None => return Ok(()),
         };
@@ -215,10 +216,15 @@ pub struct Wal {
     /// if the process restarted now.
     snapshot_indexes: VecDeque<u64>,
     written_bytes: u64,
-    /// The last deleted segment, kept open until it is truncated to nothing. The next truncation is due when
-    /// `written_bytes` reaches the number.
-    deleted_segment: Option<(Box<dyn File>, u64)>,
+    deleted_segment: Option<DeletedSegment>,
     poison_reason: Option<String>,
+}
+
+/// The last deleted segment, kept open until it is truncated to nothing.
+struct DeletedSegment {
+    file: Box<dyn File>,
+    /// The next truncation is due when `written_bytes` of the log reaches this number.
+    shrink_at_bytes: u64,
 }
 
 impl Wal {
@@ -303,8 +309,8 @@ impl Wal {
         let mut recovered = log.recovered;
         let mut segments = VecDeque::from(log.segments);
         let last = segments.back_mut().expect("recovery fails if there are no segments");
-        if let Some((end, reason)) = log.torn_end {
-            let repair = recovery::truncate_torn_end(&options, last, end, reason)?;
+        if let Some(torn_end) = log.torn_end {
+            let repair = recovery::truncate_torn_end(&options, last, torn_end)?;
             tracing::warn!(
                 segment = %repair.segment.display(), offset = repair.offset,
                 copy = repair.copy.as_ref().map(|copy| tracing::field::display(copy.display())),
@@ -421,14 +427,16 @@ impl Wal {
     /// `keep_files` is 0, all segments are kept. Never deletes a segment that is needed for a restart, and keeps no
     /// others if the disk has little space. Returns the number of deleted segments.
     pub fn purge(&mut self, below_index: u64, keep_files: usize) -> Result<usize> {
-        /// More than the reserve of a small disk, the margin before writes go on, and the next two segments.
+        /// The disk has little space if fewer segments fit on it. This covers the reserve of a small disk, the margin above
+        /// the reserve at which writes resume, and the next two segments.
         const FREE_SEGMENTS_MIN: u64 = 5;
         self.check_not_poisoned()?;
         let lacks_space =
             self.options.disk.free_bytes(&self.options.dir) < FREE_SEGMENTS_MIN * self.options.segment_bytes;
         let keep_files = if lacks_space { keep_files.min(1) } else { keep_files };
         let bound = below_index.min(self.restart_snapshot_index());
-        let (mut deleted, mut last_deleted) = (0, None);
+        let mut deleted = 0;
+        let mut last_deleted = None;
         // If the second segment starts at index `bound` or below, the oldest segment contains only entries below
         // `bound` and can be deleted.
         while keep_files > 0 && self.segments.len() > keep_files.max(1) && self.segments[1].name.index <= bound {
@@ -441,7 +449,7 @@ impl Wal {
         if let Some(segment) = last_deleted.filter(|_| !self.options.unsafe_no_fsync) {
             let synced = self.options.disk.sync_dir(&self.options.dir).map_err(Error::io("sync", &self.options.dir));
             self.poison_on_error(synced)?;
-            self.deleted_segment = Some((segment.file, self.written_bytes));
+            self.deleted_segment = Some(DeletedSegment { file: segment.file, shrink_at_bytes: self.written_bytes });
         }
         Ok(deleted)
     }
@@ -454,9 +462,11 @@ impl Wal {
     /// block the disk for 70 ms.
     fn shrink_deleted_segment(&mut self) {
         let step_bytes = self.options.segment_bytes.div_ceil(64);
-        while let Some((file, due)) = self.deleted_segment.as_mut().filter(|(_, due)| *due <= self.written_bytes) {
-            *due += step_bytes.div_ceil(2);
-            if !shrink_if_deleted(&mut **file, step_bytes) {
+        while let Some(segment) = &mut self.deleted_segment
+            && segment.shrink_at_bytes <= self.written_bytes
+        {
+            segment.shrink_at_bytes += step_bytes.div_ceil(2);
+            if !shrink_if_deleted(&mut *segment.file, step_bytes) {
                 self.free_deleted_segment();
             }
         }
@@ -569,7 +579,8 @@ impl Wal {
         }
         let file = &mut self.segments.back_mut().expect("there is a last segment").file;
         // A segment that could not be preallocated must leave the rest of the disk to records.
-        let end = file.size().unwrap_or(0).min(start + ZEROS_STEP_BYTES) / PAGE_BYTES * PAGE_BYTES;
+        let end_max = file.size().unwrap_or(0).min(start + ZEROS_STEP_BYTES);
+        let end = end_max / PAGE_BYTES * PAGE_BYTES;
         // One page at a time. After a larger write, the kernel would cache these pages as one unit, and write all of
         // them at each sync.
         let mut pages = (start..end).step_by(PAGE_BYTES as usize);

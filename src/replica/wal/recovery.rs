@@ -44,13 +44,20 @@ pub struct Repair {
     pub reason: &'static str,
 }
 
+/// The incomplete record with which the last segment ends.
+#[derive(Clone, Copy)]
+pub(super) struct TornEnd {
+    pub offset: u64,
+    pub reason: &'static str,
+}
+
 /// The result of reading a log, with everything that is needed to append more records.
 pub(super) struct OpenedLog {
     pub recovered: Recovered,
     pub metadata_bytes: Bytes,
     pub segments: Vec<Segment>,
-    /// Where the last segment has a torn end, and why. `None` if its end is intact.
-    pub torn_end: Option<(u64, &'static str)>,
+    /// `None` if the end of the last segment is intact.
+    pub torn_end: Option<TornEnd>,
     /// Whether there are snapshot records above the commit index.
     pub has_unusable_snapshots: bool,
     /// Offset after the last record in the last segment. 0 if the header of that segment is incomplete and must be
@@ -64,7 +71,7 @@ pub(super) struct OpenedLog {
 pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<OpenedLog> {
     let segments = open_segments(disk, dir)?;
     let first_pass = FirstPass::run(&segments, dir)?;
-    let torn_end = first_pass.log_end.torn_reason.map(|reason| (first_pass.log_end.offset, reason));
+    let torn_end = first_pass.log_end.torn_reason.map(|reason| TornEnd { offset: first_pass.log_end.offset, reason });
 
     let commit = first_pass.hard_state.commit();
     let snapshot_count = first_pass.snapshots.len();
@@ -320,13 +327,9 @@ fn decode_error(record_type: &str, error: &prost::DecodeError) -> String {
     format!("the {record_type} record does not decode: {error}")
 }
 
-/// Copies the segment if there is enough space, and truncates the original at `end`.
-pub(super) fn truncate_torn_end(
-    options: &Options,
-    segment: &mut Segment,
-    end: u64,
-    reason: &'static str,
-) -> Result<Repair> {
+/// Copies the segment if there is enough space, and truncates the original at its torn end.
+pub(super) fn truncate_torn_end(options: &Options, segment: &mut Segment, torn_end: TornEnd) -> Result<Repair> {
+    let TornEnd { offset, reason } = torn_end;
     actd_kit::sim::count_branch("a torn end of the log is truncated");
     let path = options.dir.join(segment.name.to_string());
     let copy = options.dir.join(format!("{}.broken", segment.name));
@@ -336,9 +339,9 @@ pub(super) fn truncate_torn_end(
         tracing::warn!("cannot copy the torn segment to {}: {e}", copy.display());
         let _ = options.disk.remove_file(&copy);
     }
-    segment.file.set_size(end).map_err(Error::io("truncate", &path))?;
+    segment.file.set_size(offset).map_err(Error::io("truncate", &path))?;
     segment.file.sync().map_err(Error::io("sync", &path))?;
-    Ok(Repair { segment: path, offset: end, copy: copied.is_ok().then_some(copy), reason })
+    Ok(Repair { segment: path, offset, copy: copied.is_ok().then_some(copy), reason })
 }
 
 /// Copies a segment. Fails if there would be no space for a new segment afterwards.

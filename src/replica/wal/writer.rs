@@ -200,8 +200,9 @@ pub struct WalActor {
     wait_max: Duration,
     /// The time at which the batch is written, if it waits.
     write_at: Option<Instant>,
-    /// The numbers of the newest append that is written, and of the newest one that must not wait.
+    /// The number of the newest append that is written.
     written_number: u64,
+    /// The number of the newest append that must not wait.
     urgent_number: u64,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
     /// Set from [`Control::Stop`] until the inbox is empty and the log is synced.
@@ -301,10 +302,11 @@ impl Actor for WalActor {
         if has_next_turn && self.inbox_stats.depth() >= QUEUED_APPENDS_MAX {
             return;
         }
-        let (must_sync, latest) =
-            (self.writer.batch.must_sync, self.write_at.take().unwrap_or(turn.now + self.wait_max));
-        if must_sync && self.written_number >= self.urgent_number && turn.now < latest {
-            self.write_at = self.syncs.wait(turn.now).map(|until| until.min(latest));
+        let must_sync = self.writer.batch.must_sync;
+        let is_urgent = self.written_number < self.urgent_number;
+        let deadline = self.write_at.take().unwrap_or(turn.now + self.wait_max);
+        if must_sync && !is_urgent && turn.now < deadline {
+            self.write_at = self.syncs.wait(turn.now).map(|until| until.min(deadline));
         }
         if self.write_at.is_none() {
             if must_sync {
