@@ -53,10 +53,11 @@ pub struct Core {
     wiring: Wiring,
     start: Instant,
     shipper: Shipper,
-    /// Whether the last read round has succeeded, and the uptime at the beginning of the last one that has.
-    round: (bool, Duration),
-    /// The members that are being asked for their state, and since when.
-    asking: Option<(Vec<u64>, Instant)>,
+    /// Whether the last read round has succeeded.
+    is_current: bool,
+    /// The uptime at the beginning of the last read round that has succeeded.
+    confirmed_at: Duration,
+    asking: Option<StateRequest>,
 
     compressor: Compressor,
     queue: Queue,
@@ -80,12 +81,20 @@ pub struct Core {
 
     /// When to look for the newest object of the shipper. `None` while a lookup is in progress.
     next_lookup: Option<Instant>,
-    /// The number of lookups that have failed in a row, and the last reason.
-    lookup_failures: (u32, String),
+    /// The number of lookups that have failed in a row.
+    lookup_failures: u32,
+    /// Why the last lookup has failed. Empty if it has succeeded.
+    lookup_error: String,
 
     /// Set when the member stops.
     finish: Option<StopSignal>,
     is_finished: bool,
+}
+
+/// A pending request to other members for their [`ShipperState`].
+struct StateRequest {
+    member_ids: Vec<u64>,
+    sent_at: Instant,
 }
 
 impl Core {
@@ -94,7 +103,8 @@ impl Core {
             wiring,
             start: now,
             shipper: Shipper::default(),
-            round: (true, Duration::ZERO),
+            is_current: true,
+            confirmed_at: Duration::ZERO,
             asking: None,
             compressor: Compressor::default(),
             queue: Queue::default(),
@@ -109,7 +119,8 @@ impl Core {
             base_error: None,
             rival: None,
             next_lookup: Some(now),
-            lookup_failures: (0, String::new()),
+            lookup_failures: 0,
+            lookup_error: String::new(),
             finish: None,
             is_finished: false,
         }
@@ -120,29 +131,32 @@ impl Core {
     }
 
     fn on_tick(&mut self, turn: &mut Turn<Self>) {
-        match self.asking {
-            Some((_, since)) if turn.now < since + ASK_TIMEOUT => return self.flush_if_shipping(),
+        match &self.asking {
+            Some(request) if turn.now < request.sent_at + ASK_TIMEOUT => return self.flush_if_shipping(),
             // Decide without the answers: they stay in the inbox while the actor is paused.
             Some(_) => return self.decide(&[], &[], turn),
             None => {}
         }
-        let (own, needs_reports) = (self.wiring.host.rank(), self.shipper.needs_fresh_reports(self.uptime(turn)));
+        let own = self.wiring.host.rank();
+        let needs_reports = self.shipper.needs_fresh_reports(self.uptime(turn));
         let better = self.wiring.host.peers().into_iter().filter(|peer| peer.rank < own && peer.runs_actd);
         let better = better.filter(|peer| needs_reports && turn.now >= peer.connected_since + FIRST_REPORT_DELAY);
         let ids: Vec<u64> = better.map(|peer| peer.rank.member_id).collect();
         if ids.is_empty() {
             return self.decide(&[], &[], turn);
         }
-        self.asking = Some((ids.clone(), turn.now));
+        self.asking = Some(StateRequest { member_ids: ids.clone(), sent_at: turn.now });
         turn.run(Effect::AskForStates(ids), ASK_TIMEOUT, Message::States(Vec::new()));
     }
 
     /// Decides whether this member ships, and publishes the result.
     fn decide(&mut self, asked: &[u64], answers: &[(u64, ShipperState)], turn: &mut Turn<Self>) {
-        let (uptime, host) = (self.uptime(turn), &self.wiring.host);
+        let uptime = self.uptime(turn);
+        let host = &self.wiring.host;
         let others = host.peers().into_iter().map(|peer| {
             let answer = answers.iter().find(|(id, _)| *id == peer.rank.member_id).map(|(_, state)| *state);
-            let state = match turn.now < peer.connected_since + FIRST_REPORT_DELAY {
+            let is_newly_connected = turn.now < peer.connected_since + FIRST_REPORT_DELAY;
+            let state = match is_newly_connected {
                 // Otherwise all members of a new cluster would write a base.
                 true if uptime < FIRST_REPORT_DELAY => ShipperState::Ready,
                 true => ShipperState::Unable,
@@ -155,8 +169,8 @@ impl Core {
             uptime,
             rank: host.rank(),
             others: others.collect(),
-            is_current: self.round.0,
-            confirmed_at: self.round.1,
+            is_current: self.is_current,
+            confirmed_at: self.confirmed_at,
             is_healthy: host.is_healthy(),
             lacks_key: host.lacks_key(),
             applied_index: self.wiring.view.load().applied_index,
@@ -191,7 +205,7 @@ impl Core {
         {
             turn.run(Effect::LookUp(object), NO_TIMEOUT, Message::LookedUp(Ok(())));
         }
-        (self.lookup_failures.0 >= LOOKUP_FAILURES_MAX).then(|| self.lookup_failures.1.clone())
+        (self.lookup_failures >= LOOKUP_FAILURES_MAX).then(|| self.lookup_error.clone())
     }
 
     /// Returns what is wrong with the backup of a member that ships it.
@@ -201,7 +215,7 @@ impl Core {
                 None if self.wiring.host.clock_state() == ClockState::Wrong => {
                     format!("it has no times for {seconds} s, because the clock of this member differs from the others")
                 }
-                None if !self.round.0 => {
+                None if !self.is_current => {
                     format!(
                         "for {seconds} s, no quorum has confirmed that this member has all writes and the right time"
                     )
@@ -228,8 +242,10 @@ impl Core {
 
     fn flush(&self, is_last: bool) {
         // The second is read first, so that the position contains all changes before it.
-        let (second, position) = (self.wiring.state.timeline.last_second(), Position::of(&self.wiring.view.load()));
-        let (inbox, flush) = (&self.wiring.own.sender, Message::Flush { position, second, is_last });
+        let second = self.wiring.state.timeline.last_second();
+        let position = Position::of(&self.wiring.view.load());
+        let flush = Message::Flush { position, second, is_last };
+        let inbox = &self.wiring.own.sender;
         let _ = if is_last { inbox.send_unlimited(flush) } else { inbox.try_send(flush) };
     }
 
@@ -259,14 +275,18 @@ impl Core {
             Ok(uploaded) => uploaded,
             Err(e @ (Error::Key { .. } | Error::Storage(_))) if is_last => {
                 tracing::warn!("cannot complete the backup: {e}");
-                return self.finish = None;
+                self.finish = None;
+                return;
             }
             Err(e) => {
                 self.upload_error = Some(e.to_string());
                 return turn.after(RETRY_PAUSE, Message::RetryUpload);
             }
         };
-        (self.newest, self.uploading, self.upload_error, self.is_finished) = (newest, None, None, is_last);
+        self.newest = newest;
+        self.uploading = None;
+        self.upload_error = None;
+        self.is_finished = is_last;
         if may_have_gap {
             self.seconds_without_check = 0..0;
         }
@@ -282,7 +302,8 @@ impl Core {
 
     /// Begins the regular work at the beginning of each interval, and every [`BASE_CHECK_SECONDS`].
     fn check_base_if_due(&mut self, turn: &mut Turn<Self>) {
-        let (now, interval) = (turn.unix_time.as_secs(), self.wiring.base_interval);
+        let now = turn.unix_time.as_secs();
+        let interval = self.wiring.base_interval;
         // A base is named after the time at which it is taken, so the member must not be behind.
         let is_current = self.wiring.state.timeline.last_second().abs_diff(now) <= ROUND_GAP_MAX.as_secs();
         let is_due = is_current
@@ -305,20 +326,27 @@ impl Core {
         let step = match result {
             Ok(step) => step,
             // A damaged store is a problem of its own, and says nothing about the target.
-            Err(e) => return self.base_error = (!self.wiring.host.is_store_damaged()).then(|| e.to_string()),
+            Err(e) => {
+                self.base_error = (!self.wiring.host.is_store_damaged()).then(|| e.to_string());
+                return;
+            }
         };
         match step {
             BaseStep::Checked(_, BaseCheck::NoBase) => _ = self.without_base_since.get_or_insert(turn.now),
             BaseStep::Checked(..) => self.without_base_since = None,
             BaseStep::FirstBaseWritten | BaseStep::BaseWritten(_) => {
-                (self.without_base_since, self.is_thinned) = (None, false);
+                self.without_base_since = None;
+                self.is_thinned = false;
             }
             BaseStep::OldObjectsDeleted(_) => self.is_thinned = true,
             BaseStep::RivalFound(rival) => self.rival = rival,
         }
         let may_delete = !self.is_thinned && self.wiring.host.clock_state() == ClockState::Agreed;
         let next = match step {
-            BaseStep::FirstBaseWritten | BaseStep::RivalFound(_) => return self.base_error = None,
+            BaseStep::FirstBaseWritten | BaseStep::RivalFound(_) => {
+                self.base_error = None;
+                return;
+            }
             BaseStep::Checked(series, BaseCheck::NoBase | BaseCheck::Outdated) => BaseJob::WriteBase(series),
             BaseStep::Checked(series, _) | BaseStep::BaseWritten(series) if may_delete => {
                 BaseJob::DeleteOldObjects(series)
@@ -344,8 +372,10 @@ impl Actor for Core {
                 }
             }
             Message::States(answers) => {
-                if let Some((asked, _)) = self.asking.take().filter(|_| !self.is_stopping()) {
-                    self.decide(&asked, &answers, turn);
+                if let Some(request) = self.asking.take()
+                    && !self.is_stopping()
+                {
+                    self.decide(&request.member_ids, &answers, turn);
                 }
             }
             Message::Flush { position, second, is_last } => {
@@ -371,18 +401,21 @@ impl Actor for Core {
             Message::LookedUp(result) => {
                 let pause = if result.is_ok() { Duration::from_secs(BASE_CHECK_SECONDS) } else { LOOKUP_RETRY_PAUSE };
                 self.next_lookup = Some(turn.now + pause);
-                self.lookup_failures = result.map_or_else(|e| (self.lookup_failures.0 + 1, e), |()| (0, String::new()));
+                self.lookup_failures = if result.is_ok() { 0 } else { self.lookup_failures + 1 };
+                self.lookup_error = result.err().unwrap_or_default();
             }
         }
-        // Changes are useless without a base.
-        if self.is_finished && (self.without_base_since.is_none() || self.base_jobs == 0) {
+        // Changes are useless without a base, so the stop waits for the first one.
+        let awaits_first_base = self.without_base_since.is_some() && self.base_jobs > 0;
+        if self.is_finished && !awaits_first_base {
             self.finish = None;
         }
     }
 
     fn on_control(&mut self, tick: Tick, turn: &mut Turn<Self>) -> Flow {
         if !self.is_stopping() {
-            self.round = (tick.is_current, self.uptime(turn).saturating_sub(tick.confirmed_age));
+            self.is_current = tick.is_current;
+            self.confirmed_at = self.uptime(turn).saturating_sub(tick.confirmed_age);
             self.on_tick(turn);
         }
         Flow::Continue

@@ -40,7 +40,8 @@ pub struct Changes {
 impl Changes {
     /// Keeps only the end. The uploader then sees the gap, and fills it from the store.
     pub(crate) fn drop_blocks(&mut self) {
-        (self.from_index, self.blocks) = (self.to.index, Vec::new());
+        self.from_index = self.to.index;
+        self.blocks = Vec::new();
     }
 
     fn is_empty(&self) -> bool {

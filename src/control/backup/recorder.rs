@@ -119,7 +119,7 @@ pub struct Compressor {
     /// The changes that are not in the queue yet. Their blocks are still in `records`.
     pending: Changes,
     records: Vec<u8>,
-    /// Ticks with other seconds are passed on even without changes.
+    /// In these seconds, a tick without changes adds nothing to the queue.
     quiet_seconds: Range<u64>,
 }
 
@@ -143,7 +143,8 @@ impl Compressor {
         if position.index > self.pending.to.index {
             self.skip_to(position, queue);
         }
-        (self.pending.second, self.pending.is_last) = (second, is_last);
+        self.pending.second = second;
+        self.pending.is_last = is_last;
         if !self.records.is_empty() || !self.quiet_seconds.contains(&second) || is_last {
             self.flush(queue);
         }
@@ -154,7 +155,8 @@ impl Compressor {
         if !self.records.is_empty() {
             self.flush(queue);
         }
-        (self.pending.from_index, self.pending.to) = (position.index, position);
+        self.pending.from_index = position.index;
+        self.pending.to = position;
         self.quiet_seconds = 0..0;
     }
 
@@ -164,6 +166,7 @@ impl Compressor {
         queue.push(Changes { blocks: block.into_iter().collect(), ..self.pending.clone() });
         self.pending.from_index = self.pending.to.index;
         // The second after a change is confirmed at once, so that the change can be restored by its time.
-        self.quiet_seconds = self.pending.second..self.pending.second + if has_changes { 1 } else { IDLE_SECONDS };
+        let quiet_count = if has_changes { 1 } else { IDLE_SECONDS };
+        self.quiet_seconds = self.pending.second..self.pending.second + quiet_count;
     }
 }

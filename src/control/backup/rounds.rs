@@ -51,7 +51,7 @@ pub struct Rounds {
     wiring: Wiring,
     start: Instant,
     check: TimelineCheck,
-    /// The reading at the last tick, and the time of the next one.
+    /// The reading at the last tick.
     began: Reading,
     next_tick: Instant,
 }
@@ -72,7 +72,8 @@ impl Rounds {
     }
 
     fn on_tick(&mut self, turn: &mut Turn<Self>) {
-        (self.began, self.next_tick) = (self.read(turn), turn.next_tick(self.interval()));
+        self.began = self.read(turn);
+        self.next_tick = turn.next_tick(self.interval());
         let clock = self.wiring.host.clock_state();
         if !self.check.needs_round(self.began) {
             self.end_tick(true, turn);
@@ -105,8 +106,13 @@ impl Rounds {
 impl Wiring {
     fn read(&self, uptime: Duration, unix_time: Duration) -> Reading {
         let view = self.view.load();
-        let (second, position, is_alone) = (unix_time.as_secs(), Position::of(&view), self.host.is_alone(&view));
-        Reading { uptime, second, position, term: view.applied_term, is_alone }
+        Reading {
+            uptime,
+            second: unix_time.as_secs(),
+            position: Position::of(&view),
+            term: view.applied_term,
+            is_alone: self.host.is_alone(&view),
+        }
     }
 }
 

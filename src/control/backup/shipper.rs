@@ -51,27 +51,35 @@ pub struct Observation {
 #[derive(Debug, Default)]
 pub struct Shipper {
     pub is_shipping: bool,
-    /// An index that is not in the backup yet, and the uptime at which it was applied.
-    pending: Option<(u64, Duration)>,
-    /// The applied index, and the uptime at which it was first observed.
-    applied: (u64, Duration),
+    /// An index that is not in the backup yet.
+    pending: Option<Applied>,
+    /// The newest applied index.
+    applied: Applied,
     /// Whether this member has applied entries since a member was last known to ship.
     has_unshipped_changes: bool,
     /// How long the backup has been behind, if that is too long.
     pub delay: Option<Duration>,
 }
 
+/// An applied index, and the uptime at which it was observed.
+#[derive(Clone, Copy, Debug, Default)]
+struct Applied {
+    index: u64,
+    at: Duration,
+}
+
 impl Shipper {
     /// Returns whether the members with a better rank must be asked for their state.
     pub(crate) fn needs_fresh_reports(&self, uptime: Duration) -> bool {
-        uptime < self.applied.1 + BUSY_TIME
+        uptime < self.applied.at + BUSY_TIME
     }
 
     /// Returns what this member reports to the others.
     pub fn update(&mut self, now: &Observation) -> ShipperState {
-        let has_applied = self.applied.0 != now.applied_index;
+        let observed = Applied { index: now.applied_index, at: now.uptime };
+        let has_applied = self.applied.index != observed.index;
         if has_applied {
-            self.applied = (now.applied_index, now.uptime);
+            self.applied = observed;
         }
         let is_shipped = self.is_shipping || now.others.iter().any(|(_, state)| *state == ShipperState::Shipping);
         self.has_unshipped_changes = (self.has_unshipped_changes || has_applied) && !is_shipped;
@@ -84,19 +92,19 @@ impl Shipper {
             true => preferred.all(|state| state != ShipperState::Shipping),
             // If no member is current, changes without their times are better than none.
             false => {
-                (is_able || now.is_healthy && self.has_unshipped_changes)
-                    && preferred.all(|state| state == ShipperState::Unable)
+                let may_start = is_able || (now.is_healthy && self.has_unshipped_changes);
+                may_start && preferred.all(|state| state == ShipperState::Unable)
             }
         };
         // Without changes, only a failure shows that the target is away.
         let is_done = |index| index <= now.uploaded_index && !now.has_failed;
         self.pending = match self.pending {
             _ if !self.is_shipping || is_done(now.applied_index) => None,
-            Some((index, since)) if !is_done(index) => Some((index, since)),
-            _ => Some((now.applied_index, now.uptime)),
+            Some(pending) if !is_done(pending.index) => Some(pending),
+            _ => Some(observed),
         };
         // The cluster may have writes that this member knows nothing of.
-        let complete_until = self.pending.map_or(now.confirmed_at, |(_, since)| since.min(now.confirmed_at));
+        let complete_until = self.pending.map_or(now.confirmed_at, |pending| pending.at.min(now.confirmed_at));
         self.delay = Some(now.uptime - complete_until).filter(|delay| self.is_shipping && *delay >= DELAY_MAX);
         match self.is_shipping {
             _ if !is_able || self.delay.is_some() => ShipperState::Unable,

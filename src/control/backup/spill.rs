@@ -54,7 +54,8 @@ impl SpillFile {
     fn create(&mut self) -> io::Result<Arc<File>> {
         let file = Arc::new(File::options().read(true).write(true).create(true).truncate(true).open(&self.path)?);
         fs::remove_file(&self.path)?;
-        (self.file, self.bytes) = (Arc::downgrade(&file), 0);
+        self.file = Arc::downgrade(&file);
+        self.bytes = 0;
         Ok(file)
     }
 }

@@ -10,7 +10,7 @@ use actd_kit::sim::{self, Bug};
 use actd_replica::backup::{
     ancestry::{Ancestry, Lineage},
     catalog::Object,
-    settings::KeepRule,
+    settings::{KeepRule, KeptBases},
 };
 
 /// A summary of a series, because it has too many changes to list them each time.
@@ -38,10 +38,14 @@ pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) ->
     let mut bases: Vec<&Object> = all.iter().flat_map(|series| &series.bases).collect();
     bases.sort_by_key(|base| base.order());
     let mut kept = BTreeSet::new();
-    for (interval, period) in &rule.bases {
-        let newest_first = first_of_each_interval(&bases, *interval).into_iter().rev().zip(0..);
-        let recent = newest_first.filter(|(base, later)| later * interval < *period || base.to_second + period >= now);
-        kept.extend(recent.map(|(base, _)| base.name()));
+    for &KeptBases { interval, period } in &rule.bases {
+        let newest_first = first_of_each_interval(&bases, interval).into_iter().rev();
+        for (base, later_intervals) in newest_first.zip(0..) {
+            let is_recent_by_count = later_intervals * interval < period;
+            if is_recent_by_count || base.to_second + period >= now {
+                kept.insert(base.name());
+            }
+        }
     }
     // Every second from the base `limit` on stays restorable, whatever the clock says.
     let intervals = rule.every_second_for.div_ceil(rule.base_interval()) as usize;
@@ -57,9 +61,14 @@ pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) ->
             other.last_second > series.last_second && other.last_revision >= series.last_revision
         };
         let successor = all.iter().filter(replaces_it).filter_map(|other| other.bases.last()).max_by_key(|b| b.order());
-        if series.last_second < oldest_second && series.bases.iter().all(is_old) && successor.is_some() {
-            let (bases, replacement) = (not_kept(&series.bases), successor.copied());
-            return Obsolete { bases, changes_before: u64::MAX, changes_up_to_index: u64::MAX, replacement };
+        let is_series_old = series.last_second < oldest_second && series.bases.iter().all(is_old);
+        if is_series_old && successor.is_some() {
+            return Obsolete {
+                bases: not_kept(&series.bases),
+                changes_before: u64::MAX,
+                changes_up_to_index: u64::MAX,
+                replacement: successor.copied(),
+            };
         }
         // The oldest second is restored from the last base before it.
         series.bases.iter().rposition(is_old).map_or_else(Obsolete::default, |i| Obsolete {

@@ -77,7 +77,9 @@ impl Timeline {
     /// Confirms that the member is still up to date.
     pub(crate) fn extend_period(&self, second: u64) {
         self.change(|state| {
-            state.periods.back_mut().into_iter().for_each(|period| period.last = period.last.max(second))
+            if let Some(period) = state.periods.back_mut() {
+                period.last = period.last.max(second);
+            }
         });
     }
 
@@ -94,7 +96,8 @@ impl Timeline {
     pub fn add(&self, mark: Mark) {
         self.change(|state| {
             // A change cannot come before a second that is confirmed, even if the clock has stepped back.
-            let mark = Mark { second: mark.second.max(state.periods.back().map_or(0, |period| period.last)), ..mark };
+            let last_confirmed = state.periods.back().map_or(0, |period| period.last);
+            let mark = Mark { second: mark.second.max(last_confirmed), ..mark };
             if state.marks.back().is_none_or(|last| last.second < mark.second) {
                 state.marks.push_back(mark);
             }
@@ -129,7 +132,10 @@ impl Timeline {
     /// Returns the state at the beginning of `second`, if it is known. `current` is the newest state.
     pub fn position_at(&self, second: u64, current: Position) -> Option<Position> {
         let is_repeated = self.0.load().repeated.iter().any(|seconds| seconds.contains(&second));
-        self.period_before(second.checked_sub(1)?).filter(|period| second <= period.last && !is_repeated)?;
+        let period = self.period_before(second.checked_sub(1)?)?;
+        if second > period.last || is_repeated {
+            return None;
+        }
         Some(self.marks_for(second - 1, second).first().map_or(current, |mark| mark.position))
     }
 
@@ -141,8 +147,9 @@ impl Timeline {
         // The second after the last period is about to be confirmed.
         let newest = self.last_second();
         let first_in = |period: &Period| {
-            Some(from.max(period.start.second + 1))
-                .filter(|first| *first <= period.last + u64::from(period.last == newest))
+            let first = from.max(period.start.second + 1);
+            let last = period.last + u64::from(period.last == newest);
+            (first <= last).then_some(first)
         };
         state.periods.iter().find_map(first_in)
     }
@@ -225,7 +232,8 @@ pub struct Reading {
 impl Reading {
     /// Returns whether the clock has jumped between `earlier` and this reading.
     fn has_jumped_since(self, earlier: Self) -> bool {
-        self.second.abs_diff(earlier.second + (self.uptime - earlier.uptime).as_secs()) > CLOCK_STEP_MAX
+        let expected_second = earlier.second + (self.uptime - earlier.uptime).as_secs();
+        self.second.abs_diff(expected_second) > CLOCK_STEP_MAX
     }
 }
 
@@ -251,8 +259,10 @@ impl TimelineCheck {
     /// Must be called before each read round. Returns true if the round must be left out, because the clock has jumped and
     /// was not compared with the others since. A single member has only its own clock.
     pub(crate) fn has_clock_jumped(&mut self, now: Reading) -> bool {
-        if now.has_jumped_since(std::mem::replace(&mut self.last_reading, now)) && !now.is_alone {
-            (self.jumped_at, self.was_clock_wrong) = (Some(now.uptime), true);
+        let previous = std::mem::replace(&mut self.last_reading, now);
+        if now.has_jumped_since(previous) && !now.is_alone {
+            self.jumped_at = Some(now.uptime);
+            self.was_clock_wrong = true;
         }
         self.jumped_at.is_some_and(|jumped_at| now.uptime < jumped_at + CLOCK_COMPARISON_TIME)
     }
@@ -288,8 +298,8 @@ impl TimelineCheck {
         if !std::mem::replace(&mut self.has_had_round, true) {
             timeline.change(|state| state.is_confirmed = true);
         }
-        (self.confirmed, self.was_clock_wrong) =
-            (Reading { uptime: began.uptime, second: began.second, ..ended }, false);
+        self.confirmed = Reading { uptime: began.uptime, second: began.second, ..ended };
+        self.was_clock_wrong = false;
     }
 
     /// Must be called instead of a read round while the clock is [`ClockState::Wrong`].

@@ -116,7 +116,9 @@ impl Uploader {
         let Some(newest) = self.newest.filter(|newest| newest.to.index >= changes.from_index) else {
             return self.catch_up(&changes);
         };
-        if changes.to.index < newest.to.index || (changes.to.index, changes.second) == newest.order() {
+        let is_already_uploaded =
+            changes.to.index < newest.to.index || (changes.to.index, changes.second) == newest.order();
+        if is_already_uploaded {
             return Ok(Uploaded::default());
         }
         let object = Object { from_index: changes.from_index, to: changes.to, to_second: changes.second, ..newest };
@@ -135,13 +137,16 @@ impl Uploader {
         let mut same_id = member.target.series_ids()?;
         same_id.retain(|series| series.cluster_id == member.cluster_id);
         let identity = (member.identity)();
+        // The identity 0 is unknown, so it matches any other.
         let is_candidate = |series: &&SeriesId| {
             identity == 0 || [0, identity].contains(&series.identity) || sim::has(Bug::BackupContinuesTwin)
         };
         let mut ends = member.newest_changes(same_id.iter().filter(is_candidate))?;
-        let (ancestry, own) = (member.target.ancestry()?, Position::of(&member.view.load()));
+        let ancestry = member.target.ancestry()?;
+        let position = Position::of(&member.view.load());
         let may_be_ahead = |end: &Object| {
-            end.to.index > own.index && (own.epoch == 0 || ancestry.lineage(end.to.epoch, end.to.index).contains(own))
+            let may_descend = || position.epoch == 0 || ancestry.lineage(end.to.epoch, end.to.index).contains(position);
+            end.to.index > position.index && may_descend()
         };
         if ends.iter().any(may_be_ahead) {
             // The backup is ahead of this member, which either lags a little or has an old copy of the data.
@@ -150,7 +155,8 @@ impl Uploader {
             }
             (member.wait_until_current)().map_err(Error::Failed)?;
         }
-        let (own, has_others) = (member.own_lineage(&ancestry), !ends.is_empty());
+        let own = member.own_lineage(&ancestry);
+        let has_others = !ends.is_empty();
         let has_epochs = own.is_known() && ends.iter().any(|end| end.to.epoch != 0);
         ends.retain(|end| own.contains(end.to));
         let newest = ends.into_iter().max_by_key(|end| (end.to_second, end.series));
@@ -175,8 +181,13 @@ impl Uploader {
         // The new series must sort after the old ones, even if one of them began in this second.
         let start = same_id.iter().map(|series| series.start + 1).fold(current_second(), u64::max);
         let series = SeriesId { start, cluster_id: member.cluster_id, member_id: member.member_id, identity };
-        let (from_index, to, to_second) = (state.position.index, state.position, changes.second);
-        let object = Object { series, from_index, to, to_second, ..Object::default() };
+        let object = Object {
+            series,
+            from_index: state.position.index,
+            to: state.position,
+            to_second: changes.second,
+            ..Object::default()
+        };
         let (object, writer) = self.begin_changes(object, &object, u64::MAX)?;
         self.finish_changes(object, writer)?;
         tracing::info!(%series, "started a new series in the backup, because {reason}");
@@ -305,7 +316,8 @@ impl Wiring {
 
     /// Returns the states of this member's history, including the rest of its current epoch.
     fn own_lineage(&self, ancestry: &Ancestry) -> Lineage {
-        let (epochs, mut ancestry) = (self.view.load().epochs.clone(), ancestry.clone());
+        let epochs = self.view.load().epochs.clone();
+        let mut ancestry = ancestry.clone();
         ancestry.links.extend(epochs.links.iter());
         ancestry.lineage(epochs.current().epoch, u64::MAX)
     }
@@ -341,10 +353,9 @@ impl Wiring {
         recent.retain(|object| object.to_second > own_series.start + IDLE_SECONDS);
         recent.extend(self.target.changes_since(own_series, since)?);
         recent.retain(|object| object.to_second > since);
+        let is_in_own_epoch = |object: &Object| object.to.epoch == self.view.load().epochs.current().epoch;
         // Without a read round, an epoch that this member has not reached yet would count as another history.
-        if recent.iter().all(|object| object.to.epoch == self.view.load().epochs.current().epoch)
-            || (self.wait_until_current)().is_err()
-        {
+        if recent.iter().all(is_in_own_epoch) || (self.wait_until_current)().is_err() {
             return Ok(None);
         }
         let own = self.own_lineage(&self.target.ancestry()?);
@@ -382,7 +393,8 @@ impl Wiring {
     }
 
     fn read_head(&self, object: &Object) -> Result<Head, Error> {
-        let (mut download, mut head) = (self.target.download(&[*object], drop), Head::default());
+        let mut head = Head::default();
+        let mut download = self.target.download(&[*object], drop);
         let mut reader = Reader::new(&self.target, &mut download, object)?;
         loop {
             match reader.next_record()? {
@@ -396,7 +408,11 @@ impl Wiring {
     /// Returns the hash of the first row of a revision, or `None` if a compaction has deleted the row.
     fn row_hash(&self, revision: i64) -> Result<Option<u64>, Error> {
         let read = |is_tombstone| self.storage.get(Bucket::Key, &Revision::new(revision, 0).to_row_key(is_tombstone));
-        Ok(read(false)?.map_or_else(|| read(true), |row| Ok(Some(row)))?.map(|row| xxh3_64(&row)))
+        let row = match read(false)? {
+            Some(row) => Some(row),
+            None => read(true)?,
+        };
+        Ok(row.map(|row| xxh3_64(&row)))
     }
 
     /// Checks that the store still has all rows since `newest`, which the epochs show to be an ancestor of `state`.
@@ -416,14 +432,15 @@ impl Wiring {
     }
 
     fn write_base(&self, series: SeriesId, state: StoreState) -> Result<(), Error> {
-        let (to, second, member_id) = (state.position, state.second + 1, self.member_id);
+        let to = state.position;
+        let second = state.second + 1;
         let base = Object {
             series,
             is_base: true,
             to,
             from_second: if state.is_second_confirmed { second } else { 0 },
             to_second: second,
-            member_id,
+            member_id: self.member_id,
             ..Object::default()
         };
         self.upload_links()?;
@@ -438,28 +455,24 @@ impl Wiring {
 
     fn delete_old_objects(&self, current: SeriesId) -> Result<(), Error> {
         let target = &self.target;
-        let (mut all, mut listed) = (Vec::new(), Vec::new());
+        let mut listed = Vec::new();
         for id in target.series_ids()?.into_iter().filter(|id| id.is_same_history(current)) {
-            listed.push((id, target.list(&format!("{id}/bases"))?, target.newest_changes(id)?));
+            let bases = target.list(&format!("{id}/bases"))?;
+            listed.push(ListedSeries { id, bases, newest_changes: target.newest_changes(id)? });
         }
         // Without epochs, it is unknown whose history a series is.
         let has_epoch = |object: &Object| object.to.epoch != 0;
-        listed.retain(|(id, bases, newest)| *id == current || bases.iter().chain(newest).any(has_epoch));
+        listed.retain(|series| series.id == current || series.objects().any(has_epoch));
         let ancestry = target.ancestry()?;
         let own = self.own_lineage(&ancestry);
-        for (_, bases, newest) in &listed {
-            let mut bases: Vec<_> = bases.iter().copied().filter(|base| !own.excludes(base.to)).collect();
-            bases.sort_by_key(Object::order);
-            let newest = newest.iter().chain(bases.last()).copied().max_by_key(Object::order).unwrap_or_default();
-            all.push(SeriesSummary { bases, last_second: newest.to_second, last_revision: newest.to.revision });
-        }
-        let all_obsolete = thinning::find_obsolete(&all, &self.rule, current_second());
-        for ((id, ..), mut obsolete) in listed.iter().zip(all_obsolete) {
+        let summaries: Vec<_> = listed.iter().map(|series| series.summary(&own)).collect();
+        let all_obsolete = thinning::find_obsolete(&summaries, &self.rule, current_second());
+        for (series, mut obsolete) in listed.iter().zip(all_obsolete) {
             let mut changes = Vec::new();
-            for (_, dir) in target.change_dirs(*id)?.iter().filter(|(first, _)| *first < obsolete.changes_before) {
-                changes.extend(target.list(dir)?);
+            for dir in target.change_dirs(series.id)?.iter().filter(|dir| dir.first_second < obsolete.changes_before) {
+                changes.extend(target.list(&dir.path)?);
             }
-            let ends = listed.iter().flat_map(|(_, bases, newest)| bases.iter().chain(newest));
+            let ends = listed.iter().flat_map(ListedSeries::objects);
             let is_only_own = thinning::only_own(ends.chain(&changes), &own, &ancestry);
             obsolete.bases.retain(&is_only_own);
             changes.retain(|object| {
@@ -469,7 +482,8 @@ impl Wiring {
             });
             // From old to new, so that an interruption leaves no hole.
             changes.sort_by_key(Object::order);
-            if let Some(base) = obsolete.replacement.filter(|_| !changes.is_empty() || !obsolete.bases.is_empty()) {
+            let deletes_objects = !changes.is_empty() || !obsolete.bases.is_empty();
+            if deletes_objects && let Some(base) = obsolete.replacement {
                 match Reader::new(target, &mut target.download(&[base], drop), &base).and_then(Reader::verify) {
                     // A series with an older key stays until a later one replaces all of it.
                     Err(Error::Key { .. }) if base.series != current => continue,
@@ -478,9 +492,31 @@ impl Wiring {
             }
             target.delete(&changes)?;
             target.delete(&obsolete.bases)?;
-            target.delete_leftovers(*id);
+            target.delete_leftovers(series.id);
         }
         Ok(())
+    }
+}
+
+/// The objects of a series that thinning lists first.
+struct ListedSeries {
+    id: SeriesId,
+    bases: Vec<Object>,
+    newest_changes: Option<Object>,
+}
+
+impl ListedSeries {
+    fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.bases.iter().chain(&self.newest_changes)
+    }
+
+    /// Leaves out the bases of other histories than `own`.
+    fn summary(&self, own: &Lineage) -> SeriesSummary {
+        let mut bases: Vec<_> = self.bases.iter().copied().filter(|base| !own.excludes(base.to)).collect();
+        bases.sort_by_key(Object::order);
+        let ends = self.newest_changes.iter().chain(bases.last());
+        let newest = ends.copied().max_by_key(Object::order).unwrap_or_default();
+        SeriesSummary { bases, last_second: newest.to_second, last_revision: newest.to.revision }
     }
 }
 
@@ -516,7 +552,8 @@ impl StoreState {
         let index = index.ok_or_else(|| storage::Error::Fatal("the store has no applied index".to_owned()))?;
         let revision = revision_of(rows.last_key()).max(compact_revision).max(1);
         let epoch = Epochs::decode(meta(EPOCH_KEY)?.as_deref(), None, index).current().epoch;
-        let (position, second) = (Position { index, revision, epoch }, current_second());
+        let position = Position { index, revision, epoch };
+        let second = current_second();
         // The others may not have noticed a step of the clock yet, but the timeline has.
         let has_jumped = member.timeline.last_second().abs_diff(second) > ROUND_GAP_MAX.as_secs();
         let is_second_confirmed =
@@ -527,7 +564,8 @@ impl StoreState {
     fn write(self, writer: &mut Writer, is_base: bool, on_row: &mut dyn FnMut()) -> Result<(), Error> {
         writer.add(&Record::Reset)?;
         let others = Bucket::ALL.into_iter().filter(|bucket| *bucket != Bucket::Key).map(|bucket| (bucket, Vec::new()));
-        for (bucket, from) in others.chain([(Bucket::Key, Revision::new(self.after + 1, 0).to_row_key(false))]) {
+        let first_key_row = Revision::new(self.after + 1, 0).to_row_key(false);
+        for (bucket, from) in others.chain([(Bucket::Key, first_key_row)]) {
             self.rows.try_scan::<Error>(bucket, &from, &[], |key, value| {
                 on_row();
                 // Earlier objects still contain the rows that this member's compactions have deleted.

@@ -189,7 +189,10 @@ impl Backup {
             let is_equal =
                 |other: &Plan| other.goal == plan.goal && other.warnings == plan.warnings && has_same_end(other);
             match catalog::plan(&trusted, goal).ok().filter(is_equal) {
-                Some(other) => (self.catalog, plan) = (trusted, other),
+                Some(other) => {
+                    self.catalog = trusted;
+                    plan = other;
+                }
                 None if self.is_chosen => eprintln!("Warning: {text}"),
                 None => return Err(Exit::failed(format!("{text}; to use it anyway, add --series={series}"))),
             }
@@ -200,12 +203,8 @@ impl Backup {
             let result = blocking(|| read(&self.target, &plan, Box::new(move |bytes| shown.inc(bytes))));
             bar.finish_and_clear();
             let Err(error @ backup::Error::Damaged { object: name, .. }) = &result else { return Ok((plan, result?)) };
-            let damaged = *plan
-                .objects
-                .iter()
-                .chain(&plan.with_marks)
-                .find(|object| object.name() == *name)
-                .expect("the object was read");
+            let mut read_objects = plan.objects.iter().chain(&plan.with_marks);
+            let damaged = *read_objects.find(|object| object.name() == *name).expect("the object was read");
             // The objects that replace it must not be suspect.
             let is_removed =
                 |object: &Object| *object == damaged || !self.is_chosen && self.ancestry.is_suspect(object);
@@ -371,12 +370,13 @@ fn timeline(catalog: &[Series], now: u64) -> String {
                 let _ = writeln!(text, "  {:<20}  gap of {}", "", format_age(missing));
             }
             for base in series.bases.iter().filter(is_inside) {
-                let (time, size) = (format_second(base.to_second), format_bytes(base.bytes));
+                let time = format_second(base.to_second);
+                let size = format_bytes(base.bytes);
                 let _ = writeln!(text, "  {time}  base at revision {}, {size}", base.to.revision);
             }
             if let Some(newest) = changes.last().filter(|_| span.last > span.first) {
-                let (first, last, size) =
-                    (format_second(span.first), format_second(span.last), format_bytes(total_bytes(changes.clone())));
+                let (first, last) = (format_second(span.first), format_second(span.last));
+                let size = format_bytes(total_bytes(changes.clone()));
                 let _ = writeln!(text, "  {last}  revision {}; every second since {first}, {size}", newest.to.revision);
             }
             previous_end = (span.last > span.first || !changes.is_empty()).then_some(span.last);
@@ -435,7 +435,8 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
     let bar = progress_bar(total_bytes(&objects), BYTES_BAR);
     let mut unreadable = blocking(|| find_unreadable(&target, &objects, &bar))?;
     bar.finish_and_clear();
-    let (mut problems, mut checked) = (Vec::new(), Vec::<&Object>::new());
+    let mut problems = Vec::new();
+    let mut checked = Vec::<&Object>::new();
     for (i, series) in catalog.iter().enumerate() {
         let errors = unreadable.remove(&series.id).unwrap_or_default();
         let needs_other_key = errors.len() == series.objects().count()
@@ -472,7 +473,8 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
             true => format!("The backup at {url} is intact"),
             false => format!("The other series at {url} are intact"),
         };
-        let (count, size) = (checked.len(), format_bytes(total_bytes(checked)));
+        let count = checked.len();
+        let size = format_bytes(total_bytes(checked));
         return write(format!("{result}: {count} objects, {size}.\n"));
     }
     write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>())?;
@@ -492,7 +494,8 @@ fn find_unreadable(
         bar.set_position(total_bytes(&objects[..first]));
         target.download(&objects[first..], move |bytes| bar.inc(bytes))
     };
-    let (mut errors, mut download) = (BTreeMap::<_, Vec<_>>::new(), download_from(0));
+    let mut errors = BTreeMap::<_, Vec<_>>::new();
+    let mut download = download_from(0);
     let mut hashes = HashCheck::default();
     for (i, object) in objects.iter().enumerate() {
         if i > 0 && objects[i - 1].series != object.series {

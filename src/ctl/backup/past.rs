@@ -124,7 +124,8 @@ struct Answer {
     endpoint: String,
     body: RevisionAt,
     /// By how much its clock is ahead of the local one, at least and at most.
-    clock_ahead_ms: (i64, i64),
+    clock_ahead_ms_min: i64,
+    clock_ahead_ms_max: i64,
 }
 
 /// The running cluster and its backup.
@@ -158,8 +159,9 @@ impl<'a> History<'a> {
         let ask = |endpoint: String| async move {
             let sent = unix_time().as_millis() as i64;
             let body = ask_member(self.call, &self.target.at(&endpoint), second).await.ok()?;
-            let clock_ahead_ms = (body.answered_ms - unix_time().as_millis() as i64, body.received_ms - sent);
-            Some(Answer { endpoint, body, clock_ahead_ms })
+            let clock_ahead_ms_min = body.answered_ms - unix_time().as_millis() as i64;
+            let clock_ahead_ms_max = body.received_ms - sent;
+            Some(Answer { endpoint, body, clock_ahead_ms_min, clock_ahead_ms_max })
         };
         let answers = join_all(endpoints.into_iter().map(ask)).await.into_iter().flatten();
         let (mut given, mut others): (Vec<Answer>, Vec<Answer>) =
@@ -189,8 +191,8 @@ impl<'a> History<'a> {
                 client.log_in().await?;
                 // Check the user's permission with the cluster before reading these keys from the backup.
                 let RangeRequest { key, range_end, .. } = request.clone();
-                let (count_only, serializable) = (true, true);
-                client.range(RangeRequest { key, range_end, count_only, serializable, ..Default::default() }).await?;
+                let count = RangeRequest { key, range_end, count_only: true, serializable: true, ..Default::default() };
+                client.range(count).await?;
                 let second = if let Moment::Second(second) = moment { second } else { 0 };
                 answers = self.ask_members(&client, second).await?;
                 let revision = match moment {
@@ -269,19 +271,19 @@ impl<'a> History<'a> {
 
 /// Fails if the clocks of two members differ so much that a time means different states to them.
 fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
-    let clocks = || answers.iter().map(|answer| (answer.clock_ahead_ms, &answer.endpoint));
-    let latest = clocks().map(|((at_least, _), endpoint)| (at_least, endpoint)).max();
-    let earliest = clocks().map(|((_, at_most), endpoint)| (at_most, endpoint)).min();
-    match latest.zip(earliest) {
-        Some(((late, ahead), (early, behind))) if late - early > CLOCK_DIFFERENCE_MAX.as_millis() as i64 => {
-            Err(Exit::failed(format!(
-                "cannot tell which revision belongs to this time: the clock of {behind} is {:.1} s behind that of {ahead}; \
+    let latest = answers.iter().map(|answer| (answer.clock_ahead_ms_min, &answer.endpoint)).max();
+    let earliest = answers.iter().map(|answer| (answer.clock_ahead_ms_max, &answer.endpoint)).min();
+    let Some((latest_ms, ahead)) = latest else { return Ok(()) };
+    let Some((earliest_ms, behind)) = earliest else { return Ok(()) };
+    let difference_ms = latest_ms - earliest_ms;
+    if difference_ms > CLOCK_DIFFERENCE_MAX.as_millis() as i64 {
+        return Err(Exit::failed(format!(
+            "cannot tell which revision belongs to this time: the clock of {behind} is {:.1} s behind that of {ahead}; \
                  correct the clocks, or name a revision (`get --rev`, `undo --revision`)",
-                (late - early) as f64 / 1e3
-            )))
-        }
-        _ => Ok(()),
+            difference_ms as f64 / 1e3
+        )));
     }
+    Ok(())
 }
 
 /// Compares two answers to `/revision`. An identity or epoch of 0 is unknown.
@@ -311,7 +313,8 @@ async fn read_pages(client: &Client, request: RangeRequest) -> Result<RangeRespo
 
 fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result<(Plan, RangeResponse), Exit> {
     let range = KeyRange::new(&request.key, &request.range_end);
-    let (plan, (revision, rows)) = backup.read(goal, |target, plan, on_progress| {
+    let mut revision = 0;
+    let (plan, rows) = backup.read(goal, |target, plan, on_progress| {
         let mut rows = BTreeMap::new();
         let replayed = replay(target, plan, on_progress, &mut |row_key, row| {
             let Some(record) = KeyValue::decode(row.clone()).ok().filter(|record| range.contains(&record.key)) else {
@@ -324,10 +327,12 @@ fn read_range(backup: &mut Backup, goal: Goal, request: &RangeRequest) -> Result
             }
             Ok(())
         })?;
-        Ok((replayed.revision, rows))
+        revision = replayed.revision;
+        Ok(rows)
     })?;
     // A store with these rows applies the options of the request, such as its order and limit.
-    let (storage, mut batch) = (Arc::new(MemStorage::new()), WriteBatch::default());
+    let storage = Arc::new(MemStorage::new());
+    let mut batch = WriteBatch::default();
     rows.into_values().for_each(|(key, row)| batch.put(Bucket::Key, key, row));
     let read = || {
         storage.commit(batch)?;
@@ -398,14 +403,19 @@ async fn diff(call: Call, flags: DiffFlags) -> Result<(), Exit> {
     let ([], Some(from)) = (&call.given.args[..], &flags.from) else {
         return Err(Exit::bad_args("expected: diff --from TIME [--to TIME] [--prefix PREFIX]"));
     };
-    let (from, format) = (past_second("from", from)?, Format::of(&call)?);
-    let to = (!["", "now"].contains(&flags.to.as_str())).then(|| past_second("to", &flags.to)).transpose()?;
+    let from = past_second("from", from)?;
+    let format = Format::of(&call)?;
+    let to = match flags.to.as_str() {
+        "" | "now" => None,
+        to => Some(past_second("to", to)?),
+    };
     if to.is_some_and(|to| to < from) {
         return Err(Exit::bad_args("--to is earlier than --from"));
     }
-    let (mut history, prefix) = (History::new(&call, &flags.backup).await?, &flags.prefix);
-    let [from, to] = [Some(from), to].map(|second| second.map(Moment::Second));
-    let found = differences(history.keys(prefix, from).await?, history.keys(prefix, to).await?);
+    let mut history = History::new(&call, &flags.backup).await?;
+    let old = history.keys(&flags.prefix, Some(Moment::Second(from))).await?;
+    let new = history.keys(&flags.prefix, to.map(Moment::Second)).await?;
+    let found = differences(old, new);
     if format != Format::Json {
         return write(format_differences(&found));
     }
@@ -424,7 +434,8 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
         _ => return Err(usage()),
     };
     let mut history = History { is_for_undo: true, ..History::new(&call, &flags.backup).await? };
-    let (then, client) = (history.keys(prefix, Some(moment)).await?, history.client().await?);
+    let then = history.keys(prefix, Some(moment)).await?;
+    let client = history.client().await?;
     let mut all = differences(history.keys(prefix, None).await?, then);
     all.retain(|difference| difference.old.is_none() || !flags.only_deleted);
     let (writes, expired) = split_by_lease(&client, all).await?;
@@ -444,7 +455,8 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
     if !flags.yes && !is_confirmed()? {
         return Err(Exit::failed("nothing was written; answer y, or use --yes"));
     }
-    let (mut written, mut conflicts) = (0, Vec::new());
+    let mut written = 0;
+    let mut conflicts = Vec::new();
     let result = write_all(&client, &writes, &mut written, &mut conflicts).await;
     let conflict = |key: &Bytes| format!("{} is not reverted, because it was changed meanwhile\n", format_key(key));
     write(format!("{}Reverted {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)))?;
@@ -459,7 +471,8 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
 fn summary(writes: &[Difference], moment: Moment) -> String {
     let put_back = writes.iter().filter(|write| write.old.is_none()).count();
     let deleted = writes.iter().filter(|write| write.new.is_none()).count();
-    let (all, changed) = (count_keys(writes.len()), writes.len() - put_back - deleted);
+    let changed = writes.len() - put_back - deleted;
+    let all = count_keys(writes.len());
     let text = format!("This reverts {all} to {moment}: it puts back {put_back}, changes {changed}");
     match deleted {
         0 => format!("{text}, and deletes none.\n"),
@@ -498,8 +511,9 @@ async fn write_all(
             bytes += 2 * difference.key.len() + difference.new.as_ref().map_or(0, |kv| kv.value.len());
             bytes <= TXN_BYTES_MAX
         };
-        let batch;
-        (batch, rest) = rest.split_at(rest.iter().take(TXN_KEYS_MAX).take_while(fits).count().max(1));
+        let fitting_count = rest.iter().take(TXN_KEYS_MAX).take_while(fits).count();
+        let (batch, later) = rest.split_at(fitting_count.max(1));
+        rest = later;
         match write_together(client, batch).await {
             Ok(true) => *written += batch.len(),
             // Find out which keys were changed. The server may also have lower limits for transactions.
@@ -521,13 +535,12 @@ async fn write_together(client: &Client, batch: &[Difference]) -> Result<bool, a
     let unchanged = |Difference { key, old, .. }: &Difference| {
         Compare::changed_at(key, old.as_ref().map_or(0, |kv| kv.mod_revision))
     };
-    let txn =
-        batch.iter().fold(
-            TxnRequest::when(batch.iter().map(unchanged)),
-            |txn, Difference { key, new, .. }| match new {
-                Some(kv) => txn.then(PutRequest::new(key, &kv.value).with_lease(kv.lease)),
-                None => txn.then(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
-            },
-        );
+    let mut txn = TxnRequest::when(batch.iter().map(unchanged));
+    for Difference { key, new, .. } in batch {
+        txn = match new {
+            Some(kv) => txn.then(PutRequest::new(key, &kv.value).with_lease(kv.lease)),
+            None => txn.then(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+        };
+    }
     Ok(client.txn(txn).await?.succeeded)
 }

@@ -154,7 +154,7 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
         // This removes the data directory only if it is empty.
         let _ = fs::remove_dir(dir);
     }
-    let (plan, revision, limits) = result?;
+    let Restored { plan, revision, limits } = result?;
     let time = format_second(plan.second);
     let mut text = match settings.goal {
         Goal::Revision(_) => format!("Restored revision {revision} (written at about {time}) from {}.\n", backup.url),
@@ -170,8 +170,23 @@ async fn restore(call: Call, flags: RestoreFlags) -> Result<(), Exit> {
     write(text + &limits)
 }
 
-/// Returns the plan that was read, the revision in the backup, and a text with the restored limits.
-fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64, String), Exit> {
+struct Restored {
+    /// The plan that was read.
+    plan: Plan,
+    /// The revision in the backup.
+    revision: i64,
+    /// A text with the restored limits.
+    limits: String,
+}
+
+/// The store of the first member, when it has only the rows of keys.
+struct LoadedKeys {
+    stores: StoreDir,
+    store: Arc<FjallStorage>,
+    replayed: Replayed,
+}
+
+fn create_members(settings: &Settings, backup: &mut Backup) -> Result<Restored, Exit> {
     let new_cluster = settings.cluster.new_cluster(&settings.token);
     let temp_dirs: Vec<_> = settings.members.iter().map(|(_, dir)| dir.join(RESTORE_DIR)).collect();
     // This directory blocks a start, so that unfinished members cannot form an empty cluster after an interruption.
@@ -180,9 +195,10 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         created.map_err(|e| Exit::failed(format!("cannot create {}: {e}", temp_dir.display())))?;
     }
     let store_name = new_cluster.entries().len().to_string();
-    let (plan, (stores, store, mut replayed)) = backup.read(settings.goal, |target, plan, on_progress| {
+    let (plan, loaded) = backup.read(settings.goal, |target, plan, on_progress| {
         if settings.is_one_of_several && plan.goal != settings.goal {
-            let (end, revision) = (format_second(plan.second), plan.objects.last().map_or(0, |last| last.to.revision));
+            let end = format_second(plan.second);
+            let revision = plan.objects.last().map_or(0, |last| last.to.revision);
             let text = format!("the backup ends at {end}; use --revision={revision} for all members");
             return Err(backup::Error::Failed(text));
         }
@@ -190,11 +206,12 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         let stores = StoreDir::open(&temp_dirs[0])?;
         let store = stores.create_incomplete(&store_name, &Options { value_cache_bytes: 0, ..Options::default() })?;
         let replayed = load_keys(&store, target, plan, on_progress)?;
-        Ok((stores, Arc::new(store), replayed))
+        Ok(LoadedKeys { stores, store: Arc::new(store), replayed })
     })?;
+    let LoadedKeys { stores, store, mut replayed } = loaded;
     match replayed.interruption {
         // A deleted user or permission must not come back.
-        Some(Interruption { has_changed_users: true, revisions: (before, after), .. }) => {
+        Some(Interruption { has_changed_users: true, revision_before: before, revision_after: after, .. }) => {
             let earlier =
                 if before < after { format!(", or --revision={before} from before it") } else { String::new() };
             return Err(Exit::failed(format!(
@@ -244,7 +261,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<(Plan, i64
         anyhow::Ok(limits)
     };
     let limits = blocking(finish).map_err(|e| Exit::failed(format!("cannot create the data directories: {e:#}")))?;
-    Ok((plan, revision, limits))
+    Ok(Restored { plan, revision, limits })
 }
 
 fn load_keys(
@@ -265,8 +282,8 @@ fn add_other_rows(
 ) -> anyhow::Result<()> {
     let Replayed { revision, mut rows, .. } = replayed;
     rows.retain(|(bucket, _), _| !matches!(bucket, Bucket::Members | Bucket::MembersRemoved | Bucket::Alarm));
-    let member_rows = restore::members(cluster)?.1.into_iter();
-    rows.extend(member_rows.filter_map(|(key, value)| Some(((Bucket::Members, key), value?))));
+    let (_, member_rows) = restore::members(cluster)?;
+    rows.extend(member_rows.into_iter().filter_map(|(key, value)| Some(((Bucket::Members, key), value?))));
     let meta = |key: &'static [u8]| (Bucket::Meta, Bytes::from_static(key));
     for (key, number) in [(CONSISTENT_INDEX, cluster.entries().len() as u64), (TERM, 1)] {
         rows.insert(meta(key), number.to_be_bytes().to_vec().into());
@@ -284,7 +301,8 @@ fn add_other_rows(
         let mut keys = mvcc::Store::open(store.clone(), &mut Leases::default())?;
         while keys.is_cleaning() {
             keys.delete_obsolete_rows(BATCH_ROWS);
-            store.commit(keys.take_batch().0)?;
+            let (batch, _) = keys.take_batch();
+            store.commit(batch)?;
             if store.backlog() >= Backlog::Due {
                 store.checkpoint()?;
             }

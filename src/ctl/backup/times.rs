@@ -38,8 +38,11 @@ pub(crate) fn past_second(flag: &str, text: &str) -> Result<u64, Exit> {
 
 /// Returns whether a time means the same on all machines and at all times.
 pub(crate) fn is_same_everywhere(text: &str) -> bool {
-    let [first, second] = [(1 << 30, 0), (1 << 31, 1)]
-        .map(|(now, hours)| parse(text, now, |_| UtcOffset::from_hms(hours, 0, 0).unwrap_or(UtcOffset::UTC)));
+    let parse_at =
+        |now, zone_hours| parse(text, now, |_| UtcOffset::from_hms(zone_hours, 0, 0).unwrap_or(UtcOffset::UTC));
+    // Parse it at two arbitrary times, in different time zones.
+    let first = parse_at(1 << 30, 0);
+    let second = parse_at(1 << 31, 1);
     first.is_some() && first == second
 }
 

@@ -74,12 +74,13 @@ impl Ancestry {
 
     /// Returns the state at `index` in `epoch`, and all its known ancestors.
     pub fn lineage(&self, epoch: u64, index: u64) -> Lineage {
-        let (mut last_indexes, mut pending) = (BTreeMap::new(), vec![(epoch, index)]);
+        let mut last_indexes = BTreeMap::new();
+        let mut pending = vec![(epoch, index)];
         while let Some((epoch, index)) = pending.pop() {
             if epoch != 0 && !last_indexes.contains_key(&epoch) {
                 let links = self.links.range(Link { epoch, parent: 0, parent_index: 0 }..);
-                pending
-                    .extend(links.take_while(|link| link.epoch == epoch).map(|link| (link.parent, link.parent_index)));
+                let links_of_epoch = links.take_while(|link| link.epoch == epoch);
+                pending.extend(links_of_epoch.map(|link| (link.parent, link.parent_index)));
             }
             let last = last_indexes.entry(epoch).or_default();
             *last = index.max(*last);
@@ -91,9 +92,10 @@ impl Ancestry {
     /// Returns whether the object was written by a member that was found to have wrong data.
     pub fn is_suspect(&self, object: &Object) -> bool {
         self.wrong_members.iter().any(|wrong| {
-            let identities = [wrong.identity, object.series.identity];
-            (wrong.member_id == object.member_id && object.to_second <= wrong.last_second)
-                && (identities[0] == identities[1] || identities.contains(&0))
+            // The identity 0 is unknown, so it matches any other.
+            let identity = object.series.identity;
+            let may_be_same_cluster = wrong.identity == identity || wrong.identity == 0 || identity == 0;
+            may_be_same_cluster && wrong.member_id == object.member_id && object.to_second <= wrong.last_second
         })
     }
 }

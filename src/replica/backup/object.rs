@@ -129,7 +129,8 @@ impl Writer {
     }
 
     fn write_frame(&mut self, mut block: Vec<u8>, is_last: bool) -> Result<(), Error> {
-        let (frames, is_last) = (&mut self.frames, u8::from(is_last));
+        let frames = &mut self.frames;
+        let is_last = u8::from(is_last);
         if let Some(cipher) = &frames.cipher {
             let sealed = cipher.seal_in_place_append_tag(frames.nonce(), aead::Aad::from([is_last]), &mut block);
             sealed.map_err(|_| Error::Failed("cannot encrypt the backup".to_owned()))?;
@@ -156,8 +157,14 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// `object` must be the next one in `download`.
     pub fn new(target: &Target, download: &'a mut Download, object: &Object) -> Result<Self, Error> {
-        let (name, remaining) = (object.name(), object.bytes);
-        let mut reader = Self { download, name, remaining, frames: None, records: Bytes::new(), is_last_block: false };
+        let mut reader = Self {
+            download,
+            name: object.name(),
+            remaining: object.bytes,
+            frames: None,
+            records: Bytes::new(),
+            is_last_block: false,
+        };
         let header = reader.read(HEADER_BYTES)?;
         let key_error = |reason| Error::Key { object: reader.name.clone(), reason };
         match (header.strip_prefix(MAGIC), &target.key) {
@@ -199,8 +206,10 @@ impl<'a> Reader<'a> {
 
     fn read_block(&mut self) -> Result<(), Error> {
         let mut head = self.read(FRAME_HEAD_BYTES)?;
-        let (len, is_last) = (head.get_u32_le() as usize, head.get_u8());
-        let (mut block, checksum) = (self.read(len)?, self.read(CHECKSUM_BYTES)?);
+        let len = head.get_u32_le() as usize;
+        let is_last = head.get_u8();
+        let mut block = self.read(len)?;
+        let checksum = self.read(CHECKSUM_BYTES)?;
         let frames = self.frames.as_mut().expect("the header was read");
         if checksum != frames.checksum(&block, is_last)[..] {
             return Err(self.damaged("a checksum is wrong"));

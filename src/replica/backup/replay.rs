@@ -48,8 +48,8 @@ pub struct Replayed {
 /// A gap in the backup that a member later filled from its store. The store keeps no history of users and leases.
 #[derive(Debug)]
 pub struct Interruption {
-    /// The revisions before and after it.
-    pub revisions: (i64, i64),
+    pub revision_before: i64,
+    pub revision_after: i64,
     pub has_changed_users: bool,
     /// Leases, v2 keys or limits.
     pub has_changed_leases: bool,
@@ -67,7 +67,8 @@ pub fn replay(
         Goal::Revision(revision) => Some(Position { index: u64::MAX, revision, epoch: 0 }),
         Goal::Second(second) => Some(position_at(target, plan, second)?),
     };
-    let (mut download, mut state) = (target.download(&plan.objects, on_progress), State { limit, ..State::default() });
+    let mut download = target.download(&plan.objects, on_progress);
+    let mut state = State { limit, ..State::default() };
     let mut hashes = HashCheck::default();
     for object in &plan.objects {
         let mut reader = Reader::new(target, &mut download, object)?;
@@ -134,7 +135,8 @@ impl HashCheck {
 /// Returns the state at the beginning of `second`. If objects disagree, the newest state wins, because a member may
 /// have lagged.
 fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Error> {
-    let (base, mut newest) = (plan.objects[0], Position::default());
+    let base = plan.objects[0];
+    let mut newest = Position::default();
     for object in &plan.with_marks {
         let mut download = target.download(&[*object], drop);
         let mut reader = Reader::new(target, &mut download, object)?;
@@ -183,42 +185,53 @@ struct State {
 }
 
 impl State {
+    fn is_after_base(&self) -> bool {
+        self.index > 0
+    }
+
     /// Returns whether a row of a key belongs to the result.
     fn accept_key_row(&mut self, key: &[u8], value: &Bytes) -> Result<bool, &'static str> {
         let (row, _) = Revision::from_row_key(key).ok_or("the key of a row is invalid")?;
-        if row.main <= self.revision || self.index > 0 && self.limit.is_some_and(|limit| row.main > limit.revision) {
+        let is_beyond_limit = self.is_after_base() && self.limit.is_some_and(|limit| row.main > limit.revision);
+        if row.main <= self.revision || is_beyond_limit {
             return Ok(false);
         }
         let Revision { main, sub } = self.last_row;
         let is_next = row == Revision::new(main.max(self.revision) + 1, 0) || row == Revision::new(main, sub + 1);
         // Only a base lacks the rows that compactions have deleted.
-        if row <= self.last_row || self.index > 0 && !is_next {
+        let has_gap = self.is_after_base() && !is_next;
+        if row <= self.last_row || has_gap {
             return Err("rows are missing or in the wrong order");
         }
         self.last_row = row;
-        if self.index > 0 && self.limit.is_some() {
+        if self.is_after_base() && self.limit.is_some() {
             self.uncommitted_leases.insert(KeyValue::decode(value.clone()).map_err(|_| "a row is invalid")?.lease);
         }
         Ok(true)
     }
 
     fn commit(&mut self, to: Position) -> Result<Step, &'static str> {
-        let (records, leases) = (std::mem::take(&mut self.uncommitted), std::mem::take(&mut self.uncommitted_leases));
+        let records = std::mem::take(&mut self.uncommitted);
+        let leases = std::mem::take(&mut self.uncommitted_leases);
         if to.index <= self.index {
             return Ok(Step::Continue);
         }
-        if self.index > 0 && self.limit.is_some_and(|limit| to.index > limit.index || to.revision > limit.revision) {
-            let is_inside = self.last_row.main > self.revision
+        let is_beyond_limit = self.limit.is_some_and(|limit| to.index > limit.index || to.revision > limit.revision);
+        if self.is_after_base() && is_beyond_limit {
+            let is_limit_inside_commit = self.last_row.main > self.revision
                 || self.limit.is_some_and(|limit| (self.index + 1..to.index).contains(&limit.index));
-            self.interruption = (is_inside && records.contains(&Record::Reset)).then(|| Interruption {
-                revisions: (self.revision, to.revision),
+            // A commit with a reset comes from a member that has filled a gap from its store.
+            let is_interrupted = is_limit_inside_commit && records.contains(&Record::Reset);
+            self.interruption = is_interrupted.then(|| Interruption {
+                revision_before: self.revision,
+                revision_after: to.revision,
                 has_changed_users: self.differs(&records, &[Bucket::Auth, Bucket::AuthRoles, Bucket::AuthUsers]),
                 has_changed_leases: self.differs(&records, &[Bucket::Lease, Bucket::V2, Bucket::Meta]),
             });
             self.keep_leases(records, leases);
             return Ok(Step::Done);
         }
-        if self.index > 0 && to.revision != self.revision.max(self.last_row.main) {
+        if self.is_after_base() && to.revision != self.revision.max(self.last_row.main) {
             return Err("the rows of a revision are missing");
         }
         for record in records {
@@ -229,7 +242,8 @@ impl State {
                 _ => self.rows.clear(),
             }
         }
-        (self.index, self.revision) = (to.index, to.revision);
+        self.index = to.index;
+        self.revision = to.revision;
         let is_done = self.limit.is_some_and(|limit| to.index >= limit.index);
         Ok(if is_done { Step::Done } else { Step::Continue })
     }
@@ -242,7 +256,9 @@ impl State {
             Record::Put(bucket, key, value) if counts(bucket, key) => Some(((*bucket, key.clone()), value.clone())),
             _ => None,
         });
-        !new.collect::<BTreeMap<_, _>>().iter().eq(self.rows.iter().filter(|((bucket, key), _)| counts(bucket, key)))
+        let new: BTreeMap<_, _> = new.collect();
+        let old = self.rows.iter().filter(|((bucket, key), _)| counts(bucket, key));
+        !new.iter().eq(old)
     }
 
     /// Adds the leases of restored keys, which would otherwise never expire. Needed if the replay stops inside a

@@ -48,8 +48,15 @@ impl FromStr for BackupUrl {
 pub struct KeepRule {
     /// Each second of this period can be restored.
     pub every_second_for: u64,
-    /// For older times, pairs of an interval and a period: one base is kept for each interval in the period.
-    pub bases: Vec<(u64, u64)>,
+    /// The bases that are kept for older times.
+    pub bases: Vec<KeptBases>,
+}
+
+/// One base is kept for each interval in the period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptBases {
+    pub interval: u64,
+    pub period: u64,
 }
 
 impl KeepRule {
@@ -57,7 +64,7 @@ impl KeepRule {
 
     /// Returns the time between two bases. It is at most an hour, because a restore reads all changes since its base.
     pub fn base_interval(&self) -> u64 {
-        self.bases.iter().map(|(interval, _)| *interval).fold(3600, u64::min)
+        self.bases.iter().map(|bases| bases.interval).fold(3600, u64::min)
     }
 }
 
@@ -73,7 +80,7 @@ impl FromStr for KeepRule {
             };
             match numbers.filter(|(interval, period)| (1..=*period).contains(interval)) {
                 Some((1, period)) => rule.every_second_for = rule.every_second_for.max(period),
-                Some(bases) => rule.bases.push(bases),
+                Some((interval, period)) => rule.bases.push(KeptBases { interval, period }),
                 None => return Err(format!("cannot read {:?}; write for example {:?}", part.trim(), Self::DEFAULT)),
             }
         }
@@ -127,7 +134,9 @@ mod tests {
     #[test]
     fn rules_are_parsed() {
         let rule: KeepRule = KeepRule::DEFAULT.parse().unwrap();
-        assert_eq!(rule, KeepRule { every_second_for: 86_400, bases: vec![(3600, 604_800), (86_400, 2_592_000)] });
+        let bases =
+            vec![KeptBases { interval: 3600, period: 604_800 }, KeptBases { interval: 86_400, period: 2_592_000 }];
+        assert_eq!(rule, KeepRule { every_second_for: 86_400, bases });
         assert_eq!(rule.base_interval(), 3600);
         assert_eq!("every 10m for 2h".parse::<KeepRule>().unwrap().base_interval(), 600);
         for wrong in ["", "1d", "every 0s for 1d", "every 1d for 1h", "every 1h for ever", "every 1s for 1d,"] {

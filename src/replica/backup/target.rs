@@ -51,6 +51,13 @@ pub struct Target {
     pub key: Option<Arc<Key>>,
 }
 
+/// A directory with changes of a series.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChangeDir {
+    pub first_second: u64,
+    pub path: String,
+}
+
 impl Target {
     /// Does not access the target yet. With a key, all objects are encrypted.
     pub fn new(url: &BackupUrl, key: Option<Key>) -> Result<Self, Error> {
@@ -126,11 +133,13 @@ impl Target {
         self.upload(&format!("{}/{name}", ancestry::DIRECTORY)).finish().map(drop)
     }
 
-    /// Returns the directories with changes of a series in ascending order, each with its first second.
-    pub fn change_dirs(&self, series: SeriesId) -> Result<Vec<(u64, String)>, Error> {
+    /// Returns the directories with changes of a series in ascending order.
+    pub fn change_dirs(&self, series: SeriesId) -> Result<Vec<ChangeDir>, Error> {
         let names = self.list_dirs(&format!("{series}/changes"))?.into_iter();
-        let mut dirs: Vec<_> =
-            names.filter_map(|name| Some((name.parse().ok()?, format!("{series}/changes/{name}")))).collect();
+        let parse = |name: String| {
+            Some(ChangeDir { first_second: name.parse().ok()?, path: format!("{series}/changes/{name}") })
+        };
+        let mut dirs: Vec<_> = names.filter_map(parse).collect();
         dirs.sort();
         Ok(dirs)
     }
@@ -139,16 +148,16 @@ impl Target {
     /// may be older than its changes.
     pub fn changes_since(&self, series: SeriesId, second: u64) -> Result<Vec<Object>, Error> {
         let dirs = self.change_dirs(series)?;
-        let start = dirs.iter().rposition(|(first, _)| first + CLOCK_MARGIN_SECONDS <= second).unwrap_or(0);
-        Ok(dirs[start..].iter().map(|(_, dir)| self.list(dir)).collect::<Result<Vec<_>, _>>()?.concat())
+        let start = dirs.iter().rposition(|dir| dir.first_second + CLOCK_MARGIN_SECONDS <= second).unwrap_or(0);
+        Ok(dirs[start..].iter().map(|dir| self.list(&dir.path)).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Returns the newest changes of a series, without listing all of them.
     pub fn newest_changes(&self, series: SeriesId) -> Result<Option<Object>, Error> {
         // A directory in the future comes from a wrong clock, and may have older changes than the others.
         let latest = current_second() + CLOCK_MARGIN_SECONDS;
-        for (_, dir) in self.change_dirs(series)?.iter().rev().filter(|(first, _)| *first <= latest) {
-            if let Some(newest) = self.list(dir)?.into_iter().max_by_key(Object::order) {
+        for dir in self.change_dirs(series)?.iter().rev().filter(|dir| dir.first_second <= latest) {
+            if let Some(newest) = self.list(&dir.path)?.into_iter().max_by_key(Object::order) {
                 return Ok(Some(newest));
             }
         }
@@ -211,8 +220,13 @@ impl Target {
                 .step_by(CHUNK_BYTES as usize)
                 .map(move |start| (path.clone(), start..bytes.min(start + CHUNK_BYTES)))
         });
-        let (store, on_progress) = (self.store.clone(), Box::new(on_progress));
-        Download { store, waiting: chunks.collect(), in_flight: VecDeque::new(), current: Bytes::new(), on_progress }
+        Download {
+            store: self.store.clone(),
+            waiting: chunks.collect(),
+            in_flight: VecDeque::new(),
+            current: Bytes::new(),
+            on_progress: Box::new(on_progress),
+        }
     }
 }
 
@@ -247,7 +261,8 @@ impl Upload {
     /// Syncs the incomplete file in a directory, whose name is the final one with `#` and a number. A single sync at the end
     /// would block the disk for seconds, and the log may be on the same disk.
     fn sync_parts(&self) -> std::io::Result<()> {
-        let Some((file, dir)) = self.file.as_ref().and_then(|file| Some((file, file.parent()?))) else { return Ok(()) };
+        let Some(file) = &self.file else { return Ok(()) };
+        let Some(dir) = file.parent() else { return Ok(()) };
         let prefix = format!("{}#", file.display());
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();

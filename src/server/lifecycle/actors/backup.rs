@@ -105,12 +105,16 @@ pub(crate) fn start(
     replica: &Arc<Replica>,
     backup: Option<PreparedBackup>,
 ) -> anyhow::Result<Option<BackupSender>> {
-    let (sender, host) = (backup.as_ref().map(|backup| backup.sender.clone()), Box::new(ReplicaHost(replica.clone())));
+    let sender = backup.as_ref().map(|backup| backup.sender.clone());
+    let host = Box::new(ReplicaHost(replica.clone()));
     let wiring =
         rounds::Wiring { host, view: replica.view().clone(), state: replica.backup().clone(), backup: sender.clone() };
     let rounds = Rounds::new(wiring, Instant::now(), unix_time());
-    backup.map(|backup| backup.start(actor_threads, config, replica)).transpose()?;
-    actor_threads.start(Inbox::new("timeline", 1, usize::MAX).1, ReplicaHost(replica.clone()), move || rounds);
+    if let Some(backup) = backup {
+        backup.start(actor_threads, config, replica)?;
+    }
+    let (_sender, inbox) = Inbox::new("timeline", 1, usize::MAX);
+    actor_threads.start(inbox, ReplicaHost(replica.clone()), move || rounds);
     Ok(sender)
 }
 
@@ -124,8 +128,11 @@ pub(crate) async fn finish(backup: BackupSender) {
 }
 
 fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> uploader::Wiring {
-    let (reader, runtime) = (replica.clone(), tokio::runtime::Handle::current());
-    let (identified, clock) = (replica.clone(), ReplicaHost(replica.clone()));
+    let runtime = tokio::runtime::Handle::current();
+    // Each closure below owns a handle of the replica.
+    let reader = replica.clone();
+    let identified = replica.clone();
+    let clock = ReplicaHost(replica.clone());
     uploader::Wiring {
         target,
         rule,
@@ -214,8 +221,8 @@ impl Host for ReplicaHost {
 
     fn peers(&self) -> Vec<Peer> {
         let peer = |member: &Member| {
-            let (connected_since, report) =
-                (self.0.connected_since(member.id)?, self.0.member_connections().report(member.id));
+            let connected_since = self.0.connected_since(member.id)?;
+            let report = self.0.member_connections().report(member.id);
             Some(Peer {
                 rank: rank(&self.0, member.id),
                 connected_since,
@@ -224,14 +231,9 @@ impl Host for ReplicaHost {
                 newest: report.backup_newest,
             })
         };
-        self.0
-            .view()
-            .load()
-            .members
-            .iter()
-            .filter(|member| member.id != self.0.settings().member_id)
-            .filter_map(peer)
-            .collect()
+        let view = self.0.view().load();
+        let others = view.members.iter().filter(|member| member.id != self.0.settings().member_id);
+        others.filter_map(peer).collect()
     }
 
     fn clock_state(&self) -> ClockState {
