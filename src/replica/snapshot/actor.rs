@@ -53,8 +53,13 @@ impl actor::Message for Message {
 #[derive(Clone)]
 pub struct Snapshotter {
     sender: Sender<Message, ()>,
-    /// When and why this member had no room for the last snapshot from the leader.
-    pub(super) last_refusal: Arc<ArcSwapOption<(Instant, String)>>,
+    /// Set if this member had no room for the last snapshot from the leader.
+    pub(super) last_refusal: Arc<ArcSwapOption<RefusedSnapshot>>,
+}
+
+pub(super) struct RefusedSnapshot {
+    pub at: Instant,
+    pub reason: String,
 }
 
 pub type SnapshotterInbox = Inbox<Message, ()>;
@@ -69,7 +74,7 @@ impl Snapshotter {
     /// Returns why this member has no room for the snapshots that the leader sends.
     pub fn refusal(&self, now: Instant) -> Option<String> {
         let refusal = self.last_refusal.load_full()?;
-        (now.saturating_duration_since(refusal.0) < REFUSAL_AGE_MAX).then(|| refusal.1.clone())
+        (now.saturating_duration_since(refusal.at) < REFUSAL_AGE_MAX).then(|| refusal.reason.clone())
     }
 
     /// Runs `job` as soon as the limit of its kind allows this. If the job cannot run, it is dropped.

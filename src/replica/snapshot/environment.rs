@@ -37,7 +37,9 @@ struct Threads {
 
 impl Environment<SnapshotterActor> for Threads {
     async fn run(&self, job: Job) -> Message {
-        let (kind, storage, metrics) = (job.kind(), self.storage.clone(), self.metrics.clone());
+        let kind = job.kind();
+        let storage = self.storage.clone();
+        let metrics = self.metrics.clone();
         let rate = self.rate.clone();
         // Transfers between members keep the normal priority. With a low one, a follower on a busy machine needs
         // ten times as long to catch up, and the cluster tolerates one failure less for all that time.

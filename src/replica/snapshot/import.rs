@@ -205,7 +205,8 @@ fn fill(
     if let Some(version) = members.cluster_version().filter(|version| *version > Version::own().cluster_version()) {
         return Err(newer_version_error("cluster", version));
     }
-    promote_learners(&mut members, expected.map_or(&conf_state.voters, |expected| &expected.conf_state.voters), store)?;
+    let voters = expected.map_or(&conf_state.voters, |expected| &expected.conf_state.voters);
+    promote_learners(&mut members, voters, store)?;
     if let Some(expected) = expected {
         let imported = members.conf_state();
         let same = |a: &[u64], b: &[u64]| a.len() == b.len() && a.iter().all(|id| b.contains(id));
@@ -290,8 +291,9 @@ impl<'a> Importer<'a> {
         match bucket {
             Bucket::Key => {
                 let (revision, _) = Revision::from_row_key(key)?;
+                let is_in_range = revision.main >= 0 && (0..1 << 31).contains(&revision.sub);
                 // Rows are sorted by revision, so a comparison with the previous revision also detects duplicates.
-                if revision.main < 0 || !(0..1 << 31).contains(&revision.sub) || self.last_revision >= Some(revision) {
+                if !is_in_range || self.last_revision >= Some(revision) {
                     return None;
                 }
                 self.last_revision = Some(revision);

@@ -115,7 +115,8 @@ pub(super) fn read(input: &mut dyn Read, store: &dyn Storage, visitor: &mut dyn 
         })?;
         read?;
     }
-    let (mut last_bucket, damaged) = (None, |what: &str| Error::Damaged(format!("it has an invalid {what}")));
+    let damaged = |what: &str| Error::Damaged(format!("it has an invalid {what}"));
+    let mut last_bucket = None;
     while frames.kind != LAST_FRAME {
         let block = (frames.kind == RECORDS_FRAME).then(|| record::decompress(&frames.content));
         let mut records = block.flatten().ok_or_else(|| damaged("frame"))?;
@@ -146,14 +147,17 @@ impl Frames<'_> {
         let mut head = [0; HEAD_BYTES];
         self.input.read_exact(&mut head)?;
         let mut head = &head[..];
-        let (kind, len, expected) = (head.get_u8(), head.get_u32_le(), head.get_u64_le());
+        let kind = head.get_u8();
+        let len = head.get_u32_le();
+        let expected = head.get_u64_le();
         self.content.clear();
         // The buffer grows only as bytes arrive, so a wrong length cannot allocate gigabytes.
         self.input.take(len.into()).read_to_end(&mut self.content)?;
         if self.content.len() != len as usize || checksum(kind, self.number, &self.content) != expected {
             return Err(Error::Damaged(format!("frame {} was changed during transmission", self.number)));
         }
-        (self.kind, self.number) = (kind, self.number + 1);
+        self.kind = kind;
+        self.number += 1;
         Ok(())
     }
 }

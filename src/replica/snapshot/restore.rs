@@ -37,7 +37,8 @@ pub fn build_member(
     let snap = temp_dir.join("member/snap");
     DirBuilder::new().recursive(true).mode(0o700).create(&snap)?;
 
-    let (index, (members, member_rows)) = (new_cluster.entries().len() as u64, members(new_cluster)?);
+    let index = new_cluster.entries().len() as u64;
+    let (members, member_rows) = members(new_cluster)?;
     changes.insert(Bucket::Members.name(), BucketChanges { drops_old_rows: true, rows: member_rows });
     changes.insert(Bucket::MembersRemoved.name(), BucketChanges { drops_old_rows: true, rows: BTreeMap::new() });
     let meta = changes.entry(Bucket::Meta.name()).or_default();
@@ -64,8 +65,11 @@ pub fn write_log(
     wal_dir: &Path,
     snap_dir: Option<PathBuf>,
 ) -> anyhow::Result<()> {
-    let (entries, members) = (new_cluster.entries(), members(new_cluster)?.0);
-    let (index, term, conf_state) = (Some(entries.len() as u64), Some(1), Some(members.conf_state()));
+    let entries = new_cluster.entries();
+    let (members, _) = members(new_cluster)?;
+    let index = Some(entries.len() as u64);
+    let term = Some(1);
+    let conf_state = Some(members.conf_state());
     if let Some(snap_dir) = snap_dir {
         let metadata = Some(raftpb::SnapshotMetadata { conf_state: conf_state.clone(), index, term });
         write_snap(&snap_dir, &raftpb::Snapshot { data: Some(v2_member_tree::encode(&members).into()), metadata })?;

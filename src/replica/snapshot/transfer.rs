@@ -38,6 +38,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Error, Snapshotter,
+    actor::RefusedSnapshot,
     bbolt::{Layout, Source},
     checksum::Checksum,
     export::Export,
@@ -124,7 +125,8 @@ impl DatabaseSnapshots for StoreTransfers {
     }
 
     fn receive(&self, message: Message, database: Database) -> BoxFuture<'static, Result<(), String>> {
-        let (transfers, (result_sender, result)) = (self.clone(), oneshot::channel());
+        let transfers = self.clone();
+        let (result_sender, result) = oneshot::channel();
         self.snapshotter.run(Job::Receive(Box::new(ReceiveJob { transfers, message, database, result_sender })));
         async {
             let result =
@@ -156,7 +158,8 @@ impl ReceiveJob {
         if !self.result_sender.is_closed() {
             let result = self.transfers.receive_database(self.message, self.database);
             let error = result.as_ref().err().map(|e| format!("{e:#}")).unwrap_or_default();
-            let refusal = error.find(NO_ROOM).map(|at| (Instant::now(), error[at..].trim_end_matches(')').to_owned()));
+            let reason = error.find(NO_ROOM).map(|start| error[start..].trim_end_matches(')').to_owned());
+            let refusal = reason.map(|reason| RefusedSnapshot { at: Instant::now(), reason });
             self.transfers.snapshotter.last_refusal.store(refusal.map(Arc::new));
             let _ = self.result_sender.send(result);
         }

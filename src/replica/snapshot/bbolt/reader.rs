@@ -140,23 +140,28 @@ impl Reader {
 
     /// Returns one row, without reading the other buckets.
     pub fn get(mut self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
-        struct Search<'a>(&'a [u8], Option<Bytes>);
+        struct Search<'a> {
+            key: &'a [u8],
+            found: Option<Bytes>,
+        }
         impl Visitor for Search<'_> {
             fn on_bucket(&mut self, _: &[u8]) -> Result<(), Error> {
                 Ok(())
             }
 
             fn on_row(&mut self, key: Bytes, value: Bytes) -> Result<(), Error> {
-                self.1 = (key == self.0).then_some(value).or(self.1.take());
+                if key == self.key {
+                    self.found = Some(value);
+                }
                 Ok(())
             }
         }
-        let mut search = Search(key, None);
+        let mut search = Search { key, found: None };
         self.visit_tree(self.meta.root, &mut |reader, page, element| {
             let is_wanted = element.flags == BUCKET_ELEMENT && page.key(element) == bucket;
             if is_wanted { reader.visit_bucket(page, element, &mut search) } else { Ok(()) }
         })?;
-        Ok(search.1)
+        Ok(search.found)
     }
 
     /// Visits the rows of a bucket. `element` is the element of `page` that contains the header of the bucket.
