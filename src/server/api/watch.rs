@@ -177,7 +177,7 @@ impl RequestReader {
         }
         let permission_error = permission_error(&self.node, &self.caller, &request).await;
         let watchers = self.to_hub.send(request, permission_error).await;
-        let (count, bytes) = watchers.unwrap_or_default();
+        let watch::StreamUsage { watchers: count, bytes } = watchers.unwrap_or_default();
         self.memory.resize(bytes);
         self.watchers.set(self.caller.owner.as_ref(), count);
         watchers.is_some()

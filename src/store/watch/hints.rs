@@ -110,18 +110,31 @@ impl HintQueue {
 #[derive(Debug, Default)]
 pub(super) struct HintedWatchers {
     watchers: BTreeSet<(PrefixId, Slot)>,
-    /// The oldest and the newest revision that clients wait for. If only the newest were kept, a hub that always lags a
-    /// little behind other members would never send a notification.
-    pending: BTreeMap<PrefixId, (i64, i64)>,
-    /// The prefixes that got their first watcher (true) or lost their last one (false). The shell takes them.
-    pub changes: Vec<(PrefixId, bool)>,
+    pending: BTreeMap<PrefixId, AwaitedRevisions>,
+    /// The changes that the shell has not taken yet.
+    pub changes: Vec<PrefixChange>,
+}
+
+/// The revisions that clients wait for. If only the newest were kept, a hub that always lags a little behind other members
+/// would never send a notification.
+#[derive(Debug)]
+struct AwaitedRevisions {
+    oldest: i64,
+    newest: i64,
+}
+
+/// A prefix got its first watcher, or lost its last one.
+#[derive(Debug)]
+pub struct PrefixChange {
+    pub prefix: PrefixId,
+    pub is_watched: bool,
 }
 
 impl HintedWatchers {
     pub(super) fn insert(&mut self, watcher: &Watcher, slot: Slot) {
         let Some(prefix) = PrefixId::of_watcher(watcher) else { return };
         if !self.is_watched(prefix) {
-            self.changes.push((prefix, true));
+            self.changes.push(PrefixChange { prefix, is_watched: true });
         }
         self.watchers.insert((prefix, slot));
     }
@@ -131,14 +144,15 @@ impl HintedWatchers {
         self.watchers.remove(&(prefix, slot));
         if !self.is_watched(prefix) {
             self.pending.remove(&prefix);
-            self.changes.push((prefix, false));
+            self.changes.push(PrefixChange { prefix, is_watched: false });
         }
     }
 
     pub(super) fn add_hint(&mut self, Hint { prefix, revision }: Hint) {
         if self.is_watched(prefix) {
-            let (oldest, newest) = self.pending.entry(prefix).or_insert((revision, revision));
-            (*oldest, *newest) = (revision.min(*oldest), revision.max(*newest));
+            let awaited = self.pending.entry(prefix).or_insert(AwaitedRevisions { oldest: revision, newest: revision });
+            awaited.oldest = awaited.oldest.min(revision);
+            awaited.newest = awaited.newest.max(revision);
         }
     }
 
@@ -149,7 +163,7 @@ impl HintedWatchers {
     /// Removes the hints up to `revision`. Returns the watchers to notify, each with the newest hinted revision of its prefix.
     pub(super) fn take_due(&mut self, revision: i64) -> Vec<(Slot, i64)> {
         let mut due = Vec::new();
-        self.pending.retain(|prefix, (oldest, newest)| {
+        self.pending.retain(|prefix, AwaitedRevisions { oldest, newest }| {
             if *oldest <= revision {
                 let slots = watchers_of(&self.watchers, *prefix).take(NOTIFIED_WATCHERS_MAX);
                 due.extend(slots.map(|slot| (slot, *newest)));

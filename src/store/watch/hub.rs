@@ -17,7 +17,7 @@ use slab::Slab;
 
 use super::{
     PublishedView,
-    hints::{Hint, HintedWatchers, PrefixId},
+    hints::{Hint, HintedWatchers, PrefixChange},
     responses,
     stream::{Stream, StreamId},
     watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
@@ -104,6 +104,13 @@ pub struct HubStats {
     pub prefix_changes: u64,
 }
 
+/// The number of watchers of a stream, and the memory that they need.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamUsage {
+    pub watchers: usize,
+    pub bytes: usize,
+}
+
 /// The watchers of a hub, for statistics by prefix. If there are many, it has only some of them.
 #[derive(Debug, Default)]
 pub struct WatcherSample {
@@ -161,9 +168,15 @@ pub struct Hub {
     events_sent: u64,
     /// Number of watchers that were created or removed so far.
     watcher_changes: u64,
-    /// Buffer that `deliver` reuses to avoid allocations. Each pair is a watcher and the index of a change that it
-    /// receives.
-    matched_watchers: Vec<(Slot, usize)>,
+    /// Buffer that `deliver` reuses to avoid allocations.
+    matched_watchers: Vec<Match>,
+}
+
+/// A watcher, and a change that it receives. Sorting groups the changes by watcher, and keeps their order.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Match {
+    slot: Slot,
+    change_index: usize,
 }
 
 impl Hub {
@@ -268,8 +281,8 @@ impl Hub {
         !self.progress_requests.is_empty() || self.hinted.has_pending_hints()
     }
 
-    /// Returns the prefixes that got their first hinted watcher (true) or lost the last (false) since the last call.
-    pub fn take_prefix_changes(&mut self) -> Vec<(PrefixId, bool)> {
+    /// Returns the prefixes that got their first hinted watcher or lost the last since the last call.
+    pub fn take_prefix_changes(&mut self) -> Vec<PrefixChange> {
         self.prefix_changes += self.hinted.changes.len() as u64;
         std::mem::take(&mut self.hinted.changes)
     }
@@ -307,9 +320,9 @@ impl Hub {
         self.streams.get(&id).is_some_and(|stream| stream.queued_bytes < self.config.stream_queue_bytes_max)
     }
 
-    /// Number of watchers of a stream, and their memory.
-    pub(crate) fn watchers_of(&self, id: StreamId) -> (usize, usize) {
-        self.streams.get(&id).map_or((0, 0), |stream| (stream.active_count, stream.watcher_bytes))
+    pub(crate) fn usage_of(&self, id: StreamId) -> StreamUsage {
+        let usage = |stream: &Stream| StreamUsage { watchers: stream.active_count, bytes: stream.watcher_bytes };
+        self.streams.get(&id).map(usage).unwrap_or_default()
     }
 
     /// Handles a request. If the client has no permission for the [`watched_range`] of a create request,
@@ -451,26 +464,26 @@ impl Hub {
     fn deliver(&mut self, changes: &[Change], history: &mut dyn History, out: &mut Vec<Outgoing>) {
         let revision = changes[0].revision.main;
         let mut matches = std::mem::take(&mut self.matched_watchers);
-        for (index, change) in changes.iter().enumerate() {
+        for (change_index, change) in changes.iter().enumerate() {
             self.watcher_index.for_each_watcher(&change.key, |slot| {
                 if self.watchers[slot].receives(change) {
-                    matches.push((slot, index));
+                    matches.push(Match { slot, change_index });
                 }
             });
         }
         if changes.len() > 1 {
             matches.sort_unstable();
         }
-        for watcher_matches in matches.chunk_by(|a, b| a.0 == b.0) {
-            let slot = watcher_matches[0].0;
+        for watcher_matches in matches.chunk_by(|a, b| a.slot == b.slot) {
+            let slot = watcher_matches[0].slot;
             let prev_kv = self.watchers[slot].options.prev_kv;
             let stream = &self.streams[&self.watchers[slot].stream];
             let queued = stream.queued_bytes;
             let mut bytes = 0;
             let mut events = Vec::with_capacity(watcher_matches.len());
             if queued < self.config.stream_queue_bytes_max {
-                for (_, index) in watcher_matches {
-                    let Ok(event) = responses::event(&changes[*index], prev_kv, history) else {
+                for Match { change_index, .. } in watcher_matches {
+                    let Ok(event) = responses::event(&changes[*change_index], prev_kv, history) else {
                         // The event cannot be read. The watcher gets no events now, so it falls behind and reads this
                         // revision again. If this fails, too, the watch is cancelled.
                         events.clear();
@@ -481,7 +494,8 @@ impl Hub {
                 }
             }
             // An empty queue accepts a response of any size. Otherwise large responses could never be sent.
-            if events.is_empty() || (queued > 0 && queued + bytes > self.config.stream_queue_bytes_max) {
+            let has_space = queued == 0 || queued + bytes <= self.config.stream_queue_bytes_max;
+            if events.is_empty() || !has_space {
                 sim::count_branch("slow watcher falls behind");
                 if !sim::has(Bug::SlowWatcherLosesEvents) {
                     self.watchers[slot].next_revision = revision;
@@ -588,9 +602,10 @@ impl Hub {
     }
 
     fn send_progress(&mut self, slot: Slot, out: &mut Vec<Outgoing>) {
-        let (header, watcher) = (Some(self.header(self.revision)), &mut self.watchers[slot]);
+        let header = Some(self.header(self.revision));
+        let watcher = &mut self.watchers[slot];
         watcher.reported_revision = self.revision;
-        let (stream, watch_id) = (watcher.stream, watcher.id);
+        let Watcher { stream, id: watch_id, .. } = *watcher;
         self.send(stream, WatchResponse { header, watch_id, ..Default::default() }, out);
     }
 
@@ -603,7 +618,8 @@ impl Hub {
         let is_current = stream.not_current_count == 0 || sim::has(Bug::ProgressOvertakesEvents);
         let has_space = stream.queued_bytes < self.config.stream_queue_bytes_max;
         let has_watchers = stream.active_count > 0;
-        if has_watchers && !(is_current && request_revision <= self.revision && has_space) {
+        let can_answer = is_current && request_revision <= self.revision && has_space;
+        if has_watchers && !can_answer {
             return;
         }
         stream.progress_request_revision = None;
@@ -649,7 +665,8 @@ impl Hub {
 
     /// Reads earlier changes and sends them to a watcher that is behind.
     fn catch_up_watcher(&mut self, slot: Slot, history: &mut dyn History, out: &mut Vec<Outgoing>) {
-        let (current_revision, compact_revision) = (history.view().revision, history.view().compact_revision);
+        let current_revision = history.view().revision;
+        let compact_revision = history.view().compact_revision;
         assert!(current_revision >= self.revision, "the current view must not be older than the published changes");
         let watcher = &self.watchers[slot];
         let first_revision = watcher.next_revision;
@@ -670,7 +687,9 @@ impl Hub {
             "a page must contain only changes of the requested revisions"
         );
         let mut events = Vec::with_capacity(page.changes.len());
-        let (mut next_revision, mut last_revision, mut prev_bytes) = (page.next_from, first_revision, 0);
+        let mut next_revision = page.next_from;
+        let mut last_revision = first_revision;
+        let mut prev_bytes = 0;
         for change in page.changes.iter().filter(|change| watcher.passes_filters(change)) {
             // The size limit of the page does not count the previous records that `prev_kv` adds to the events, so
             // limit their size here. A revision is never split.
@@ -715,7 +734,7 @@ impl Hub {
 
     fn set_state(&mut self, slot: Slot, state: State) {
         let watcher = &mut self.watchers[slot];
-        let (id, min_progress_revision) = (watcher.stream, watcher.min_progress_revision);
+        let Watcher { stream: id, min_progress_revision, .. } = *watcher;
         let old = std::mem::replace(&mut watcher.state, state);
         if old == state {
             return;
@@ -777,7 +796,7 @@ impl Hub {
     /// revision.
     fn cancel_compacted(&mut self, slot: Slot, compact_revision: i64, out: &mut Vec<Outgoing>) {
         self.stop_deliveries(slot);
-        let (id, watch_id) = (self.watchers[slot].stream, self.watchers[slot].id);
+        let Watcher { stream: id, id: watch_id, .. } = self.watchers[slot];
         let header = Some(self.header(0));
         let canceled = WatchResponse { header, watch_id, canceled: true, compact_revision, ..Default::default() };
         self.send(id, canceled, out);
@@ -821,8 +840,8 @@ impl Hub {
         watcher.had_no_events = false;
         let id = watcher.stream;
         let response = WatchResponse { header: Some(header), watch_id: watcher.id, events, ..Default::default() };
-        if watcher.options.fragment && response.events.len() > 1 && response.encoded_len() >= self.config.fragment_bytes
-        {
+        let may_split = watcher.options.fragment && response.events.len() > 1;
+        if may_split && response.encoded_len() >= self.config.fragment_bytes {
             for fragment in responses::fragments(response, self.config.fragment_bytes) {
                 self.send(id, fragment, out);
             }

@@ -69,7 +69,7 @@ mod simulation;
 mod tests;
 
 pub use catch_up::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
-pub use hub::{Hub, HubConfig, HubStats, Outgoing, SLOWEST_MAX, SlowWatcher, WatcherSample};
+pub use hub::{Hub, HubConfig, HubStats, Outgoing, SLOWEST_MAX, SlowWatcher, StreamUsage, WatcherSample};
 pub use queues::{HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues};
 pub use shell::{Requests, Responses, run};
 pub use stream::StreamId;

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    PublishedView, SlowWatcher, WatcherSample,
+    PublishedView, SlowWatcher, StreamUsage, WatcherSample,
     hints::{Hint, HintQueue, PrefixId},
 };
 use crate::{
@@ -120,9 +120,8 @@ pub(super) enum HubRequest {
         stream: super::StreamId,
         request: WatchRequest,
         permission_error: Option<String>,
-        /// Tells the RPC handler that it may read the client's next request. The value contains the number of watchers
-        /// of the stream, and the memory that they need.
-        continue_tx: oneshot::Sender<(usize, usize)>,
+        /// Tells the RPC handler that it may read the client's next request.
+        continue_tx: oneshot::Sender<StreamUsage>,
     },
     /// The connection has taken responses with a total size of `bytes` from the queue of the stream.
     Dequeued {
@@ -241,7 +240,8 @@ pub fn create_hub_queues(
     let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
     let dropped_messages = Arc::new(AtomicU64::new(0));
     let (sender, lanes) = Inbox::new(name, queued_views_max, usize::MAX);
-    let (report, hints) = (Arc::<Report>::default(), Arc::<HintQueue>::default());
+    let report = Arc::<Report>::default();
+    let hints = Arc::<HintQueue>::default();
     (
         PublishedViewSender {
             active: active.clone(),

@@ -23,7 +23,8 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    Hub, HubConfig, Outgoing, PublishedView, StoreHistory, StreamId,
+    Hub, HubConfig, Outgoing, PublishedView, StoreHistory, StreamId, StreamUsage,
+    hints::PrefixChange,
     hub::PERMISSION_DENIED,
     queues::{HubClient, HubInbox, HubRequest, MayRead, QueuedResponse, ResponseSender},
     watched_range,
@@ -59,7 +60,7 @@ struct Shell {
     auth: Auth,
     /// Streams whose next request must wait, because their clients do not read responses. Sending on the channel lets
     /// the RPC handler continue.
-    blocked_requests: HashMap<StreamId, oneshot::Sender<(usize, usize)>>,
+    blocked_requests: HashMap<StreamId, oneshot::Sender<StreamUsage>>,
     out: Vec<Outgoing>,
     /// Responses that must wait, because many others were sent just now.
     unsent: HashMap<StreamId, Vec<QueuedResponse>>,
@@ -180,13 +181,15 @@ impl Shell {
     }
 
     fn publish_prefixes(&mut self) {
-        for (prefix, is_watched) in self.hub.take_prefix_changes() {
+        for PrefixChange { prefix, is_watched } in self.hub.take_prefix_changes() {
             self.inbox.hints.set_watched(prefix, is_watched);
         }
     }
 
     fn update_lag(&mut self) {
-        let (report, now, is_behind) = (&self.inbox.report, self.now_ms(), self.hub.stats().behind > 0);
+        let report = &self.inbox.report;
+        let now = self.now_ms();
+        let is_behind = self.hub.stats().behind > 0;
         report.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
         if is_behind && now >= self.lag_updated_ms + LAG_INTERVAL_MS {
             self.lag_updated_ms = now;
@@ -239,7 +242,8 @@ impl Shell {
 
     /// Handles a message from the applier, and those that are queued behind it: at most [`Self::batch_max`] in total.
     async fn on_batch(&mut self, first: PublishedView) {
-        let (began, queued) = (Instant::now(), self.inbox.lanes.queued_count().min(self.batch_max().saturating_sub(1)));
+        let began = Instant::now();
+        let queued = self.inbox.lanes.queued_count().min(self.batch_max().saturating_sub(1));
         self.on_published(first).await;
         let mut handled = 1;
         while handled <= queued
@@ -343,7 +347,7 @@ impl Shell {
                 self.publish_prefixes();
                 self.forward();
                 if self.hub.accepts_requests(stream) {
-                    let _ = continue_tx.send(self.hub.watchers_of(stream));
+                    let _ = continue_tx.send(self.hub.usage_of(stream));
                 } else if self.streams.contains_key(&stream) {
                     self.blocked_requests.insert(stream, continue_tx);
                 }
@@ -354,7 +358,7 @@ impl Shell {
                 if self.hub.accepts_requests(stream)
                     && let Some(continue_tx) = self.blocked_requests.remove(&stream)
                 {
-                    let _ = continue_tx.send(self.hub.watchers_of(stream));
+                    let _ = continue_tx.send(self.hub.usage_of(stream));
                 }
             }
             HubRequest::Close { stream } => self.close_stream(stream),
@@ -463,8 +467,8 @@ impl Shell {
 
     /// Executes one catch-up step.
     fn catch_up(&mut self) {
-        if !self.hub.catch_up(1, &mut self.history, &mut self.out) && self.history.cached_bytes() > IDLE_CACHE_BYTES_MAX
-        {
+        let has_more_steps = self.hub.catch_up(1, &mut self.history, &mut self.out);
+        if !has_more_steps && self.history.cached_bytes() > IDLE_CACHE_BYTES_MAX {
             self.history.clear_cache();
         }
         self.work += CATCH_UP_WORK;
@@ -515,9 +519,8 @@ pub struct Requests {
 
 impl Requests {
     /// Sends a request to the hub and waits until the handler may read the next one. `permission_error` is the error
-    /// message if the client lacks the permission. Returns the number of watchers of the stream, and the memory that they
-    /// need, or `None` if the hub has stopped or has closed the stream.
-    pub async fn send(&self, request: WatchRequest, permission_error: Option<String>) -> Option<(usize, usize)> {
+    /// message if the client lacks the permission. Returns `None` if the hub has stopped or has closed the stream.
+    pub async fn send(&self, request: WatchRequest, permission_error: Option<String>) -> Option<StreamUsage> {
         let (continue_tx, wait) = oneshot::channel();
         let request = HubRequest::Request { stream: self.stream, request, permission_error, continue_tx };
         self.hub.sender.control(request);

@@ -67,7 +67,7 @@ impl Stream {
     /// The watcher for the next catch-up step. Watchers take turns.
     pub(crate) fn next_catch_up_watcher(&mut self) -> Option<Slot> {
         let next = self.watchers_behind.range(self.last_catch_up_watcher + 1..).next();
-        let watcher = *next.or_else(|| self.watchers_behind.first_key_value())?.0;
+        let (&watcher, _) = next.or_else(|| self.watchers_behind.first_key_value())?;
         self.last_catch_up_watcher = watcher;
         Some(watcher)
     }
