@@ -229,7 +229,7 @@ impl Checker {
             *state.members,
             "m{machine} has a wrong member list at index {index}"
         );
-        let leases: BTreeMap<i64, i64> = view.leases.iter().map(|(id, ttl, _)| (id, ttl)).collect();
+        let leases: BTreeMap<i64, i64> = view.leases.iter().map(|lease| (lease.id, lease.ttl)).collect();
         assert_eq!(leases, *state.leases, "m{machine} has wrong leases at index {index}");
         let v2_keys = (view.v2.index(), view.v2.len(), view.v2.bytes());
         assert_eq!(

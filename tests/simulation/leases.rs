@@ -136,9 +136,11 @@ impl Leases {
             // Reference: semantics.md L-25, L-31
             let extension = ELECTION_TIMEOUT * if view.members.voter_count() > 1 { 2 } else { 1 };
             let earlier =
-                view.leases.iter().filter(|(id, ..)| was_observed && checker.had_lease_before(raft.term, *id));
-            let ends =
-                earlier.map(|(id, ttl, left)| (id, now() + secs(if left > 0 { left } else { ttl } as u64) + extension));
+                view.leases.iter().filter(|lease| was_observed && checker.had_lease_before(raft.term, lease.id));
+            let ends = earlier.map(|lease| {
+                let left = if lease.remaining_at_checkpoint > 0 { lease.remaining_at_checkpoint } else { lease.ttl };
+                (lease.id, now() + secs(left as u64) + extension)
+            });
             let (process, term, inherited) = (machine.id, raft.term, ends.collect());
             self.leaders.insert(
                 process.machine,

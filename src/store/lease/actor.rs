@@ -225,7 +225,7 @@ impl<H: Host> LeaseActor<H> {
         let Some(term) = self.term else { return };
         let now = self.elapsed_ms(turn.now);
         loop {
-            self.revoke_at = self.expirer.has_due_lease(now).then(|| self.rate.wait(turn.now)).flatten();
+            self.revoke_at = if self.expirer.has_due_lease(now) { self.rate.wait(turn.now) } else { None };
             let count = if self.revoke_at.is_some() { 0 } else { self.rate.value().div_ceil(BATCHES_PER_SECOND) };
             let ids = self.expirer.take_expired(now, count as usize);
             if ids.is_empty() {
@@ -313,7 +313,8 @@ impl<H: Host> Actor for LeaseActor<H> {
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
-        let (now, is_check_due) = (self.elapsed_ms(turn.now), turn.now >= self.check_at);
+        let now = self.elapsed_ms(turn.now);
+        let is_check_due = turn.now >= self.check_at;
         let backlog = if is_check_due { self.host.backlog() } else { None };
         if is_check_due {
             self.stalls.check(now, backlog);
@@ -323,6 +324,7 @@ impl<H: Host> Actor for LeaseActor<H> {
         self.propose_revocations_and_checkpoints(turn);
         let is_deadline_near = self.expirer.next_tick_at().is_some_and(|at| at < now + NEAR_DEADLINE_MS);
         if !is_check_due {
+            // A near deadline ends the long pause between two checks.
             if is_deadline_near && self.stalls.expected_pause_ms > 0 {
                 self.check_at = turn.now;
             }

@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
+use actd_client::pb::etcdserverpb::LeaseCheckpoint;
+
 /// Time until the next checkpoint of a lease, counted from the latest of these events: the grant, the last renewal, and
 /// the last checkpoint of the lease.
 pub const CHECKPOINT_INTERVAL_MS: u64 = 300_000;
@@ -83,7 +85,7 @@ impl Checkpoints {
 
     /// Returns the time at which [`Self::next_batch`] must be called again.
     pub(crate) fn next_tick_at(&self) -> Option<u64> {
-        let check_at = self.queue.first()?.0;
+        let &(check_at, _) = self.queue.first()?;
         let limit_reached = self.batches_in_second >= BATCHES_PER_SECOND_MAX && check_at / 1000 <= self.current_second;
         Some(if limit_reached { (self.current_second + 1) * 1000 } else { check_at })
     }
@@ -91,10 +93,11 @@ impl Checkpoints {
     /// Returns the leases for the next checkpoint proposal, with their remaining seconds. The function `remaining`
     /// returns the remaining seconds of a lease. It returns `None` if the lease needs no checkpoint, because it has
     /// expired or still has its full TTL.
-    pub(crate) fn next_batch(&mut self, now: u64, remaining: impl Fn(i64) -> Option<i64>) -> Vec<(i64, i64)> {
+    pub(crate) fn next_batch(&mut self, now: u64, remaining: impl Fn(i64) -> Option<i64>) -> Vec<LeaseCheckpoint> {
         let mut batch = Vec::new();
         if self.current_second != now / 1000 {
-            (self.current_second, self.batches_in_second) = (now / 1000, 0);
+            self.current_second = now / 1000;
+            self.batches_in_second = 0;
         }
         let Some(interval) = self.interval_ms.filter(|_| self.batches_in_second < BATCHES_PER_SECOND_MAX) else {
             return batch;
@@ -107,8 +110,8 @@ impl Checkpoints {
             let schedule = self.long_leases.get_mut(&id).expect("`queue` and `long_leases` contain the same leases");
             if schedule.last_update + interval <= now {
                 schedule.last_update = now;
-                if let Some(seconds) = remaining(id) {
-                    batch.push((id, seconds));
+                if let Some(remaining_ttl) = remaining(id) {
+                    batch.push(LeaseCheckpoint { id, remaining_ttl });
                     self.checkpointed_leases.insert(id);
                 }
             }

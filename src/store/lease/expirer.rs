@@ -24,13 +24,13 @@ use std::collections::{BTreeSet, HashMap};
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::sim::{self, Bug};
 
-use super::{Deadline, LeaseSet, TTL_MAX, checkpoints::Checkpoints};
+use super::{Deadline, LeaseSet, LeaseSummary, TTL_MAX, checkpoints::Checkpoints};
 
 /// Maximum number of revocations in flight. The server rejects proposals if 5,000 committed entries are not applied
 /// yet. At most a fifth of these entries may be revocations, so that other requests still succeed when many leases
 /// expire.
 pub const REVOKING_MAX: usize = 1_000;
-/// The place in the queue of expired leases that overtake all others, and do not wait for a rate.
+/// The `check_at` of an expired lease that is revoked before all others, regardless of `revocations_per_second`.
 const AT_ONCE: u64 = 0;
 
 /// If there are at least this many leases, a new leader spreads their deadlines over time.
@@ -151,7 +151,7 @@ impl Expirer {
         let start = self.overlap_end.max(now + self.election_timeout_ms);
         let mut deadlines: Vec<(u64, i64)> = Vec::with_capacity(leases.len());
         self.timers.reserve(leases.len());
-        for (id, ttl, remaining) in leases.iter() {
+        for LeaseSummary { id, ttl, remaining_at_checkpoint: remaining } in leases.iter() {
             let seconds_left = if remaining > 0 && !sim::has(Bug::IgnoredLeaseCheckpoint) { remaining } else { ttl };
             deadlines.push((start + secs_to_ms(seconds_left), id));
             self.timers.insert(id, Timer::new(0, ttl));
@@ -303,8 +303,7 @@ impl Expirer {
             let seconds = timer.deadline().saturating_sub(now).div_ceil(1000) as i64;
             (0 < seconds && seconds < timer.ttl).then_some(seconds)
         };
-        let batch = self.checkpoints.next_batch(now, remaining);
-        batch.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect()
+        self.checkpoints.next_batch(now, remaining)
     }
 
     /// Returns the time at which [`Expirer::take_expired`] and [`Expirer::next_checkpoints`] must be called again.

@@ -22,7 +22,7 @@ mod tests;
 pub use checkpoints::CHECKPOINT_INTERVAL_MS;
 pub use deadline::Deadline;
 pub use expirer::{Expirer, REVOKING_MAX, Renewal};
-pub use set::LeaseSet;
+pub use set::{LeaseSet, LeaseSummary};
 pub use stalls::{APPLY_TIMEOUT, Backlog};
 pub use state::{Error, Leases};
 

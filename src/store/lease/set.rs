@@ -25,6 +25,15 @@ struct Lease {
     deadline: Deadline,
 }
 
+/// A lease without its keys. Times are in seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseSummary {
+    pub id: i64,
+    pub ttl: i64,
+    /// 0 if the lease has no checkpoint.
+    pub remaining_at_checkpoint: i64,
+}
+
 /// The keys that are attached to a lease. Most leases have only one key, which needs no tree.
 #[derive(Clone, Debug)]
 enum LeaseKeys {
@@ -94,10 +103,13 @@ impl LeaseSet {
         self.leases.keys().copied()
     }
 
-    /// Iterates over all leases in ascending order of their ids. Returns the id, the TTL and the remaining seconds at
-    /// the last checkpoint, or 0 if there was none.
-    pub fn iter(&self) -> impl Iterator<Item = (i64, i64, i64)> {
-        self.leases.iter().map(|(id, lease)| (*id, lease.ttl, lease.remaining_at_checkpoint))
+    /// Iterates over all leases in ascending order of their ids.
+    pub fn iter(&self) -> impl Iterator<Item = LeaseSummary> {
+        self.leases.iter().map(|(id, lease)| LeaseSummary {
+            id: *id,
+            ttl: lease.ttl,
+            remaining_at_checkpoint: lease.remaining_at_checkpoint,
+        })
     }
 
     pub(super) fn insert(&mut self, id: i64, ttl: i64, remaining: i64) {

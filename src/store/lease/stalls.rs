@@ -31,8 +31,13 @@ pub(crate) struct Stalls {
     counted_ms: u64,
     /// The time from the last check to the next one, if that is longer than usual.
     pub expected_pause_ms: u64,
-    /// Contains `(first_seen_at, index)` for the commit indexes that are not applied yet.
-    commits: VecDeque<(u64, u64)>,
+    /// The commit indexes that are not applied yet, oldest first.
+    commits: VecDeque<Commit>,
+}
+
+struct Commit {
+    index: u64,
+    first_seen_at: u64,
 }
 
 impl Stalls {
@@ -43,7 +48,8 @@ impl Stalls {
         if self.is_applier_late(now, backlog) {
             self.count_until(now);
         } else {
-            (self.checked_at, self.counted_ms) = (now.max(1), 0);
+            self.checked_at = now.max(1);
+            self.counted_ms = 0;
         }
     }
 
@@ -73,11 +79,11 @@ impl Stalls {
             self.commits.clear();
             return false;
         };
-        self.commits.retain(|(_, index)| *index > applied);
-        if self.commits.back().is_none_or(|(_, index)| *index < commit) {
-            self.commits.push_back((now, commit));
+        self.commits.retain(|seen| seen.index > applied);
+        if self.commits.back().is_none_or(|newest| newest.index < commit) {
+            self.commits.push_back(Commit { index: commit, first_seen_at: now });
         }
-        let is_overdue = |(seen_at, _): &(u64, u64)| now - seen_at > APPLY_TIMEOUT.as_millis() as u64;
+        let is_overdue = |seen: &Commit| now - seen.first_seen_at > APPLY_TIMEOUT.as_millis() as u64;
         // The newest overdue index is applied last, so the older ones are not needed.
         while self.commits.get(1).is_some_and(is_overdue) {
             self.commits.pop_front();

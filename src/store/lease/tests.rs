@@ -206,7 +206,8 @@ fn leases_agree_with_a_simple_model() {
             }
             let set = leases.current_set();
             let expected: Vec<_> = model.iter().map(|(id, (ttl, remaining))| (*id, *ttl, *remaining)).collect();
-            assert_eq!(set.iter().collect::<Vec<_>>(), expected, "seed {seed} step {step}");
+            let found: Vec<_> = set.iter().map(|lease| (lease.id, lease.ttl, lease.remaining_at_checkpoint)).collect();
+            assert_eq!(found, expected, "seed {seed} step {step}");
             assert_eq!(set.keys(id).map(Bytes::copy_from_slice).collect::<Vec<_>>(), keys_of(&model_keys, id));
             assert_eq!(leases.lease_of(&name), model_keys.get(&name).copied().unwrap_or(0));
             if let Some((set, keys)) = &old_set {
