@@ -33,9 +33,15 @@ const WAITING_PASSWORDS_PER_USER_MAX: usize = 40;
 const WAITING_PASSWORDS_MAX: usize = 200;
 
 type Digest = [u8; 32];
-/// Number of passwords that wait to be checked, for each pair of source and user. A source is the id of the request's
-/// owner, which for a login is usually the client's address.
-type WaitingCounts = BTreeMap<(u64, String), usize>;
+/// Number of passwords that wait to be checked.
+type WaitingCounts = BTreeMap<WaitingKey, usize>;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct WaitingKey {
+    /// The id of the request's owner, which for a login is usually the client's address.
+    source: u64,
+    user: String,
+}
 
 pub struct Logins {
     pub tokens: TokenProvider,
@@ -68,7 +74,7 @@ impl Logins {
     /// Registers a password that waits to be checked. It counts as waiting until the returned value is dropped. Returns
     /// `None` if too many passwords from this source are waiting already.
     pub fn add_waiting_password(&self, source: u64, user: &str) -> Option<WaitingPassword> {
-        let key = (source, user.to_owned());
+        let key = WaitingKey { source, user: user.to_owned() };
         let mut waiting = lock(&self.waiting);
         let is_full = waiting.values().sum::<usize>() >= WAITING_PASSWORDS_MAX;
         if is_full && count_from(&waiting, source) >= fair_share(&waiting, source) {
@@ -104,19 +110,19 @@ fn lock(waiting: &Mutex<WaitingCounts>) -> MutexGuard<'_, WaitingCounts> {
 }
 
 fn count_from(waiting: &WaitingCounts, source: u64) -> usize {
-    waiting.iter().filter(|((other, _), _)| *other == source).map(|(_, count)| count).sum()
+    waiting.iter().filter(|(key, _)| key.source == source).map(|(_, count)| count).sum()
 }
 
 /// Returns how many passwords of `source` may wait if the sources share [`WAITING_PASSWORDS_MAX`] equally.
 fn fair_share(waiting: &WaitingCounts, source: u64) -> usize {
-    let sources: BTreeSet<u64> = waiting.keys().map(|(source, _)| *source).chain([source]).collect();
+    let sources: BTreeSet<u64> = waiting.keys().map(|key| key.source).chain([source]).collect();
     WAITING_PASSWORDS_MAX / sources.len()
 }
 
 /// A password that waits to be checked. Counts towards the limits until it is dropped.
 pub struct WaitingPassword {
     waiting: Arc<Mutex<WaitingCounts>>,
-    key: (u64, String),
+    key: WaitingKey,
 }
 
 impl Drop for WaitingPassword {

@@ -64,11 +64,10 @@ impl TokenProvider {
     /// applied the log up to `applied_index`.
     pub fn may_be_newer(&self, token: &str, applied_index: u64) -> bool {
         let Self::Simple(_) = self else { return false };
-        split_token(token).is_some_and(|(letters, index)| {
-            letters.len() == LETTERS_PER_TOKEN
-                && letters.bytes().all(|byte| byte.is_ascii_alphabetic())
-                && (applied_index..applied_index + MISSING_ENTRIES_MAX).contains(&index)
-        })
+        let Some((letters, index)) = split_token(token) else { return false };
+        let is_well_formed =
+            letters.len() == LETTERS_PER_TOKEN && letters.bytes().all(|byte| byte.is_ascii_alphabetic());
+        is_well_formed && (applied_index..applied_index + MISSING_ENTRIES_MAX).contains(&index)
     }
 
     /// Updates the tokens after log entries were applied. JSON web tokens need no update.
