@@ -137,8 +137,7 @@ impl InitialCluster {
         let missing = difference(initial, &advertised);
         if !missing.is_empty() {
             let reason = describe_difference(&advertised, initial, &resolve);
-            let (missing, advertised) = (to_pairs(&missing), advertised.join(","));
-            return Err(Error::NotAdvertised { missing, advertised, reason });
+            return Err(Error::NotAdvertised { missing: to_pairs(&missing), advertised: advertised.join(","), reason });
         }
         let missing = difference(&advertised, initial).join(",");
         // As in etcd, the message shows the advertised URLs after `--initial-cluster=`, although this is not the value
@@ -173,7 +172,8 @@ impl InitialCluster {
                 let reason = reason.unwrap_or_default();
                 return Err(Error::NoMatch { id: ids::hex(member.id), urls: member.peer_urls.join(" "), reason });
             };
-            if unmatched.remove(position).0 == name {
+            let (matched_name, _) = unmatched.remove(position);
+            if matched_name == name {
                 found_id = Some(member.id);
             }
         }

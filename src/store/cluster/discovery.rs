@@ -102,7 +102,8 @@ impl Registrations {
     /// the key.
     pub fn add(&mut self, key: &[u8], value: &[u8], create_revision: i64) -> Result<(), SkipReason> {
         let trimmed = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let (key, value) = (trimmed(key), trimmed(value));
+        let key = trimmed(key);
+        let value = trimmed(value);
         if !key.starts_with(&self.keys.members_prefix) {
             return Err(SkipReason::Key);
         }

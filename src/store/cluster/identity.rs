@@ -132,23 +132,29 @@ impl Identity {
 /// Remembers the contacts with members of other clusters that have the id of this one.
 #[derive(Debug, Default)]
 pub struct Split {
-    /// For each peer URL, the times of the first and the last contact.
-    contacts: BTreeMap<String, (Duration, Duration)>,
+    /// By peer URL.
+    contacts: BTreeMap<String, ContactTimes>,
     last_identity: Identity,
+}
+
+#[derive(Debug)]
+struct ContactTimes {
+    first: Duration,
+    last: Duration,
 }
 
 impl Split {
     pub fn on_contact(&mut self, url: String, identity: Identity, now: Duration) {
         if self.contacts.len() < SPLIT_URLS_MAX || self.contacts.contains_key(&url) {
-            self.contacts.entry(url).or_insert((now, now)).1 = now;
+            self.contacts.entry(url).or_insert(ContactTimes { first: now, last: now }).last = now;
             self.last_identity = identity;
         }
     }
 
     /// Describes the split for a member with the identity `own`. Returns `None` if there is none.
     pub fn report(&mut self, own: &Identity, now: Duration) -> Option<String> {
-        self.contacts.retain(|_, (_, last)| now <= *last + SPLIT_DELAY);
-        let lasting = self.contacts.iter().filter(|(_, (first, last))| *last >= *first + SPLIT_DELAY);
+        self.contacts.retain(|_, times| now <= times.last + SPLIT_DELAY);
+        let lasting = self.contacts.iter().filter(|(_, times)| times.last >= times.first + SPLIT_DELAY);
         let urls: Vec<&str> = lasting.map(|(url, _)| url.as_str()).collect();
         let other = &self.last_identity;
         let origin = if other.recovered_from(own).is_some() {

@@ -23,8 +23,11 @@ pub enum Applier {
 /// Returns how the other members apply entries. Skips members that have never started, because they cannot be asked
 /// yet, just like members that are added later.
 pub fn appliers<'a>(others: impl Iterator<Item = &'a Member>, applier_of: impl Fn(u64) -> Applier) -> Vec<Applier> {
-    let all = others.map(|member| (member, applier_of(member.id)));
-    all.filter(|(member, applier)| member.is_started() || *applier != Applier::Unknown).map(|(_, a)| a).collect()
+    let applier_if_started = |member: &Member| {
+        let applier = applier_of(member.id);
+        (member.is_started() || applier != Applier::Unknown).then_some(applier)
+    };
+    others.filter_map(applier_if_started).collect()
 }
 
 /// Returns whether entries may be marked.

@@ -266,11 +266,7 @@ impl Members {
             Change::Update { peer_urls, .. } if self.is_any_url_used(peer_urls, Some(id)) => {
                 Err(Refusal::PeerUrlExists)
             }
-            Change::Remove(_) | Change::Replace(_)
-                if self.iter().filter(|member| !member.is_learner).map(|m| m.id).eq([id]) =>
-            {
-                Err(Refusal::OnlyVoter)
-            }
+            Change::Remove(_) | Change::Replace(_) if self.is_only_voter(id) => Err(Refusal::OnlyVoter),
             Change::Update { .. } | Change::Remove(_) | Change::Replace(_) => Ok(()),
         }
     }
@@ -285,7 +281,8 @@ impl Members {
             }
             Change::Promote(_) => {
                 let member = state.member_mut(id);
-                (member.is_learner, member.is_standby) = (false, false);
+                member.is_learner = false;
+                member.is_standby = false;
             }
             Change::Update { peer_urls, .. } => state.member_mut(id).peer_urls = peer_urls,
             Change::Remove(_) => {
@@ -361,6 +358,10 @@ impl Members {
         self.iter().filter(|member| member.is_learner).count()
     }
 
+    fn is_only_voter(&self, id: u64) -> bool {
+        self.0.voters().map(|voter| voter.id).eq([id])
+    }
+
     /// Returns whether a member has one of these peer URLs. Skips the member `ignored_id`.
     fn is_any_url_used(&self, peer_urls: &[String], ignored_id: Option<u64>) -> bool {
         self.iter()
@@ -393,10 +394,11 @@ impl MembersState {
     /// an operator has removed with this change.
     fn update_replacements(&mut self, removed: Option<&Member>, batch: &mut WriteBatch) {
         let voter_count = self.voters().count();
+        let has_removed_voter = removed.is_some_and(|member| !member.is_learner);
         let settled_urls: Vec<String> = self.voters().chain(removed).flat_map(|m| m.peer_urls.clone()).collect();
         for (id, replacement) in &mut self.replacements {
             let before = replacement.clone();
-            if voter_count >= replacement.voters_wanted || removed.is_some_and(|member| !member.is_learner) {
+            if voter_count >= replacement.voters_wanted || has_removed_voter {
                 replacement.voters_wanted = 0;
             }
             if replacement.peer_urls.iter().any(|url| settled_urls.contains(url)) {

@@ -50,7 +50,8 @@ impl Voters<'_> {
     }
 
     pub fn may_add(&self, is_learner: bool) -> Result<(), UnsafeChange> {
-        let (voters, started) = (self.count(), self.started_count_without(0));
+        let voters = self.count();
+        let started = self.started_count_without(0);
         // A single voter may always add a second one. The rule below would never allow this, because two voters have a
         // quorum of two, and the new voter has not started yet.
         let is_second_voter = voters == 1 && started == 1;

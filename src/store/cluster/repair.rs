@@ -124,6 +124,20 @@ struct Snapshots {
     progress_tick: Option<u64>,
 }
 
+/// How long a member has been gone, and why it counts as gone.
+struct Absence {
+    ms: u64,
+    /// See [`Replacement::reason`].
+    reason: String,
+}
+
+/// The leader's state at one call of [`Repair::next_change`].
+#[derive(Debug)]
+struct Observation {
+    term: u64,
+    commit: u64,
+}
+
 /// Chooses the steps with which a leader replaces voters.
 #[derive(Debug)]
 pub struct Repair {
@@ -131,8 +145,7 @@ pub struct Repair {
     /// A member is gone if it is silent or stores nothing for longer than this. 0 means never.
     replace_after_ms: u64,
     election_ticks: u64,
-    /// Term and commit index at the previous call of [`Self::next_change`].
-    previous: Option<(u64, u64)>,
+    previous: Option<Observation>,
     snapshots: BTreeMap<u64, Snapshots>,
 }
 
@@ -151,18 +164,19 @@ impl Repair {
         unix_secs: u64,
     ) -> Option<Change> {
         // While clients write, followers always lack the newest entries. So compare with an earlier commit index.
-        let previous = self.previous.replace((leader.term, leader.commit)).filter(|(term, _)| *term == leader.term);
+        let current = Observation { term: leader.term, commit: leader.commit };
+        let previous = self.previous.replace(current).filter(|previous| previous.term == leader.term);
         if previous.is_none() {
             self.snapshots.clear();
         }
         self.observe_snapshots(leader, &connection);
-        let (_, commit) = previous?;
+        let earlier_commit = previous?.commit;
         let follower = |id| leader.followers.iter().find(|follower| follower.id == id);
         let is_live = |member: &&Member| {
             let is_up_to_date = |f: &Follower| {
                 f.silent_ticks <= self.election_ticks / 2
                     && f.stalled_ticks <= self.election_ticks
-                    && f.matched >= commit
+                    && f.matched >= earlier_commit
             };
             member.id == leader.id || follower(member.id).is_some_and(is_up_to_date)
         };
@@ -183,15 +197,15 @@ impl Repair {
             // A voter that has never started is not gone. An operator has added it, and may still be preparing its machine.
             let started = voters().filter(|member| member.is_started());
             let gone = started.filter_map(|member| Some((self.absence(follower(member.id)?)?, member)));
-            if let Some(((_, reason), gone)) = gone.max_by_key(|((ms, _), _)| *ms) {
-                return has_quorum(live_voters, members.voter_count() - 1).then(|| replace(gone, reason));
+            if let Some((absence, gone)) = gone.max_by_key(|(absence, _)| absence.ms) {
+                return has_quorum(live_voters, members.voter_count() - 1).then(|| replace(gone, absence.reason));
             }
         }
         // Remove a dead standby, because it counts towards `--max-learners`. Keep a standby that responds, even if its
         // disk is bad, because it would only join again.
         let mut standbys = learners().filter(|member| member.is_standby || connection(member.id).is_standby);
-        let ((_, reason), dead) = standbys.find_map(|member| Some((self.silence(follower(member.id)?)?, member)))?;
-        has_quorum(live_voters, members.voter_count()).then(|| replace(dead, reason))
+        let (absence, dead) = standbys.find_map(|member| Some((self.silence(follower(member.id)?)?, member)))?;
+        has_quorum(live_voters, members.voter_count()).then(|| replace(dead, absence.reason))
     }
 
     fn observe_snapshots(&mut self, leader: &Leader, connection: impl Fn(u64) -> Connection) {
@@ -211,25 +225,28 @@ impl Repair {
         self.snapshots = leader.followers.iter().map(observe).collect();
     }
 
-    /// Returns how long a follower has been gone, in milliseconds, and why it counts as gone. `None` if it is not gone.
-    fn absence(&self, follower: &Follower) -> Option<(u64, String)> {
+    /// Returns `None` if the follower is not gone.
+    fn absence(&self, follower: &Follower) -> Option<Absence> {
         self.silence(follower).or_else(|| {
             let progress_tick = self.snapshots.get(&follower.id)?.progress_tick;
             let ms = self.overdue_ms(follower.stalled_ticks.saturating_sub(progress_tick.unwrap_or(0)))?;
             let may_install = progress_tick.is_some() && ms <= SNAPSHOT_STALL_MS_MIN;
-            (!may_install).then(|| (ms, format!("stored nothing for {} s", ms / 1000)))
+            (!may_install).then(|| Absence { ms, reason: format!("stored nothing for {} s", ms / 1000) })
         })
     }
 
     /// Like [`Self::absence`], but only for a member that does not respond.
-    fn silence(&self, follower: &Follower) -> Option<(u64, String)> {
-        self.overdue_ms(follower.silent_ticks).map(|ms| (ms, format!("was gone for {} s", ms / 1000)))
+    fn silence(&self, follower: &Follower) -> Option<Absence> {
+        let ms = self.overdue_ms(follower.silent_ticks)?;
+        Some(Absence { ms, reason: format!("was gone for {} s", ms / 1000) })
     }
 
-    /// Converts ticks to milliseconds if they are more than `--replace-after`.
+    /// Converts ticks to milliseconds if they are more than both `--replace-after` and the election timeout.
     fn overdue_ms(&self, ticks: u64) -> Option<u64> {
         let ms = ticks.saturating_mul(self.tick_ms);
-        (self.replace_after_ms > 0 && ms > self.replace_after_ms && ticks > self.election_ticks).then_some(ms)
+        let is_enabled = self.replace_after_ms > 0;
+        let is_overdue = ms > self.replace_after_ms && ticks > self.election_ticks;
+        (is_enabled && is_overdue).then_some(ms)
     }
 }
 
@@ -243,9 +260,8 @@ pub fn has_place_for_successor(
 ) -> bool {
     let learners = || members.iter().filter(|member| member.is_learner && member.id != id);
     let is_voter = members.get(id).is_some_and(|member| !member.is_learner);
-    let promotions =
-        usize::from(is_voter && learners().any(|learner| learner.is_started() && will_promote(learner.id)));
-    learners().count() - promotions < learners_max
+    let causes_promotion = is_voter && learners().any(|learner| learner.is_started() && will_promote(learner.id));
+    learners().count() - usize::from(causes_promotion) < learners_max
 }
 
 /// The next step for a member without data that asks to join.
@@ -273,6 +289,7 @@ pub fn admit(
     match members.with_any_url(peer_urls) {
         // Reuse only a learner's id. A voter may have voted even if it has not published its client URLs.
         Some(listed) if listed.is_learner && listed.client_urls.is_empty() => Admission::Listed,
+        // Only a started voter, or a member that returns as a standby, gets a `Replacement` record.
         Some(listed) if (listed.is_learner || !listed.is_started()) && !as_standby => {
             Admission::Remove(Change::Remove(listed.id))
         }
