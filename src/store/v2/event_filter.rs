@@ -64,13 +64,14 @@ impl Watch {
         // Changes since the watch began are reported if they are inside the watched directory and not hidden, or if
         // they have removed the watched node.
         if let Some(removed) = recorded.removed.as_ref().filter(|_| recorded.index() > self.index_at_start) {
-            return is_inside && !event.path[self.path.as_str().len()..].contains("/_") || removed.contains(&self.path);
+            let is_hidden = || event.path[self.path.as_str().len()..].contains("/_");
+            return (is_inside && !is_hidden()) || removed.contains(&self.path);
         }
         let removes_dir = [Action::Delete, Action::Expire].contains(&event.action())
             && event.prev_node.as_ref().is_some_and(|node| node.dir);
         // The paths are compared as texts. So a watch on `/ab` also reports that the directory `/a` was deleted, as in
         // etcd.
-        is_inside || removes_dir && self.path.as_str().starts_with(&event.path)
+        is_inside || (removes_dir && self.path.as_str().starts_with(&event.path))
     }
 }
 

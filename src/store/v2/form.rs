@@ -65,8 +65,12 @@ impl Form {
     pub fn to_request(&self, method: &str, path: &str, now: i64) -> Result<(Request, ResponseOptions), Error> {
         let prev_index = self.parse_number("prevIndex", ErrorCode::IndexNotANumber)?;
         let since = self.parse_number("waitIndex", ErrorCode::IndexNotANumber)?;
-        let (recursive, sorted, wait) = (self.is_on("recursive")?, self.is_on("sorted")?, self.is_on("wait")?);
-        let (dir, quorum, stream) = (self.is_on("dir")?, self.is_on("quorum")?, self.is_on("stream")?);
+        let recursive = self.is_on("recursive")?;
+        let sorted = self.is_on("sorted")?;
+        let wait = self.is_on("wait")?;
+        let dir = self.is_on("dir")?;
+        let quorum = self.is_on("quorum")?;
+        let stream = self.is_on("stream")?;
         if wait && method != "GET" {
             return Err(Error::new(ErrorCode::InvalidField, r#""wait" can only be used with GET requests"#));
         }
@@ -124,7 +128,8 @@ fn invalid_value(code: ErrorCode, name: &str) -> Error {
 
 /// Decodes URL escapes such as `%41` and `+`. Bytes that are not valid UTF-8 are replaced, as in the answers of etcd.
 fn unescape(text: &str) -> Result<String, String> {
-    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
+    let mut decoded = Vec::new();
+    let mut rest = text.as_bytes();
     while let [byte, tail @ ..] = rest {
         rest = tail;
         match (byte, tail) {

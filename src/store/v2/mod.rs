@@ -98,7 +98,8 @@ impl Request {
 
     /// Decodes a request. Replaces invalid bytes in texts, because etcd 3.4 also writes texts that are not UTF-8.
     pub(crate) fn decode_lossy(data: &[u8]) -> Result<Self, DecodeError> {
-        let (mut left, mut valid) = (Bytes::copy_from_slice(data), Vec::with_capacity(data.len()));
+        let mut left = Bytes::copy_from_slice(data);
+        let mut valid = Vec::with_capacity(data.len());
         while left.has_remaining() {
             let field = left.clone();
             let (tag, wire) = decode_key(&mut left)?;
@@ -196,7 +197,7 @@ impl Event {
     }
 
     pub fn has_created_node(&self) -> bool {
-        self.action() == Action::Create || self.action() == Action::Set && self.prev_node.is_none()
+        self.action() == Action::Create || (self.action() == Action::Set && self.prev_node.is_none())
     }
 }
 

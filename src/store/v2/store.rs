@@ -113,7 +113,8 @@ impl Counts {
             Action::CompareAndDelete => (&mut self.compared_deletes, &mut self.compared_deletes_failed),
             Action::Get | Action::Expire => return,
         };
-        *if succeeded { successes } else { failures } += 1;
+        let counter = if succeeded { successes } else { failures };
+        *counter += 1;
     }
 }
 
@@ -136,7 +137,8 @@ impl Store {
                 self.history.push_back(RecordedEvent { event, removed: None });
             }
             (&NODE_KEY_PREFIX, path) => {
-                let (path, node) = (Path::from_normal_form(std::str::from_utf8(path).ok()?), Node::decode(value).ok()?);
+                let path = Path::from_normal_form(std::str::from_utf8(path).ok()?);
+                let node = Node::decode(value).ok()?;
                 if node.expiration != 0 {
                     self.expirations.insert((node.expiration, path.clone()));
                 }
@@ -432,8 +434,9 @@ impl Store {
 
     /// Checks that the node has the value and the index that the request expects.
     fn check_expected_state(&self, node: &Node, request: &Request) -> Result<(), Error> {
-        let (value, index) = (String::from_utf8_lossy(node.value.as_deref().unwrap_or_default()), node.modified);
-        let (expected, expected_index) = (&request.prev_value, request.prev_index);
+        let value = String::from_utf8_lossy(node.value.as_deref().unwrap_or_default());
+        let index = node.modified;
+        let Request { prev_value: ref expected, prev_index: expected_index, .. } = *request;
         let same_value = expected.is_empty() || *expected == value;
         let same_index = expected_index == 0 || expected_index == index;
         let cause = match (same_value, same_index) {
@@ -450,7 +453,8 @@ impl Store {
         if node.expiration != 0 {
             self.expirations.insert((node.expiration, path.clone()));
         }
-        let (expiration, key) = (node.expiration, path.clone());
+        let expiration = node.expiration;
+        let key = path.clone();
         self.node_bytes += node_bytes(&path, &node);
         if let Some(old) = self.nodes.insert(path, Arc::new(node)) {
             self.node_bytes -= node_bytes(&key, &old);
@@ -460,7 +464,7 @@ impl Store {
         }
     }
 
-    /// Adds an event to the history. If the history is full, removes the oldest events.
+    /// Adds an event to the history. If the history is full, removes the oldest events, but never the new one.
     fn record(&mut self, event: Event, removed_paths: &[Path], batch: &mut WriteBatch) -> Arc<Event> {
         self.state.index += 1;
         debug_assert_eq!(event.node.modified, self.state.index, "an event has the index of its change");
@@ -468,7 +472,7 @@ impl Store {
         batch.put(Bucket::V2, event_row_key(self.state.index), event.encode_to_vec());
         self.event_bytes += event_bytes(&event);
         self.history.push_back(RecordedEvent { event: event.clone(), removed: Some(removed_paths.into()) });
-        while self.history.len() > EVENTS_MAX || self.event_bytes > EVENT_BYTES_MAX && self.history.len() > 1 {
+        while self.history.len() > EVENTS_MAX || (self.event_bytes > EVENT_BYTES_MAX && self.history.len() > 1) {
             let Some(oldest) = self.history.pop_front() else { break };
             self.event_bytes -= event_bytes(&oldest.event);
             batch.delete(Bucket::V2, event_row_key(oldest.index()));
