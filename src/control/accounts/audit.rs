@@ -52,7 +52,8 @@ pub struct Keys {
 impl Keys {
     fn have_prefix(&self, prefix: &[u8]) -> bool {
         let is_below_end = self.end == "\0" || prefix < &self.end[..];
-        self.first.starts_with(prefix) || &self.first[..] <= prefix && is_below_end
+        let range_contains_prefix = &self.first[..] <= prefix && is_below_end;
+        self.first.starts_with(prefix) || range_contains_prefix
     }
 
     fn text(&self, is_hashed: bool) -> String {
@@ -95,8 +96,11 @@ struct Line<'a> {
     error: Option<String>,
 }
 
-/// A line of the log, and its time since 1970.
-pub type QueuedLine = (Duration, Vec<u8>);
+/// A line of the log that is not written yet.
+pub struct QueuedLine {
+    pub unix_time: Duration,
+    pub text: Vec<u8>,
+}
 
 pub(super) struct AuditLog {
     filter: Filter,
@@ -133,7 +137,7 @@ fn truncated(text: &[u8]) -> Cow<'_, str> {
 impl AuditLog {
     /// `dropped` counts the events that are lost because the disk is too slow.
     pub(crate) fn new(filter: Filter, dropped: Counter) -> (Self, RecordReceiver<QueuedLine>) {
-        let (lines, queue) = records::queue(QUEUED_BYTES_MAX, |(_, line): &QueuedLine| line.len());
+        let (lines, queue) = records::queue(QUEUED_BYTES_MAX, |line: &QueuedLine| line.text.len());
         (Self { filter, lines, dropped }, queue)
     }
 
@@ -142,12 +146,19 @@ impl AuditLog {
         let keys = self.filter.logged_keys(event)?;
         let added = self.lines.add(|| {
             let now = unix_time();
-            let (user, target) = (truncated(event.user.as_bytes()), truncated(event.target.as_bytes()));
-            let (time, request, from) = (timestamp(now), truncated(event.request.as_bytes()), event.from);
-            let line = Line { time, event: event.event, request, user, from, target, keys, error };
-            let mut line = serde_json::to_vec(&line).expect("texts and numbers always encode");
-            line.push(b'\n');
-            (now, line)
+            let line = Line {
+                time: timestamp(now),
+                event: event.event,
+                request: truncated(event.request.as_bytes()),
+                user: truncated(event.user.as_bytes()),
+                from: event.from,
+                target: truncated(event.target.as_bytes()),
+                keys,
+                error,
+            };
+            let mut text = serde_json::to_vec(&line).expect("texts and numbers always encode");
+            text.push(b'\n');
+            QueuedLine { unix_time: now, text }
         });
         if added == Added::Dropped {
             self.dropped.increment(1);
@@ -193,7 +204,7 @@ mod tests {
         let (log, queue) = AuditLog::new(Filter::default(), Counter::noop());
         let event = write(&"x".repeat(1 << 20), &[]);
         (0..10_000).for_each(|_| _ = log.record(&event, None));
-        let sizes: Vec<usize> = queue.take().records.iter().map(|(_, line)| line.len()).collect();
+        let sizes: Vec<usize> = queue.take().records.iter().map(|line| line.text.len()).collect();
         assert!(sizes[0] < 2 * TEXT_BYTES_MAX && sizes.iter().sum::<usize>() < QUEUED_BYTES_MAX + sizes[0]);
     }
 }

@@ -80,7 +80,8 @@ fn to_records(changes: &[Change]) -> Vec<Record> {
     let mut groups: BTreeMap<_, (&Change, Vec<i64>)> = BTreeMap::new();
     for change in changes {
         let group = (change.unix_secs, change.owner.as_ref().map(Owner::id), change.address);
-        groups.entry(group).or_insert((change, Vec::new())).1.push(change.revision);
+        let (_, revisions) = groups.entry(group).or_insert((change, Vec::new()));
+        revisions.push(change.revision);
     }
     let record = |(Change { unix_secs, owner, address, .. }, mut revisions): (&Change, Vec<i64>)| {
         let name = owner.as_ref().map_or(MEMBER, |owner| &owner.name);
@@ -97,12 +98,12 @@ fn to_records(changes: &[Change]) -> Vec<Record> {
 /// memory, a record is eight times as large as in the file, so only one is decoded at a time.
 fn read_records(file: &[u8], mut visit: impl FnMut(Record)) -> usize {
     let Some(mut content) = file.strip_prefix(HEADER) else { return 0 };
-    let (mut valid_bytes, total) = (HEADER.len(), file.len());
+    let mut valid_bytes = HEADER.len();
     while !content.is_empty()
         && let Ok(record) = Record::decode_length_delimited(&mut content)
     {
         visit(record);
-        valid_bytes = total - content.len();
+        valid_bytes = file.len() - content.len();
     }
     valid_bytes
 }
@@ -165,12 +166,12 @@ impl Files {
 
 /// Returns whether a request has changed keys. If not, the revision in its response belongs to another change.
 pub fn has_changed_keys(response: &Response) -> bool {
-    fn has_changed((op, depth): (&ResponseOp, usize)) -> bool {
+    fn has_changed(op: &ResponseOp, depth: usize) -> bool {
         match &op.response {
             Some(response_op::Response::ResponsePut(_)) => true,
             Some(response_op::Response::ResponseDeleteRange(deleted)) => deleted.deleted > 0,
             Some(response_op::Response::ResponseTxn(txn)) => {
-                depth > 0 && txn.responses.iter().any(|op| has_changed((op, depth - 1)))
+                depth > 0 && txn.responses.iter().any(|op| has_changed(op, depth - 1))
             }
             _ => false,
         }
@@ -180,7 +181,7 @@ pub fn has_changed_keys(response: &Response) -> bool {
     match response {
         Response::Put(_) => true,
         Response::DeleteRange(deleted) => deleted.deleted > 0,
-        Response::Txn(txn) => txn.responses.iter().any(|op| has_changed((op, DEPTH_MAX))),
+        Response::Txn(txn) => txn.responses.iter().any(|op| has_changed(op, DEPTH_MAX)),
         _ => false,
     }
 }

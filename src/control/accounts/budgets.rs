@@ -69,7 +69,15 @@ impl Default for WritesInProgress {
 pub struct PublishedBudgets {
     current: ArcSwap<Budgets>,
     limits: ArcSwap<Limits>,
-    pub(super) full_prefixes: ArcSwap<Vec<(String, String)>>,
+    pub(super) full_prefixes: ArcSwap<Vec<FullPrefix>>,
+}
+
+/// A prefix that has refused a write in the last minute.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FullPrefix {
+    pub prefix: String,
+    /// The owner of the last such write.
+    pub owner: String,
 }
 
 impl Budgets {
@@ -168,8 +176,7 @@ impl PublishedBudgets {
         self.limits.store(limits.into());
     }
 
-    /// Returns the prefixes that have refused a write in the last minute, each with the owner of the last such write.
-    pub fn full_prefixes(&self) -> Vec<(String, String)> {
+    pub fn full_prefixes(&self) -> Vec<FullPrefix> {
         self.full_prefixes.load().to_vec()
     }
 }
@@ -223,7 +230,7 @@ impl Growth {
             _ => Self::default(),
         };
         let add = |a: Self, b: Self| a.combine(b, u64::saturating_add);
-        let [a, b] = [&txn.success, &txn.failure].map(|ops| ops.iter().map(of_op).fold(Self::default(), add));
-        a.combine(b, u64::max)
+        let of_branch = |ops: &[RequestOp]| ops.iter().map(of_op).fold(Self::default(), add);
+        of_branch(&txn.success).combine(of_branch(&txn.failure), u64::max)
     }
 }

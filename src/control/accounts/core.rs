@@ -20,7 +20,7 @@ use super::{
     TOO_MANY_UPDATES, UPDATES_MAX,
     audit::QueuedLine,
     authors::{Author, Change},
-    budgets::PublishedBudgets,
+    budgets::{FullPrefix, PublishedBudgets},
     limits::{
         Difference, Limits,
         local::{Local, Login},
@@ -151,19 +151,30 @@ pub struct Core {
     limits: Limits,
     /// Before this member has caught up, changes of the cluster's limits may be old ones.
     has_caught_up: bool,
-    /// The applied index and the version of the limits at the last check for old rows.
-    last_check: (u64, Version),
+    last_check: RowCheck,
     is_proposing: bool,
     is_reading: bool,
     /// The callers that wait for the next save of the limits, if one is needed, and for the current one.
     unsaved: Option<Vec<Reply>>,
     saving: Option<Vec<Reply>>,
-    /// For each prefix, when a write was last refused, and the name of its owner.
-    refusals: BTreeMap<String, (Instant, String)>,
+    /// By prefix.
+    refusals: BTreeMap<String, LastRefusal>,
     searches: VecDeque<Search>,
     authors: FileState,
     audit: FileState,
     stopped_tx: Option<StopSignal>,
+}
+
+/// The state of this member's store at a check for old rows of limits.
+#[derive(Default)]
+struct RowCheck {
+    applied_index: u64,
+    version: Version,
+}
+
+struct LastRefusal {
+    time: Instant,
+    owner: String,
 }
 
 #[derive(Default)]
@@ -198,7 +209,7 @@ impl Core {
             ticks: 0,
             limits,
             has_caught_up: false,
-            last_check: Default::default(),
+            last_check: RowCheck::default(),
             is_proposing: false,
             is_reading: false,
             unsaved: None,
@@ -249,11 +260,12 @@ impl Core {
     /// with an older result.
     fn repeat_limits(&mut self, turn: &mut Turn<Self>) {
         let view = self.view.load();
-        let (index, version) = mem::replace(&mut self.last_check, (view.applied_index, view.limits.version));
-        let is_old = |(other_index, other_version): (u64, Version)| other_index >= index && other_version < version;
-        if view.limits.version < self.limits.cluster.version
-            || version.index > 0 && (self.peers)().into_iter().any(is_old)
-        {
+        let current = RowCheck { applied_index: view.applied_index, version: view.limits.version };
+        let earlier = mem::replace(&mut self.last_check, current);
+        let is_old = |(index, version): (u64, Version)| index >= earlier.applied_index && version < earlier.version;
+        let is_own_row_old = view.limits.version < self.limits.cluster.version;
+        let has_peer_with_old_row = || earlier.version.index > 0 && (self.peers)().into_iter().any(is_old);
+        if is_own_row_old || has_peer_with_old_row() {
             self.propose(limits::Change::Repeat(limits::Table::clone(&self.limits.cluster)), turn);
         }
     }
@@ -268,18 +280,22 @@ impl Core {
     fn use_cluster_limits(&mut self, reply: Option<Reply>, turn: &mut Turn<Self>) {
         let table = self.view.load().limits.clone();
         turn.when(self.view.clone().until_limits_differ(table.version), Message::ClusterLimits(None));
-        let (unix_time, is_asked) = ((!self.has_caught_up).then_some(turn.unix_time), reply.is_some());
+        // Until this member has caught up, a trial that is new to it may have begun long ago.
+        let unix_time = (!self.has_caught_up).then_some(turn.unix_time);
+        let confirms_catch_up = reply.is_some();
         self.update_limits(&table.changed_by, reply, turn, |limits| {
             if table.version > limits.cluster.version {
                 limits.local.begin_trials(&table.records, unix_time);
                 limits.cluster = table.clone();
             }
         });
-        self.has_caught_up |= is_asked;
+        self.has_caught_up |= confirms_catch_up;
     }
 
     fn change_own_limits(&mut self, login: Login, records: Vec<Record>, reply: Reply, turn: &mut Turn<Self>) {
-        if self.limits.local.unchecked.len().max(self.unsaved.as_ref().map_or(0, Vec::len)) >= UPDATES_MAX {
+        let waiting_for_quorum = self.limits.local.unchecked.len();
+        let waiting_for_disk = self.unsaved.as_ref().map_or(0, Vec::len);
+        if waiting_for_quorum.max(waiting_for_disk) >= UPDATES_MAX {
             return drop(reply.send(Err(TOO_MANY_UPDATES.to_owned())));
         }
         let author = records.first().map(|record| record.by.clone()).unwrap_or_default();
@@ -328,7 +344,8 @@ impl Core {
         }
         let is_new_cluster = new.cluster.version != later.cluster.version;
         let old = mem::replace(&mut self.limits, new.clone());
-        if !has_ended && !is_new_cluster && new.local == later.local && new.file == old.file {
+        let is_unchanged = !has_ended && !is_new_cluster && new.local == later.local && new.file == old.file;
+        if is_unchanged {
             // Answer through an effect, so that the answer cannot overtake the effect of an earlier change.
             return reply.into_iter().for_each(|reply| apply_limits(Vec::new(), Some(reply), turn));
         }
@@ -363,10 +380,12 @@ impl Core {
     /// Takes the new refusals. Forgets old ones, and those of prefixes that `keep` rejects.
     fn publish_full_prefixes(&mut self, now: Instant, keep: impl Fn(&str) -> bool) {
         for Refusal { prefix, owner } in self.queues.refusals.take().records.drain(..) {
-            self.refusals.insert(prefix, (now, owner.map_or_else(String::new, |owner| owner.name.clone())));
+            let owner = owner.map_or_else(String::new, |owner| owner.name.clone());
+            self.refusals.insert(prefix, LastRefusal { time: now, owner });
         }
-        self.refusals.retain(|prefix, (time, _)| now - *time < REFUSAL_AGE_MAX && keep(prefix));
-        let full = self.refusals.iter().map(|(prefix, (_, owner))| (prefix.clone(), owner.clone()));
+        self.refusals.retain(|prefix, last| now - last.time < REFUSAL_AGE_MAX && keep(prefix));
+        let full =
+            self.refusals.iter().map(|(prefix, last)| FullPrefix { prefix: prefix.clone(), owner: last.owner.clone() });
         self.published.full_prefixes.store(Arc::new(full.collect()));
     }
 
@@ -375,7 +394,8 @@ impl Core {
         if self.authors.is_busy {
             return;
         }
-        let (changes, search) = (self.queues.changes.take(), self.searches.pop_front());
+        let changes = self.queues.changes.take();
+        let search = self.searches.pop_front();
         if !changes.records.is_empty() || search.is_some() {
             self.authors.is_busy = true;
             turn.run(Effect::SaveAuthors(changes, search), NO_TIMEOUT, Message::AuthorsSaved(disk_timeout()));
@@ -459,7 +479,8 @@ impl Actor for Core {
         if !self.searches.is_empty() || self.stopped_tx.is_some() {
             self.save_authors(turn);
         }
-        if self.saving.is_none() && !self.authors.is_busy && !self.audit.is_busy {
+        let is_all_written = self.saving.is_none() && !self.authors.is_busy && !self.audit.is_busy;
+        if is_all_written {
             self.stopped_tx = None;
         }
     }

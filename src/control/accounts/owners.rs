@@ -271,7 +271,8 @@ pub fn load(reports: &[Report]) -> (f64, Vec<OwnerLoad>) {
         watchers: totals.watchers,
         requests: totals.requests,
     };
-    (reports.iter().map(|report| report.per_second.cost()).sum(), found.into_iter().map(owner_load).collect())
+    let total_cost = reports.iter().map(|report| report.per_second.cost()).sum();
+    (total_cost, found.into_iter().map(owner_load).collect())
 }
 
 /// Returns the owner whose `value` is at least `min`, and more than [`MAIN_SHARE`] of the total.
@@ -357,7 +358,13 @@ pub struct ConnectionOwner {
     pub is_trusted_proxy: bool,
     /// The last owner that a token or a proxy has named, with the text that named it. So only the first of many equal
     /// requests must search for its owner.
-    last_named: ArcSwapOption<(String, Owner)>,
+    last_named: ArcSwapOption<NamedOwner>,
+}
+
+struct NamedOwner {
+    /// The token, or the header of the proxy.
+    text: String,
+    owner: Owner,
 }
 
 impl ConnectionOwner {
@@ -373,9 +380,9 @@ impl ConnectionOwner {
         let forwarded_for = forwarded_for.filter(|_| self.is_trusted_proxy);
         let Some(text) = token.or(forwarded_for) else { return self.owner.clone() };
         if let Some(last) = &*self.last_named.load()
-            && last.0 == text
+            && last.text == text
         {
-            return last.1.clone();
+            return last.owner.clone();
         }
         let owner = match token {
             Some(token) => user_of(token).map(|user| owners.by_name(&user)),
@@ -387,7 +394,7 @@ impl ConnectionOwner {
             }
         };
         let Some(owner) = owner else { return self.owner.clone() };
-        self.last_named.store(Some(Arc::new((text.to_owned(), owner.clone()))));
+        self.last_named.store(Some(Arc::new(NamedOwner { text: text.to_owned(), owner: owner.clone() })));
         owner
     }
 

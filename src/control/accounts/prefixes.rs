@@ -96,9 +96,15 @@ pub struct Prefix {
 #[repr(align(64))]
 struct Shard([AtomicU64; 9]);
 
+#[derive(Clone, Copy)]
+struct Sample {
+    time: Instant,
+    totals: Totals,
+}
+
 struct Samples {
-    older: (Instant, Totals),
-    newer: (Instant, Totals),
+    older: Sample,
+    newer: Sample,
     /// The time of the last sample that had new counts.
     active_at: Instant,
 }
@@ -107,8 +113,29 @@ struct Groups {
     all: Vec<Arc<Prefix>>,
     /// A hash table with linear probing.
     slots: Vec<Option<Arc<Prefix>>>,
-    /// The first unknown group for each hash value, and its number of requests.
-    candidates: Vec<(OnceLock<Box<[u8]>>, AtomicU64)>,
+    /// The first unknown group for each hash value.
+    candidates: Vec<Candidate>,
+}
+
+#[derive(Default)]
+struct Candidate {
+    name: OnceLock<Box<[u8]>>,
+    requests: AtomicU64,
+}
+
+/// How busy a group is. The quietest group compares as the lowest.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Activity {
+    requests_per_second: u64,
+    /// See [`Samples::active_at`].
+    active_at: Instant,
+}
+
+/// The keys below a prefix, and their size in the store.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    keys: u64,
+    bytes: u64,
 }
 
 struct Listed {
@@ -183,6 +210,7 @@ impl Prefixes {
     /// Returns the id by which requests for `key` take turns with other requests of their owner. Each listed prefix has one, and
     /// each resource of Kubernetes. All other keys have 0: short queues cost throughput, so they are not the default.
     pub fn queue_id(&self, key: &[u8]) -> u64 {
+        // A listed prefix that contains a whole root of Kubernetes is skipped, so that the resources keep their own ids.
         if self.has_listed.load(Relaxed)
             && let Some(prefix) = listed_of(&self.listed.load(), key).next()
             && !KUBERNETES_ROOTS.iter().any(|root| root.starts_with(prefix.name.as_bytes()) && key.starts_with(root))
@@ -217,7 +245,8 @@ impl Prefixes {
 impl Prefixes {
     /// Lists exactly these prefixes. Those that were listed before keep their counters.
     pub fn set_budgets(&self, budgets: &BTreeMap<String, PrefixBudget>) {
-        let (old, mut listed) = (self.listed.load(), Vec::<Listed>::new());
+        let old = self.listed.load();
+        let mut listed = Vec::<Listed>::new();
         for (name, budget) in budgets {
             let known = old.binary_search_by(|known| known.prefix.name.cmp(name));
             let prefix = known.map_or_else(|_| Arc::new(Prefix::new(name)), |i| old[i].prefix.clone());
@@ -238,14 +267,15 @@ impl Prefixes {
         for (key, count) in watchers {
             self.for_each(key, |prefix| *counts.entry(std::ptr::from_ref(prefix)).or_default() += count);
         }
-        let (groups, listed) = (self.groups.load_full(), self.listed.load_full());
+        let groups = self.groups.load_full();
+        let listed = self.listed.load_full();
         let all = groups.all.iter().chain(listed.iter().map(|listed| &listed.prefix)).map(Arc::as_ref);
         for prefix in all.chain([&self.other]) {
             let watchers = counts.get(&std::ptr::from_ref(prefix)).map_or(0, |count| count.round() as u64);
             prefix.watchers.store(watchers, Relaxed);
             prefix.sample(now);
         }
-        if groups.candidates.iter().any(|(name, _)| name.get().is_some()) {
+        if groups.candidates.iter().any(|candidate| candidate.name.get().is_some()) {
             self.groups.store(Arc::new(groups.with_candidates(now)));
         }
     }
@@ -254,18 +284,21 @@ impl Prefixes {
     pub fn reports(&self, now: Instant, index: &Index, shows_keys: bool) -> Vec<Report> {
         let size = |name: &str| {
             let sum = prefix_summary(index, name.as_bytes());
-            (sum.live_keys as u64, sum.stored_bytes())
+            Size { keys: sum.live_keys as u64, bytes: sum.stored_bytes() }
         };
-        let (groups, listed) = (self.groups.load_full(), self.listed.load_full());
+        let groups = self.groups.load_full();
+        let listed = self.listed.load_full();
         let shown = listed.iter().filter(|listed| shows_keys || listed.is_public);
         let mut reports: Vec<_> = shown.map(|listed| listed.prefix.report(now, size(&listed.prefix.name))).collect();
         if shows_keys {
             let mut rest = size("");
             for group in &groups.all {
-                let (keys, bytes) = size(&group.name);
-                rest = (rest.0.saturating_sub(keys), rest.1.saturating_sub(bytes));
-                if listed.binary_search_by(|listed| listed.prefix.name.cmp(&group.name)).is_err() {
-                    reports.push(group.report(now, (keys, bytes)));
+                let group_size = size(&group.name);
+                rest.keys = rest.keys.saturating_sub(group_size.keys);
+                rest.bytes = rest.bytes.saturating_sub(group_size.bytes);
+                let is_listed = listed.binary_search_by(|listed| listed.prefix.name.cmp(&group.name)).is_ok();
+                if !is_listed {
+                    reports.push(group.report(now, group_size));
                 }
             }
             reports.push(self.other.report(now, rest));
@@ -309,7 +342,7 @@ impl Groups {
             }
             slots[slot] = Some(group.clone());
         }
-        Self { all, slots, candidates: (0..CANDIDATES_MAX).map(|_| Default::default()).collect() }
+        Self { all, slots, candidates: (0..CANDIDATES_MAX).map(|_| Candidate::default()).collect() }
     }
 
     fn find_or_propose(&self, name: &[u8]) -> Option<&Prefix> {
@@ -321,29 +354,33 @@ impl Groups {
             }
             slot = (slot + 1) % SLOTS;
         }
-        let (candidate, requests) = &self.candidates[hash % CANDIDATES_MAX];
-        if **candidate.get_or_init(|| name.into()) == *name {
-            requests.fetch_add(1, Relaxed);
+        let candidate = &self.candidates[hash % CANDIDATES_MAX];
+        if **candidate.name.get_or_init(|| name.into()) == *name {
+            candidate.requests.fetch_add(1, Relaxed);
         }
         None
     }
 
     /// Returns the next table. If this one is full, at most one group changes.
     fn with_candidates(&self, now: Instant) -> Self {
-        let readable = self.candidates.iter().filter_map(|(name, requests)| {
+        let readable = self.candidates.iter().filter_map(|Candidate { name, requests }| {
             let name = str::from_utf8(name.get()?).ok().filter(|name| !name.contains(char::is_control))?;
             Some((requests.load(Relaxed), name))
         });
         let mut candidates: Vec<_> = readable.collect();
         candidates.sort_by(|a, b| b.cmp(a));
         let mut all = self.all.clone();
-        if let (Some((requests, _)), GROUPS_MAX) = (candidates.first(), all.len()) {
+        if all.len() == GROUPS_MAX
+            && let Some(&(most_requests, _)) = candidates.first()
+        {
             let unwatched = all.iter().enumerate().filter(|(_, group)| group.watchers.load(Relaxed) == 0);
             let activities = unwatched.map(|(position, group)| (group.activity(now), position));
-            if let Some(((rate, active_at), position)) = activities.min()
-                && (*requests >= BUSY_REQUESTS.max(2 * rate) || now - active_at >= IDLE_TIME)
-            {
-                all.swap_remove(position);
+            if let Some((quietest, position)) = activities.min() {
+                let is_candidate_busy = most_requests >= BUSY_REQUESTS.max(2 * quietest.requests_per_second);
+                let is_group_idle = now - quietest.active_at >= IDLE_TIME;
+                if is_candidate_busy || is_group_idle {
+                    all.swap_remove(position);
+                }
             }
         }
         for (_, name) in candidates.into_iter().take(GROUPS_MAX - all.len()) {
@@ -381,27 +418,29 @@ impl Prefix {
 
     fn sample(&self, now: Instant) {
         let samples = self.samples.load();
-        if samples.as_ref().is_some_and(|samples| now - samples.newer.0 < SAMPLE_INTERVAL) {
+        if samples.as_ref().is_some_and(|samples| now - samples.newer.time < SAMPLE_INTERVAL) {
             return;
         }
-        let newer = (now, self.totals());
+        let newer = Sample { time: now, totals: self.totals() };
         let older = samples.as_ref().map_or(newer, |samples| samples.newer);
-        let active_at = samples.as_ref().filter(|_| older.1 == newer.1).map_or(now, |samples| samples.active_at);
+        let is_idle = older.totals == newer.totals;
+        let active_at = samples.as_ref().filter(|_| is_idle).map_or(now, |samples| samples.active_at);
         self.samples.store(Some(Arc::new(Samples { older, newer, active_at })));
     }
 
-    /// Returns the number of requests per second, and the time at which there were some last.
-    fn activity(&self, now: Instant) -> (u64, Instant) {
-        let load = self.report(now, (0, 0)).load;
-        let requests = (load.requests_per_second() + load.refused_per_second).ceil() as u64;
-        (requests, self.samples.load().as_ref().map_or(now, |samples| samples.active_at))
+    fn activity(&self, now: Instant) -> Activity {
+        let load = self.report(now, Size::default()).load;
+        Activity {
+            requests_per_second: (load.requests_per_second() + load.refused_per_second).ceil() as u64,
+            active_at: self.samples.load().as_ref().map_or(now, |samples| samples.active_at),
+        }
     }
 
-    fn report(&self, now: Instant, (keys, bytes): (u64, u64)) -> Report {
+    fn report(&self, now: Instant, Size { keys, bytes }: Size) -> Report {
         let totals = self.totals();
-        let (time, before) = self.samples.load().as_ref().map_or((now, totals), |samples| samples.older);
-        let seconds = now.saturating_duration_since(time).as_secs_f64().max(1.0);
-        let rate = |count: Count| totals[count as usize].saturating_sub(before[count as usize]) as f64 / seconds;
+        let older = self.samples.load().as_ref().map_or(Sample { time: now, totals }, |samples| samples.older);
+        let seconds = now.saturating_duration_since(older.time).as_secs_f64().max(1.0);
+        let rate = |count: Count| totals[count as usize].saturating_sub(older.totals[count as usize]) as f64 / seconds;
         let mut load = PrefixLoad {
             prefix: self.name.clone(),
             reads_per_second: rate(Count::Reads),

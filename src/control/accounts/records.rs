@@ -41,7 +41,8 @@ pub(crate) enum Added {
 
 /// Creates a queue that drops further records when the sum of `size_of` has reached `used_max`.
 pub(crate) fn queue<T>(used_max: usize, size_of: fn(&T) -> usize) -> (RecordSender<T>, RecordReceiver<T>) {
-    let ((queue_tx, queue_rx), used) = (mpsc::channel(), Arc::<AtomicUsize>::default());
+    let (queue_tx, queue_rx) = mpsc::channel();
+    let used = Arc::<AtomicUsize>::default();
     let sender = RecordSender { queue: queue_tx, used: used.clone(), used_max, size_of };
     (sender, RecordReceiver { queue: queue_rx, used, size_of })
 }

@@ -15,6 +15,7 @@ use futures_util::FutureExt;
 
 use super::{
     audit::Kind,
+    budgets::FullPrefix,
     core::{Core, Effect},
     limits::{Limits, local::Local},
     *,
@@ -198,7 +199,10 @@ fn a_prefix_is_full_for_a_minute_or_until_its_budget_changes() {
     member.accounts.add_refusal("/b/", None);
     member.accounts.configure_limits(vec![(Setting::new(LimitKind::Prefix, "/b/", "keys"), "9".to_owned())]);
     member.turn([]);
-    assert_eq!(member.accounts.budgets.full_prefixes(), [("/a/".to_owned(), "alice".to_owned())]);
+    assert_eq!(
+        member.accounts.budgets.full_prefixes(),
+        [FullPrefix { prefix: "/a/".to_owned(), owner: "alice".to_owned() }]
+    );
     member.now += Duration::from_secs(60);
     member.turn([Message::Tick]);
     assert!(member.accounts.budgets.full_prefixes().is_empty());

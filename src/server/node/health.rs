@@ -10,7 +10,7 @@ use std::{
 
 use actd_client::admin::problems::{POSSIBLE_LEAK, STORE_FILLS, STORE_FULL};
 use actd_control::{
-    accounts::{owners, prefixes},
+    accounts::{budgets::FullPrefix, owners, prefixes},
     monitor::{Health, counters::EarlierCounters},
 };
 use actd_kit::metrics::{AtomicHistogram, BucketCounts};
@@ -85,7 +85,7 @@ impl Node {
 
     /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
     pub(crate) fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
-        let describe = |(prefix, owner): (String, String)| match shows_keys {
+        let describe = |FullPrefix { prefix, owner }| match shows_keys {
             true => format!("writes of {owner} below {prefix} are refused"),
             false => format!("writes of {owner} are refused"),
         };

@@ -38,7 +38,7 @@ impl Login {
 
     pub fn is_root(&self, auth: &Auth) -> bool {
         let has_role = auth.user(&self.user).is_some_and(|user| user.roles.iter().any(|role| role == "root"));
-        !auth.is_enabled() || has_role && *self == Self::new(&self.user, auth)
+        !auth.is_enabled() || (has_role && *self == Self::new(&self.user, auth))
     }
 }
 

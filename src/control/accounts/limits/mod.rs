@@ -99,8 +99,8 @@ impl Limits {
     pub fn records_for(&self, change: &LimitChange, author: &str, unix_time: Duration) -> Result<Vec<Record>, String> {
         let mut table = if change.member.is_some() { self.local.table() } else { Table::clone(&self.cluster) };
         let trial_ms = change.duration.as_deref().map(parse_trial_time).transpose()?;
-        let (by, unix_micros) = (author.to_owned(), unix_time.as_micros() as u64);
-        let record = |(setting, value)| Record { setting, value, trial_ms, by: by.clone(), unix_micros };
+        let unix_micros = unix_time.as_micros() as u64;
+        let record = |(setting, value)| Record { setting, value, trial_ms, by: author.to_owned(), unix_micros };
         let records: Vec<Record> = values_in(change, &table)?.into_iter().map(record).collect();
         let count = table.records.len();
         table.set(&records);
@@ -125,7 +125,8 @@ impl Limits {
         let mut rows = Vec::new();
         for (setting, text) in self.file.iter().cloned() {
             let parsed = setting.parse(&text);
-            let (value, is_in_force) = (parsed.as_ref().ok().copied(), parsed.is_ok());
+            let value = parsed.as_ref().ok().copied();
+            let is_in_force = parsed.is_ok();
             rows.push(Row { setting, source: Source::File, value, record: None, error: parsed.err(), is_in_force });
         }
         let refusal = |record: &Record| record.value.and_then(|value| record.setting.check(value).err());
@@ -134,7 +135,9 @@ impl Limits {
             let trials = records().filter(|record| record.trial_ms.is_some() && refusal(record).is_none());
             let suspended: BTreeSet<&Setting> = trials.map(|trial| &trial.setting).collect();
             for record in records() {
-                let (setting, value, error) = (record.setting.clone(), record.value, refusal(record));
+                let setting = record.setting.clone();
+                let value = record.value;
+                let error = refusal(record);
                 let is_suspended = record.trial_ms.is_none() && suspended.contains(&setting);
                 let is_in_force = !self.ignores_stored && !is_suspended && error.is_none();
                 rows.push(Row { setting, source, value, record: Some(record.clone()), error, is_in_force });
@@ -150,12 +153,18 @@ impl Limits {
 
     /// Returns how the values in force differ from those in `old`. `cause` is the author of those without a new record.
     pub fn differences(&self, old: &Self, cause: &str) -> Vec<Difference> {
-        let [before, after] = [old, self].map(Self::values);
+        let before = old.values();
+        let after = self.values();
         let settings: BTreeSet<&Setting> = before.keys().chain(after.keys()).collect();
-        let (rows, old_rows) = (self.rows(), old.rows());
+        let rows = self.rows();
+        let old_rows = old.rows();
         let difference = |setting: &Setting| {
-            let (old, new) = (before.get(setting).copied(), after.get(setting).copied());
-            (old != new).then_some(())?;
+            let old = before.get(setting).copied();
+            let new = after.get(setting).copied();
+            if old == new {
+                return None;
+            }
+            // Finds the source and the author of this setting's last record that is in `rows`, but not in `others`.
             let only_in = |rows: &[Row], others: &[Row]| {
                 let is_known = |row: &Row| others.iter().any(|other| other.record == row.record);
                 let row = rows.iter().rfind(|row| row.setting == *setting && !is_known(row))?;
@@ -181,14 +190,16 @@ fn values_in(change: &LimitChange, table: &Table) -> Result<BTreeMap<Setting, Op
     let setting = |key: &str| Setting::new(change.kind, &change.name, key);
     // An operator must also be able to remove a stored value that this release does not know.
     let stored = || table.records.iter().map(|record| &record.setting);
-    let (mut values, keys) = (BTreeMap::new(), keys_of(change.kind, &change.name));
+    let keys = keys_of(change.kind, &change.name);
+    let mut values = BTreeMap::new();
     if change.reset {
         let all = keys.iter().map(|key| setting(key)).filter(|setting| setting.range().is_ok());
         let known = stored().filter(|known| known.kind == change.kind && known.name == change.name);
         values.extend(all.chain(known.cloned()).map(|setting| (setting, None)));
     }
     for (key, value) in &change.values {
-        let (setting, text) = (setting(key), value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let setting = setting(key);
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let value = match text.as_str() {
             "default" if stored().any(|known| *known == setting) => None,
             "default" => setting.range().map(|_| None)?,

@@ -186,7 +186,7 @@ impl Environment<Core> for ServerEnvironment {
                     return Message::AuditWritten(Err("an earlier write has not ended".to_owned()));
                 };
                 let write = move || {
-                    let errors = lines.records.iter().filter_map(|(time, line)| file.write(line, *time).err());
+                    let errors = lines.records.iter().filter_map(|line| file.write(&line.text, line.unix_time).err());
                     (errors.inspect(|_| dropped.increment(1)).last(), file)
                 };
                 let (last_error, file) = self.audit_worker.run(write).await;
