@@ -245,7 +245,7 @@ fn space_that_is_kept(machine: &Machine) -> Option<String> {
 }
 
 fn busy_gate(machine: &Machine) -> Option<String> {
-    let busy = machine.node()?.registry.gates().into_iter().filter(|gate| gate.slot_usage().0 > 0);
+    let busy = machine.node()?.registry.gates().into_iter().filter(|gate| gate.slot_usage().used > 0);
     busy.map(|gate| gate.name().to_string()).find(|name| !name.starts_with("peer"))
 }
 

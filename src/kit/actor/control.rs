@@ -68,7 +68,8 @@ pub(super) fn limit_actor(actor: &Stats, value: impl Fn(&Setting) -> Option<u64>
 }
 
 pub(super) fn limits_of_gate(gate: &Gate) -> [(Setting, u64); 2] {
-    [("test_slots", gate.slot_usage().1), ("test_bytes", gate.byte_usage().1)].map(|(key, limit)| {
+    // A limit that is a knob has the knob's key, which lacks the prefix `test_`.
+    [("test_slots", gate.slot_usage().max), ("test_bytes", gate.byte_usage().max)].map(|(key, limit)| {
         let knob = knobs::of(Kind::Gate, gate.name()).find(|knob| key.ends_with(knob.key));
         (Setting::new(Kind::Gate, gate.name(), knob.map_or(key, |knob| knob.key)), limit as u64)
     })
@@ -76,7 +77,7 @@ pub(super) fn limits_of_gate(gate: &Gate) -> [(Setting, u64); 2] {
 
 pub(super) fn limit_gate(gate: &Gate, value: impl Fn(&Setting) -> Option<u64>) {
     let [slots, bytes] = limits_of_gate(gate).map(|(setting, current)| value(&setting).unwrap_or(current) as usize);
-    if (slots, bytes) != (gate.slot_usage().1, gate.byte_usage().1) {
+    if slots != gate.slot_usage().max || bytes != gate.byte_usage().max {
         gate.resize(slots, bytes);
     }
 }
@@ -86,6 +87,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::actor::gate::Usage;
 
     /// Adds an actor. Returns it with the number of times that it was woken.
     fn add(registry: &Registry, name: &'static str) -> (Arc<Stats>, Arc<AtomicUsize>) {
@@ -115,9 +117,9 @@ mod tests {
         let (registry, gate) = (Registry::default(), Gate::new("proposals", 10, 1_000));
         registry.add_gate(&gate);
         registry.set_limits([(Setting::new(Kind::Gate, "proposals", "slots"), 3)].into());
-        assert_eq!((gate.slot_usage(), gate.byte_usage()), ((0, 3), (0, 1_000)));
+        assert_eq!((gate.slot_usage(), gate.byte_usage()), (Usage { used: 0, max: 3 }, Usage { used: 0, max: 1_000 }));
         registry.set_limits(Values::new());
-        assert_eq!(gate.slot_usage(), (0, 10));
+        assert_eq!(gate.slot_usage(), Usage { used: 0, max: 10 });
     }
 
     #[test]

@@ -42,8 +42,8 @@ pub struct Gate(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     name: &'static str,
-    slots: Usage,
-    bytes: Usage,
+    slots: Resource,
+    bytes: Resource,
     /// Number of callers that have had to wait since the process started.
     total_waits: AtomicU64,
     /// Number of callers in `queue`, including cancelled ones, which are removed later.
@@ -52,22 +52,36 @@ struct Inner {
     cancelled: AtomicUsize,
     queue: Mutex<FairQueue<Waiter>>,
     /// Additional limits on the slots and bytes in use, which follow the load. See [`Gate::set_window`].
-    window: AtomicUsize,
+    window_slots: AtomicUsize,
     window_bytes: AtomicUsize,
     /// The time for which callers have waited because of the window, since [`Gate::take_window_wait`].
     window_wait_nanos: AtomicU64,
 }
 
-/// Number of slots or bytes of a gate that are in use, and their limit. The limit can change at any time.
+/// Number of slots or bytes of a gate that are in use, and their limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    pub used: usize,
+    pub max: usize,
+}
+
+/// The number and size of requests that a gate admits at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Window {
+    pub slots: usize,
+    pub bytes: usize,
+}
+
+/// The slots or the bytes of a gate. The limit can change at any time.
 #[derive(Debug)]
-struct Usage {
+struct Resource {
     used: AtomicUsize,
     max: AtomicUsize,
     /// The total time for which callers have waited because of this limit.
     wait_nanos: AtomicU64,
 }
 
-impl Usage {
+impl Resource {
     fn new(max: usize) -> Self {
         Self { used: 0.into(), max: max.into(), wait_nanos: 0.into() }
     }
@@ -85,9 +99,8 @@ impl Usage {
         assert!(used >= n, "gate {gate}: more was released than acquired");
     }
 
-    /// Returns the number in use, and the limit.
-    fn read(&self) -> (usize, usize) {
-        (self.used.load(Relaxed), self.max.load(Relaxed))
+    fn usage(&self) -> Usage {
+        Usage { used: self.used.load(Relaxed), max: self.max.load(Relaxed) }
     }
 }
 
@@ -217,13 +230,13 @@ impl Gate {
     pub fn new(name: &'static str, slots: usize, bytes: usize) -> Self {
         Self(Arc::new(Inner {
             name,
-            slots: Usage::new(slots),
-            bytes: Usage::new(bytes),
+            slots: Resource::new(slots),
+            bytes: Resource::new(bytes),
             total_waits: 0.into(),
             waiting: 0.into(),
             cancelled: 0.into(),
             queue: Mutex::default(),
-            window: usize::MAX.into(),
+            window_slots: usize::MAX.into(),
             window_bytes: usize::MAX.into(),
             window_wait_nanos: 0.into(),
         }))
@@ -240,11 +253,11 @@ impl Gate {
     }
 
     fn try_take(&self, bytes: usize) -> bool {
-        self.try_take_within(bytes, self.0.window.load(SeqCst), self.0.window_bytes.load(SeqCst))
+        self.try_take_within(bytes, self.0.window_slots.load(SeqCst), self.0.window_bytes.load(SeqCst))
     }
 
-    fn try_take_within(&self, bytes: usize, window: usize, window_bytes: usize) -> bool {
-        if !self.0.slots.try_take(1, window) {
+    fn try_take_within(&self, bytes: usize, window_slots: usize, window_bytes: usize) -> bool {
+        if !self.0.slots.try_take(1, window_slots) {
             return false;
         }
         let taken = self.0.bytes.try_take(bytes, window_bytes);
@@ -308,7 +321,8 @@ impl Gate {
             queue.push(source, REQUEST_COST + bytes as u64, Waiter { bytes, admit });
             self.0.waiting.fetch_add(1, SeqCst);
         }
-        let (began, wait_nanos) = (Instant::now(), self.wait_counter());
+        let began = Instant::now();
+        let wait_nanos = self.wait_counter();
         let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false, began, wait_nanos };
         self.admit_waiting();
         (&mut waiting.admitted).await.expect("a caller stays in the queue until it is admitted");
@@ -318,11 +332,13 @@ impl Gate {
 
     /// Returns the counter for waits at the limit of which the largest part is in use.
     fn wait_counter(&self) -> &AtomicU64 {
-        let ((slots, bytes), inner) = (self.window(), &*self.0);
-        let share = |usage: &Usage, limit: usize| usage.read().0 as f64 / limit as f64;
+        let Window { slots, bytes } = self.window();
+        let inner = &*self.0;
+        let share = |resource: &Resource, limit: usize| resource.usage().used as f64 / limit as f64;
         let lacks_slots = share(&inner.slots, slots) >= share(&inner.bytes, bytes);
-        let (usage, limit) = if lacks_slots { (&inner.slots, slots) } else { (&inner.bytes, bytes) };
-        if limit < usage.read().1 { &inner.window_wait_nanos } else { &usage.wait_nanos }
+        let (resource, limit) = if lacks_slots { (&inner.slots, slots) } else { (&inner.bytes, bytes) };
+        let is_limited_by_window = limit < resource.usage().max;
+        if is_limited_by_window { &inner.window_wait_nanos } else { &resource.wait_nanos }
     }
 
     /// Takes a permit without waiting. Returns `None` if the gate is full or other callers wait.
@@ -367,15 +383,16 @@ impl Gate {
     /// Admits at most this number and size of requests at a time, even if the limits are higher. So the others wait at the
     /// gate, where owners take turns, and not in the inboxes behind it, which are served in arrival order.
     pub fn set_window(&self, slots: usize, bytes: usize) {
-        self.0.window.store(slots, SeqCst);
+        self.0.window_slots.store(slots, SeqCst);
         self.0.window_bytes.store(bytes, SeqCst);
         self.admit_waiting();
     }
 
-    /// The number and size of requests that are admitted at a time.
-    pub fn window(&self) -> (usize, usize) {
-        let (slots, bytes) = (self.0.window.load(Relaxed), self.0.window_bytes.load(Relaxed));
-        (slots.min(self.slot_usage().1), bytes.min(self.byte_usage().1))
+    /// Returns the values of [`Self::set_window`], or the gate's limits if these are lower.
+    pub fn window(&self) -> Window {
+        let slots = self.0.window_slots.load(Relaxed);
+        let bytes = self.0.window_bytes.load(Relaxed);
+        Window { slots: slots.min(self.slot_usage().max), bytes: bytes.min(self.byte_usage().max) }
     }
 
     pub fn take_window_wait(&self) -> Duration {
@@ -384,10 +401,11 @@ impl Gate {
 
     pub fn knobs(&self) -> impl Iterator<Item = Reading> {
         knobs::of(Kind::Gate, self.name()).map(|info| {
-            let usage = if info.key == "slots" { &self.0.slots } else { &self.0.bytes };
-            let (setting, (used, value)) = (Setting::new(Kind::Gate, info.name, info.key), usage.read());
-            let waited = Duration::from_nanos(usage.wait_nanos.load(Relaxed));
-            Reading { setting, help: info.help, value: value as u64, used: used as f64, waited }
+            let resource = if info.key == "slots" { &self.0.slots } else { &self.0.bytes };
+            let setting = Setting::new(Kind::Gate, info.name, info.key);
+            let Usage { used, max } = resource.usage();
+            let waited = Duration::from_nanos(resource.wait_nanos.load(Relaxed));
+            Reading { setting, help: info.help, value: max as u64, used: used as f64, waited }
         })
     }
 
@@ -395,14 +413,12 @@ impl Gate {
         self.0.name
     }
 
-    /// The number of slots in use, and the limit.
-    pub fn slot_usage(&self) -> (usize, usize) {
-        self.0.slots.read()
+    pub fn slot_usage(&self) -> Usage {
+        self.0.slots.usage()
     }
 
-    /// The number of bytes in use, and the limit.
-    pub fn byte_usage(&self) -> (usize, usize) {
-        self.0.bytes.read()
+    pub fn byte_usage(&self) -> Usage {
+        self.0.bytes.usage()
     }
 
     /// Number of callers that have had to wait since the process started.

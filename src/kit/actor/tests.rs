@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{shell::Flow, *};
+use super::{gate::Usage, shell::Flow, *};
 use crate::actor::tuning::ActorState;
 
 #[derive(Debug, PartialEq)]
@@ -283,7 +283,7 @@ fn permits_are_released_on_drop_and_granted_in_arrival_order() {
         let gate = Gate::new("gate", 2, 100);
         let a = gate.enter(60).await;
         assert!(gate.try_enter(60).is_none(), "only 40 bytes are free");
-        assert_eq!(gate.slot_usage(), (1, 2), "a failed attempt must not take a slot");
+        assert_eq!(gate.slot_usage(), Usage { used: 1, max: 2 }, "a failed attempt must not take a slot");
         let waiter = tokio::spawn({
             let gate = gate.clone();
             async move { gate.enter(1_000).await }
@@ -294,13 +294,20 @@ fn permits_are_released_on_drop_and_granted_in_arrival_order() {
         drop(a);
         let mut b = waiter.await.unwrap();
         assert_eq!(gate.waiting(), 0);
-        assert_eq!(gate.byte_usage(), (1_000, 100), "a request larger than the gate is admitted alone");
+        assert_eq!(
+            gate.byte_usage(),
+            Usage { used: 1_000, max: 100 },
+            "a request larger than the gate is admitted alone"
+        );
         assert!(gate.try_enter(1).is_none());
         b.shrink_to(2_000);
         b.shrink_to(30);
-        assert_eq!(gate.byte_usage(), (30, 100));
+        assert_eq!(gate.byte_usage(), Usage { used: 30, max: 100 });
         drop(b);
-        assert_eq!((gate.slot_usage(), gate.byte_usage(), gate.total_waits()), ((0, 2), (0, 100), 1));
+        assert_eq!(
+            (gate.slot_usage(), gate.byte_usage(), gate.total_waits()),
+            (Usage { used: 0, max: 2 }, Usage { used: 0, max: 100 }, 1)
+        );
     });
 }
 
@@ -391,7 +398,10 @@ async fn cancelled_callers_leave_the_queue() {
     drop(held);
     // The gate has admitted the remaining caller, but this caller is dropped before it is polled again.
     drop(callers);
-    assert_eq!((gate.slot_usage(), gate.byte_usage(), gate.waiting()), ((0, 1), (0, 100), 0));
+    assert_eq!(
+        (gate.slot_usage(), gate.byte_usage(), gate.waiting()),
+        (Usage { used: 0, max: 1 }, Usage { used: 0, max: 100 }, 0)
+    );
 }
 
 #[tokio::test]
@@ -402,11 +412,14 @@ async fn gate_can_be_resized_while_callers_wait() {
     queue_callers(&mut callers);
     gate.resize(3, 15);
     let permits = futures_util::future::join_all(callers.drain(..2)).await;
-    assert_eq!((gate.slot_usage(), gate.byte_usage(), gate.waiting()), ((3, 3), (15, 15), 1));
+    assert_eq!(
+        (gate.slot_usage(), gate.byte_usage(), gate.waiting()),
+        (Usage { used: 3, max: 3 }, Usage { used: 15, max: 15 }, 1)
+    );
     gate.resize(1, 10);
     drop((held, permits));
     callers.remove(0).await;
-    assert_eq!(gate.slot_usage(), (0, 1));
+    assert_eq!(gate.slot_usage(), Usage { used: 0, max: 1 });
 }
 
 #[tokio::test]
@@ -422,7 +435,7 @@ async fn blocking_work_keeps_its_slot_if_the_caller_is_dropped() {
         _ = work => panic!("the work is blocked"),
         started = started => started.unwrap(),
     }
-    assert_eq!(gate.slot_usage(), (1, 1));
+    assert_eq!(gate.slot_usage(), Usage { used: 1, max: 1 });
     drop(unblock);
     assert_eq!(gate.run_blocking(|| 7).await.unwrap(), 7, "the next call runs after the first has ended");
 }
@@ -437,7 +450,7 @@ fn watchdog_finds_a_hanging_actor() {
     sender.stats.record_turn_start(now);
     sender.stats.record_message_start(1, now);
     let hanging = watchdog::hanging_actors(&registry, now + Duration::from_secs(5));
-    assert_eq!((hanging[0].0, hanging[0].1), ("slow", "odd"));
+    assert_eq!((hanging[0].name, hanging[0].message_kind), ("slow", "odd"));
 }
 
 /// Runs `task` in a new process and returns the exit code. `test` is the name of the calling test. The new process

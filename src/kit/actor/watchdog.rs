@@ -13,7 +13,7 @@ pub async fn watch(registry: Registry) {
     loop {
         next_tick(TURN_MAX).await;
         crate::logs::flush();
-        for (actor, message_kind, turn_time) in hanging_actors(&registry, Instant::now()) {
+        for HangingActor { name: actor, message_kind, turn_time } in hanging_actors(&registry, Instant::now()) {
             tracing::warn!(
                 actor,
                 message_kind,
@@ -38,12 +38,21 @@ pub fn measures(thread: &ThreadStats) -> bool {
     &*thread.name == "shared"
 }
 
-/// Actors whose current turn takes too long: name, kind of the current message, and time since the turn began.
-pub(crate) fn hanging_actors(registry: &Registry, now: Instant) -> Vec<(&'static str, &'static str, Duration)> {
+/// An actor whose current turn takes too long.
+pub(crate) struct HangingActor {
+    pub name: &'static str,
+    pub message_kind: &'static str,
+    /// Time since the turn began.
+    pub turn_time: Duration,
+}
+
+pub(crate) fn hanging_actors(registry: &Registry, now: Instant) -> Vec<HangingActor> {
     registry
         .actors()
         .iter()
-        .filter_map(|actor| actor.current_turn(now).map(|(message, turn_time)| (actor.name, message, turn_time)))
-        .filter(|(_, _, turn_time)| *turn_time > TURN_MAX)
+        .filter_map(|actor| {
+            let (message_kind, turn_time) = actor.current_turn(now)?;
+            (turn_time > TURN_MAX).then_some(HangingActor { name: actor.name, message_kind, turn_time })
+        })
         .collect()
 }

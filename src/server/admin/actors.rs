@@ -372,17 +372,18 @@ impl StatusReport<'_> {
 }
 
 fn gate_json(gate: &Gate) -> Value {
-    let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
+    let slots = gate.slot_usage();
+    let bytes = gate.byte_usage();
     let limit = |value: usize| (value != usize::MAX).then_some(value);
     json!(GateLoad {
         name: gate.name().to_owned(),
-        slots_used,
-        bytes_used,
+        slots_used: slots.used,
+        bytes_used: bytes.used,
         waiting: gate.waiting(),
-        window: gate.window().0,
+        window: gate.window().slots,
         waits: gate.total_waits(),
-        slots: limit(slots),
-        bytes: limit(bytes),
+        slots: limit(slots.max),
+        bytes: limit(bytes.max),
     })
 }
 

@@ -279,14 +279,18 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
     }
     by_label.iter().for_each(|(name, actors)| update_actors(readings, node, name, actors));
     for gate in registry.gates() {
-        let ((slots_used, slots), (bytes_used, bytes)) = (gate.slot_usage(), gate.byte_usage());
+        let slots = gate.slot_usage();
+        let bytes = gate.byte_usage();
         let labels = [("gate", gate.name())];
-        readings.gate_slots_used.with(&labels).set(slots_used as f64);
-        readings.gate_bytes_used.with(&labels).set(bytes_used as f64);
+        readings.gate_slots_used.with(&labels).set(slots.used as f64);
+        readings.gate_bytes_used.with(&labels).set(bytes.used as f64);
         readings.gate_waits.with(&labels).absolute(gate.total_waits());
         readings.gate_waiting.with(&labels).set(gate.waiting() as f64);
-        let limits =
-            [(&readings.gate_slots, slots), (&readings.gate_bytes, bytes), (&readings.gate_window, gate.window().0)];
+        let limits = [
+            (&readings.gate_slots, slots.max),
+            (&readings.gate_bytes, bytes.max),
+            (&readings.gate_window, gate.window().slots),
+        ];
         for (gauge, limit) in limits.into_iter().filter(|(_, limit)| *limit != usize::MAX) {
             gauge.with(&labels).set(limit as f64);
         }
@@ -382,7 +386,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     let storage = node.replica.storage().load();
     let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
     let responses =
-        node.replica.limits().answer_chunks.byte_usage().0 + node.replica.limits().whole_answers.byte_usage().0;
+        node.replica.limits().answer_chunks.byte_usage().used + node.replica.limits().whole_answers.byte_usage().used;
     for (part, bytes) in [
         ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
         ("value_cache", storage.value_cache_bytes() as f64),

@@ -538,6 +538,8 @@ fn next_part_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use actd_kit::actor::gate::Usage;
+
     use super::*;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -563,7 +565,7 @@ mod tests {
                 _ = read => panic!("the read has ended, although it is blocked"),
                 started = started_rx => started.unwrap(),
             }
-            assert_eq!(gate.byte_usage(), (10, 10));
+            assert_eq!(gate.byte_usage(), Usage { used: 10, max: 10 });
             drop(unblock);
             tokio::time::timeout(TEST_TIMEOUT, gate.enter(10)).await.expect("a permit, after the read has ended");
         });
@@ -581,7 +583,7 @@ mod tests {
             });
             // Cancel the request while it waits for the only reader thread.
             assert!(tokio::time::timeout(Duration::ZERO, read).await.is_err(), "the read did not wait for the thread");
-            assert_eq!(gate.byte_usage(), (10, 10));
+            assert_eq!(gate.byte_usage(), Usage { used: 10, max: 10 });
             drop(unblock);
             busy.await.unwrap();
             assert!(started_rx.await.is_err(), "a canceled read was started");

@@ -40,7 +40,7 @@ impl Node {
             };
             if (setting.name.as_str(), setting.key.as_str()) == ("proposals", "slots") {
                 let gate = &self.replica.limits().proposals;
-                used += &format!(" of {} admitted now, {} waiting", gate.window().0, gate.waiting());
+                used += &format!(" of {} admitted now, {} waiting", gate.window().slots, gate.waiting());
             }
             let (value, Setting { kind, name, key }) = (setting.format(value), setting);
             KnobLoad { kind, name, setting: key, help: help.to_owned(), value, used, waited }

@@ -124,8 +124,8 @@ impl ProposalWindow {
     /// of proposals that raft has not seen committed.
     pub(crate) fn adapt(&self, uncommitted: usize) {
         let (answered, nanos) = (self.answered.swap(0, Relaxed), self.answered_nanos.swap(0, Relaxed));
-        let (used_slots, _) = self.gate.slot_usage();
-        let (used_bytes, _) = self.gate.byte_usage();
+        let used_slots = self.gate.slot_usage().used;
+        let used_bytes = self.gate.byte_usage().used;
         let sample = Sample {
             is_full: self.gate.waiting() > 0,
             // One change of the owner is not enough, because the previous owner may have stopped sending.
@@ -310,7 +310,7 @@ mod tests {
                 window.note_request(&caller);
             }
             window.adapt(0);
-            gate.window().0
+            gate.window().slots
         };
         assert_eq!(slots_after([("a", 1), ("a", 2)]), ALONE_SLOTS_MIN);
         assert_eq!(slots_after([("a", 1), ("b", 1)]), SHARED_SLOTS_MIN);

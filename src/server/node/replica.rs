@@ -221,7 +221,7 @@ impl Replica {
 
     /// Returns whether writes of this member's clients are in progress.
     pub(crate) fn has_proposals(&self) -> bool {
-        self.limits.proposals.slot_usage().0 > 0
+        self.limits.proposals.slot_usage().used > 0
     }
 
     /// Returns the voter that should take over when this leader stops. Unless it is stuck, one with the lowest `rank` is chosen.

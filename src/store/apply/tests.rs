@@ -12,6 +12,7 @@ use actd_client::pb::{
     },
     membershippb::ClusterVersionSetRequest,
 };
+use actd_kit::actor::gate::Usage;
 use bytes::Bytes;
 use prost::Message;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -378,9 +379,9 @@ fn unknown_alarm_action_is_an_error() {
     core.apply(entry);
     let effects = core.commit().unwrap().unwrap();
     assert!(matches!(effects.answers[..], [(_, Err(Error::UnknownAlarmAction(9)))]));
-    assert_eq!(gate.slot_usage(), (1, 1), "the answer holds the permit");
+    assert_eq!(gate.slot_usage(), Usage { used: 1, max: 1 }, "the answer holds the permit");
     drop(effects);
-    assert_eq!(gate.slot_usage(), (0, 1), "the permit is released");
+    assert_eq!(gate.slot_usage(), Usage { used: 0, max: 1 }, "the permit is released");
 }
 
 #[test]

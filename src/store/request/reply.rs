@@ -213,11 +213,11 @@ mod tests {
         }
         batch.send();
         drop(rule);
-        assert_eq!(gate.slot_usage().0, 2, "the sender releases only the permit for the runtime that has stopped");
+        assert_eq!(gate.slot_usage().used, 2, "the sender releases only the permit for the runtime that has stopped");
         send_to_callers(receivers[0].inbox.try_recv().unwrap());
         assert!(matches!(answer.try_recv(), Ok(Err(Error::Timeout))));
-        assert_eq!(gate.slot_usage().0, 1);
+        assert_eq!(gate.slot_usage().used, 1);
         send_to_callers(receivers[1].inbox.try_recv().unwrap());
-        assert_eq!(gate.slot_usage().0, 0);
+        assert_eq!(gate.slot_usage().used, 0);
     }
 }
