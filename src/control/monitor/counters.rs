@@ -68,5 +68,5 @@ pub fn busy_time(actor: &Snapshot, registry: &Registry) -> Duration {
     let serves_clients = placement::actor_info(actor.name).inbox_limit == InboxLimit::Clients;
     let threads = if serves_clients { registry.threads() } else { Vec::new() };
     let thread = threads.iter().find(|thread| *thread.name == *actor.name);
-    thread.map_or(actor.turns.1, |thread| thread.busy_time())
+    thread.map_or(actor.turns.time, |thread| thread.busy_time())
 }

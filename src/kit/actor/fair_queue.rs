@@ -47,7 +47,7 @@ pub(crate) struct FairQueue<T> {
     is_own_next: bool,
     /// All owners with waiting requests, and some whose requests were all admitted.
     owners: BTreeMap<u64, Owner<T>>,
-    /// The owners with waiting requests, each with the share that it has used.
+    /// Contains `(used_share, id)` for each owner with waiting requests. The first one is next.
     order: BTreeSet<(u64, u64)>,
     /// The share that the last admitted owner had used. Owners that return start with this value.
     used_share: u64,
@@ -65,9 +65,14 @@ struct Owner<T> {
 
 #[derive(Debug)]
 struct Prefix<T> {
-    /// The requests, each with its cost.
-    by_connection: RoundRobin<VecDeque<(u64, T)>>,
+    by_connection: RoundRobin<VecDeque<Waiting<T>>>,
     len: usize,
+}
+
+#[derive(Debug)]
+struct Waiting<T> {
+    cost: u64,
+    request: T,
 }
 
 /// Queues that take turns. None of them is empty.
@@ -90,7 +95,7 @@ impl<Q> RoundRobin<Q> {
 
     /// Takes a request from the next queue. `take` also returns whether the queue is empty now.
     fn pop<R>(&mut self, is_admitted: bool, take: impl FnOnce(&mut Q) -> Option<(R, bool)>) -> Option<R> {
-        let id = self.next()?.0;
+        let (id, _) = self.next()?;
         let (request, is_empty) = take(self.queues.get_mut(&id)?)?;
         if is_empty {
             self.queues.remove(&id);
@@ -140,7 +145,9 @@ impl<T> FairQueue<T> {
     pub(crate) fn is_full_for(&self, source: Source, max: usize) -> bool {
         let owner = self.owners.get(&source.owner).filter(|owner| owner.len > 0);
         let share = max / (self.order.len() + usize::from(owner.is_none()));
-        source.owner != 0 && self.len >= max && owner.map_or(share == 0, |owner| owner.has_filled(share, source.prefix))
+        let is_client = source.owner != 0;
+        let has_filled_share = || owner.map_or(share == 0, |owner| owner.has_filled(share, source.prefix));
+        is_client && self.len >= max && has_filled_share()
     }
 
     /// Adds a request. `cost` is any measure of its work, the same for all requests.
@@ -165,7 +172,7 @@ impl<T> FairQueue<T> {
         let new_prefix = || Prefix { by_connection: RoundRobin::new(), len: 0 };
         let prefix = owner.by_prefix.queues.entry(source.prefix).or_insert_with(new_prefix);
         prefix.len += 1;
-        prefix.by_connection.queues.entry(source.connection).or_default().push_back((cost, request));
+        prefix.by_connection.queues.entry(source.connection).or_default().push_back(Waiting { cost, request });
     }
 
     fn is_own_turn(&self) -> bool {
@@ -177,8 +184,10 @@ impl<T> FairQueue<T> {
         if self.is_own_turn() {
             return self.own.front();
         }
-        let owner = self.owners.get(&self.order.first()?.1)?;
-        owner.by_prefix.next()?.1.by_connection.next()?.1.front().map(|(_, request)| request)
+        let (_, owner_id) = self.order.first()?;
+        let (_, prefix) = self.owners.get(owner_id)?.by_prefix.next()?;
+        let (_, requests) = prefix.by_connection.next()?;
+        requests.front().map(|waiting| &waiting.request)
     }
 
     /// Removes the request that [`Self::next`] returns. If the request is not admitted, for example because its caller
@@ -191,7 +200,7 @@ impl<T> FairQueue<T> {
         }
         let (used_share, id) = *self.order.first()?;
         let owner = self.owners.get_mut(&id)?;
-        let (cost, request) = owner.by_prefix.pop(is_admitted, |prefix| {
+        let Waiting { cost, request } = owner.by_prefix.pop(is_admitted, |prefix| {
             let request =
                 prefix.by_connection.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?;
             prefix.len -= 1;
@@ -220,7 +229,7 @@ impl<T> FairQueue<T> {
         for (id, owner) in &mut self.owners {
             owner.by_prefix.queues.retain(|_, prefix| {
                 prefix.by_connection.queues.retain(|_, requests| {
-                    requests.retain(|(_, request)| !is_cancelled(request));
+                    requests.retain(|waiting| !is_cancelled(&waiting.request));
                     !requests.is_empty()
                 });
                 prefix.len = prefix.by_connection.queues.values().map(VecDeque::len).sum();

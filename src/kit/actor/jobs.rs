@@ -53,7 +53,8 @@ pub async fn run_in_pool<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
 /// Runs two jobs at the same time, and waits for both. For the start of a member, before it has actors.
 pub fn join<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
     thread::scope(|scope| {
-        let (first, second) = (scope.spawn(first), second());
+        let first = scope.spawn(first);
+        let second = second();
         (first.join().unwrap_or_else(|panic| resume_unwind(panic)), second)
     })
 }
@@ -66,7 +67,8 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
             self.0.unpark();
         }
     }
-    let (mut future, own_waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    let mut future = pin!(future);
+    let own_waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
         let waker = sim::machine().map_or_else(|| own_waker.clone(), |machine| machine.thread_waker());
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -110,7 +112,8 @@ impl Worker {
 
     /// Passes a panic of the job on to the caller.
     pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let (permit, (done, result)) = (self.turn.clone().acquire_owned().await, oneshot::channel());
+        let permit = self.turn.clone().acquire_owned().await;
+        let (done, result) = oneshot::channel();
         let job: Job = Box::new(move || {
             let result = catch_unwind(AssertUnwindSafe(job));
             drop(permit);

@@ -170,8 +170,15 @@ impl Knob {
     /// Creates the knobs of an actor, with their defaults.
     pub fn all_of(actor: &str) -> Vec<Self> {
         let knob = |info: &'static KnobInfo| {
-            let ([used, paid_at, waited, waited_until], value) = (Default::default(), info.default.unwrap_or(0).into());
-            Self(Arc::new(State { info, start: Instant::now(), value, used, paid_at, waited, waited_until }))
+            Self(Arc::new(State {
+                info,
+                start: Instant::now(),
+                value: info.default.unwrap_or(0).into(),
+                used: 0.into(),
+                paid_at: 0.into(),
+                waited: 0.into(),
+                waited_until: 0.into(),
+            }))
         };
         of(Kind::Actor, actor).map(knob).collect()
     }
@@ -224,7 +231,8 @@ impl Knob {
     /// Returns the time until which the next work must wait for the rate, if it must. Call this only if there is such work,
     /// because the time counts as a wait.
     pub fn wait(&self, now: Instant) -> Option<Instant> {
-        let (now, until) = (self.nanos(now), self.0.paid_at.load(Relaxed));
+        let now = self.nanos(now);
+        let until = self.0.paid_at.load(Relaxed);
         (until > now && self.value() != UNLIMITED).then(|| {
             let counted = self.0.waited_until.fetch_max(until, Relaxed).max(now);
             self.add_wait(Duration::from_nanos(until.saturating_sub(counted)));

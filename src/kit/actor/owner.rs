@@ -50,10 +50,17 @@ pub struct Usage {
     pub watched_prefix: MainPrefix,
 }
 
-/// Finds the prefix that most of the recent ranges have, with the majority vote algorithm of Boyer and Moore. Contains the
-/// leading prefix, and by how many ranges it leads.
+/// Finds the prefix that most of the recent ranges have, with the majority vote algorithm of Boyer and Moore.
 #[derive(Debug, Default)]
-pub struct MainPrefix(Mutex<(Vec<u8>, u32)>);
+pub struct MainPrefix(Mutex<Vote>);
+
+#[derive(Debug, Default)]
+struct Vote {
+    /// The prefix that leads.
+    leading: Vec<u8>,
+    /// The number of ranges by which it leads.
+    lead: u32,
+}
 
 impl MainPrefix {
     const BYTES_MAX: usize = 256;
@@ -69,7 +76,7 @@ impl MainPrefix {
         let shared_bytes = if range_end.is_empty() { key.len() } else { key.len().min(equal_bytes + 1) };
         let shared = &key[..shared_bytes.min(Self::BYTES_MAX)];
         let prefix = &shared[..shared.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)];
-        let (leading, lead) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Vote { leading, lead } = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if *lead == 0 {
             prefix.clone_into(leading);
         }
@@ -77,7 +84,7 @@ impl MainPrefix {
     }
 
     pub fn get(&self) -> Option<String> {
-        let (leading, lead) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Vote { leading, lead } = &*self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (*lead >= Self::LEAD_MIN && !leading.is_empty()).then(|| String::from_utf8_lossy(leading).into_owned())
     }
 }

@@ -242,7 +242,8 @@ impl ActorThreads {
             }
             runtime.enable_time().build().expect("cannot start a runtime")
         });
-        let (handle, registry) = (arbiter.handle(), self.registry.clone());
+        let handle = arbiter.handle();
+        let registry = self.registry.clone();
         arbiter.spawn(async move { threads::observe_thread(&registry, &format!("{thread:?}").to_lowercase()) });
         self.running.push((thread, arbiter));
         handle

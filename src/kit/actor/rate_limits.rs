@@ -1,7 +1,7 @@
 //! Limits on the requests and bytes per second of an owner or a prefix.
 //!
 //! One large response can use hours of budget. So small requests only wait for small ones, and large requests and responses wait
-//! for all. The average still holds, because nothing large passes until the debt is paid.
+//! for all. The average rate stays within the limit, because no large one is admitted until the rate has covered all usage.
 
 use std::{
     fmt,
@@ -70,25 +70,31 @@ impl RateLimits {
     /// Returns how long a request of `bytes` bytes must wait, or an error if this is too long.
     pub fn check(&self, bytes: usize, now: Instant) -> Result<Duration, ReachedLimit> {
         let [requests, all, small] = self.rates();
-        Ok(self.wait(requests, now)?.max(self.wait(if bytes < LARGE_BYTES { small } else { all }, now)?))
+        let for_requests = self.wait(requests, now)?;
+        let for_bytes = self.wait(if bytes < LARGE_BYTES { small } else { all }, now)?;
+        Ok(for_requests.max(for_bytes))
     }
 
     /// Like [`Self::check`], for the large response to a request that has passed.
     pub fn check_large(&self, now: Instant) -> Result<Duration, ReachedLimit> {
-        self.wait(self.rates()[1], now)
+        let [_, all_bytes, _] = self.rates();
+        self.wait(all_bytes, now)
     }
 
     fn wait(&self, (rate, limit): (&Rate, ReachedLimit), now: Instant) -> Result<Duration, ReachedLimit> {
         let now = now.saturating_duration_since(self.created_at);
-        Some(rate.wait(now)).filter(|wait| *wait <= BUDGET_WAIT_MAX).ok_or_else(|| {
+        let wait = rate.wait(now);
+        if wait > BUDGET_WAIT_MAX {
             rate.reported_until.store((now + REFUSAL_AGE_MAX).as_nanos() as u64, Relaxed);
-            limit
-        })
+            return Err(limit);
+        }
+        Ok(wait)
     }
 
     /// Like [`Self::check`], but also counts the request, unless it is refused.
     pub fn take(&self, bytes: usize, now: Instant) -> Result<Duration, ReachedLimit> {
-        let (wait, now) = (self.check(bytes, now)?, now.saturating_duration_since(self.created_at));
+        let wait = self.check(bytes, now)?;
+        let now = now.saturating_duration_since(self.created_at);
         self.requests.take(1, now);
         self.take_bytes(bytes, now);
         Ok(wait)
@@ -115,8 +121,8 @@ impl RateLimits {
     }
 
     fn rates(&self) -> [(&Rate, ReachedLimit); 3] {
-        let [requests, bytes] = [&self.requests, &self.bytes].map(|rate| rate.per_second.load(Relaxed));
-        let (requests, bytes) = (ReachedLimit::Requests(requests), ReachedLimit::Bytes(bytes));
+        let requests = ReachedLimit::Requests(self.requests.per_second.load(Relaxed));
+        let bytes = ReachedLimit::Bytes(self.bytes.per_second.load(Relaxed));
         [(&self.requests, requests), (&self.bytes, bytes), (&self.small_bytes, bytes)]
     }
 }
@@ -157,7 +163,8 @@ impl Rate {
         let Some(cost) = (u128::from(count) * 1_000_000_000).checked_div(self.per_second.load(Relaxed).into()) else {
             return;
         };
-        let (now, cost) = (now.as_nanos() as u64, u64::try_from(cost).unwrap_or(u64::MAX));
+        let now = now.as_nanos() as u64;
+        let cost = u64::try_from(cost).unwrap_or(u64::MAX);
         let _ = self.paid_at.fetch_update(Relaxed, Relaxed, |paid_at| Some(paid_at.max(now).saturating_add(cost)));
     }
 }

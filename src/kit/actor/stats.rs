@@ -30,9 +30,16 @@ impl DurationSum {
         self.nanos.fetch_add(total_time.as_nanos() as u64, Relaxed);
     }
 
-    pub fn read(&self) -> (u64, Duration) {
-        (self.count.load(Relaxed), Duration::from_nanos(self.nanos.load(Relaxed)))
+    pub fn read(&self) -> DurationTotal {
+        DurationTotal { count: self.count.load(Relaxed), time: Duration::from_nanos(self.nanos.load(Relaxed)) }
     }
+}
+
+/// The value of a [`DurationSum`] at one moment.
+#[derive(Clone, Copy, Debug)]
+pub struct DurationTotal {
+    pub count: u64,
+    pub time: Duration,
 }
 
 /// Bounds that tests can change while the actor runs.
@@ -262,7 +269,8 @@ impl Stats {
     }
 
     fn free_bytes(&self) -> usize {
-        let (depth, queued) = (self.depth.load(SeqCst), self.bytes.load(SeqCst));
+        let depth = self.depth.load(SeqCst);
+        let queued = self.bytes.load(SeqCst);
         match self.limit_reached(depth, queued) {
             Some(_) => 0,
             None => self.controls.capacity_bytes.load(Relaxed).saturating_sub(queued).max(1),
@@ -281,7 +289,7 @@ impl Stats {
 
     /// Total time for which the actor has worked, including its current turn.
     pub fn busy_time(&self, now: Instant) -> Duration {
-        self.turns.read().1 + self.current_turn(now).map_or(Duration::ZERO, |(_, time)| time)
+        self.turns.read().time + self.current_turn(now).map_or(Duration::ZERO, |(_, time)| time)
     }
 
     pub(super) fn record_message_start(&self, kind: usize, queued_at: Instant) {
@@ -322,7 +330,7 @@ impl Stats {
     fn total_sender_wait(&self, now: Instant) -> Option<(&'static str, Duration)> {
         let began = self.sender_wait_began_nanos.load(Relaxed);
         let current = if began == 0 { 0 } else { self.nanos(now).saturating_sub(began) };
-        Some((*self.sender_name.get()?, self.sender_wait_times.read().1 + Duration::from_nanos(current)))
+        Some((*self.sender_name.get()?, self.sender_wait_times.read().time + Duration::from_nanos(current)))
     }
 
     pub fn snapshot(&self, now: Instant) -> Snapshot {
@@ -370,7 +378,7 @@ pub struct Snapshot {
     pub oldest_age_seconds: f64,
     pub kinds: Vec<KindTimes>,
     /// Number of completed turns, and their total duration.
-    pub turns: (u64, Duration),
+    pub turns: DurationTotal,
     /// Number of turns with messages.
     pub batches: u64,
     /// Number of messages that the actor has handled.

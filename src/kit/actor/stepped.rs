@@ -30,7 +30,12 @@ struct Pending<A: Actor> {
     /// The kind of message, unless this is an effect.
     kind: Option<usize>,
     future: Option<LocalBoxFuture<'static, A::Message>>,
-    deadline: Option<(Instant, A::Message)>,
+    deadline: Option<Deadline<A>>,
+}
+
+struct Deadline<A: Actor> {
+    at: Instant,
+    message: A::Message,
 }
 
 impl<A: Actor<Effect = NoEffect>> SteppedActor<A> {
@@ -59,7 +64,7 @@ impl<A: Actor> SteppedActor<A> {
 
     /// Returns the time of the next timer or timeout.
     pub fn next_deadline(&self) -> Option<Instant> {
-        let deadlines = self.pending.iter().filter_map(|pending| Some(pending.deadline.as_ref()?.0));
+        let deadlines = self.pending.iter().filter_map(|pending| Some(pending.deadline.as_ref()?.at));
         deadlines.chain(self.shell.core.next_wake()).min()
     }
 
@@ -85,17 +90,19 @@ impl<A: Actor> SteppedActor<A> {
         match request {
             Request::Wait(event, message) => {
                 let kind = Some(message.kind());
-                let (future, deadline) = match event {
-                    Event::Delay(delay) => (None, Some((now + delay, message))),
-                    Event::Tick(period) => (None, Some((now + (next_multiple(uptime, period) - uptime), message))),
-                    Event::Notice(change) => (Some(change.map(|()| message).boxed_local()), None),
+                let delay = match event {
+                    Event::Delay(delay) => delay,
+                    Event::Tick(period) => next_multiple(uptime, period) - uptime,
+                    Event::Notice(change) => {
+                        return Pending { kind, future: Some(change.map(|()| message).boxed_local()), deadline: None };
+                    }
                 };
-                Pending { kind, future, deadline }
+                Pending { kind, future: None, deadline: Some(Deadline { at: now + delay, message }) }
             }
             Request::Effect { effect, timeout, on_timeout } => Pending {
                 kind: None,
                 future: Some((self.shell.run_effect)(effect)),
-                deadline: Some((now + timeout, on_timeout)),
+                deadline: Some(Deadline { at: now + timeout, message: on_timeout }),
             },
         }
     }
@@ -105,9 +112,11 @@ impl<A: Actor> SteppedActor<A> {
         self.pending.retain_mut(|pending| {
             let message = match pending.future.as_mut().map(|f| f.poll_unpin(&mut Context::from_waker(&waker))) {
                 Some(Poll::Ready(message)) => Some(message),
-                _ => pending.deadline.take_if(|(deadline, _)| *deadline <= now).map(|(_, message)| message),
+                _ => pending.deadline.take_if(|deadline| deadline.at <= now).map(|deadline| deadline.message),
             };
-            message.map(|message| self.shell.add_result(message, now)).is_none()
+            let Some(message) = message else { return true };
+            self.shell.add_result(message, now);
+            false
         });
     }
 }

@@ -109,7 +109,9 @@ impl ThreadStats {
         if is_sleeping {
             self.delays.record(Duration::ZERO);
         } else if !self.is_measuring.swap(true, Relaxed) {
-            let (delays, is_measuring, began) = (self.delays.clone(), self.is_measuring.clone(), Instant::now());
+            let delays = self.delays.clone();
+            let is_measuring = self.is_measuring.clone();
+            let began = Instant::now();
             self.runtime.spawn(async move {
                 delays.record(began.elapsed());
                 is_measuring.store(false, Relaxed);
@@ -134,18 +136,22 @@ impl CpuWaits {
         let for_core = fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|task| {
             let name = read(task.path().join("comm"));
             ["raft", "wal", "apply", "rpc-"].iter().find(|known| name.starts_with(*known))?;
+            // The second field is the time that the thread has waited for a core, in nanoseconds.
             read(task.path().join("schedstat")).split(' ').nth(1)?.parse::<f64>().ok()
         });
         let groups = read("/proc/self/cgroup".into());
-        let throttled = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).flat_map(
-            |(controllers, group)| {
-                let has_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
-                let root = Path::new("/sys/fs/cgroup").join(controllers);
-                // A parent can have the limit. And in a container, the root is the group of the container.
-                let groups = Path::new(group.trim_start_matches('/')).ancestors().filter(move |_| has_cpu);
-                groups.filter_map(move |group| throttled_nanos(&read(root.join(group).join("cpu.stat"))))
-            },
-        );
+        // Each line has the form `id:controllers:group`.
+        let groups = groups.lines().filter_map(|line| {
+            let (_id, rest) = line.split_once(':')?;
+            rest.split_once(':')
+        });
+        let throttled = groups.flat_map(|(controllers, group)| {
+            let has_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
+            let root = Path::new("/sys/fs/cgroup").join(controllers);
+            // A parent can have the limit. And in a container, the root is the group of the container.
+            let groups = Path::new(group.trim_start_matches('/')).ancestors().filter(move |_| has_cpu);
+            groups.filter_map(move |group| throttled_nanos(&read(root.join(group).join("cpu.stat"))))
+        });
         Self { throttled: throttled.fold(0.0, f64::max) / 1e9, for_core: for_core.fold(0.0, f64::max) / 1e9 }
     }
 
@@ -184,7 +190,8 @@ pub fn observe_thread(registry: &Registry, name: &str) {
 
 /// Like [`observe_thread`], but does not rename the thread. Renaming the main thread would rename the process.
 pub fn measure_thread(registry: &Registry, name: &str) {
-    let (runtime, delays) = (Handle::current(), Arc::new(AtomicHistogram::new(DELAY_BUCKETS)));
+    let runtime = Handle::current();
+    let delays = Arc::new(AtomicHistogram::new(DELAY_BUCKETS));
     registry.add_thread(ThreadStats { name: name.into(), runtime, delays, is_measuring: Arc::default() });
 }
 

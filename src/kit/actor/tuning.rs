@@ -82,10 +82,11 @@ impl Setting {
     fn range_of_knob(&self) -> Result<(u64, u64), String> {
         let Self { kind, name, key } = self;
         let actor = table_index(name).map(|row| &ACTORS[row]).filter(|info| info.kind == name);
-        let is_possible = *kind == Kind::Gate || actor.is_some_and(|info| info.inbox_limit != InboxLimit::Clients);
-        let knob = knobs::of(*kind, name).find(|info| info.key == key).map(|info| info.range);
-        let bound = ["test_capacity", "test_bytes", "test_batch", "test_slots"].contains(&key.as_str());
-        knob.or(bound.then_some((1, BYTES_MAX))).filter(|_| is_possible).ok_or_else(|| {
+        let is_adjustable = *kind == Kind::Gate || actor.is_some_and(|info| info.inbox_limit != InboxLimit::Clients);
+        let knob_range = knobs::of(*kind, name).find(|info| info.key == key).map(|info| info.range);
+        let is_test_bound = ["test_capacity", "test_bytes", "test_batch", "test_slots"].contains(&key.as_str());
+        let range = knob_range.or(is_test_bound.then_some((1, BYTES_MAX)));
+        range.filter(|_| is_adjustable).ok_or_else(|| {
             let all =
                 KNOBS.iter().filter(|info| info.kind() == *kind).map(|info| format!("{} {}", info.name, info.key));
             format!(
