@@ -22,8 +22,10 @@
 //! }
 //! ```
 //!
+//! The crate is in no registry. Take it from a clone of the repository:
+//!
 //! ```toml
-//! actd-client = "0.1"   # the feature `tls` adds TLS
+//! actd-client = { path = "../actd/src/client" }   # the feature `tls` adds TLS
 //! tokio = { version = "1", features = ["full"] }
 //! ```
 //!
