@@ -1,4 +1,4 @@
-//! The code that the benchmark programs share. See `benches/README.md`.
+//! The code that the benchmark programs share. See `benches/RUNNING.md`.
 //!
 //! Most benchmarks read their [`options`], start a [`cluster`], put a [`load`] or a [`storm`] on it, and run a
 //! [`probe`] beside it. They print the [`latencies`], and what the server's [`process`] has used, as a [`table`].
@@ -17,6 +17,7 @@ pub mod probe;
 pub mod process;
 pub mod requests;
 pub mod storm;
+pub mod svg;
 pub mod table;
 pub mod watchers;
 
