@@ -1,14 +1,14 @@
-//! A cluster whose disks can be slow or frozen, and one measurement with it.
+//! A cluster whose disks can be slow or frozen, and the measurements with it.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use actd_client::pb::etcdserverpb::{DefragmentRequest, RangeRequest};
 use common::{Client, Server, calls::get_all, eventually_async};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
-    Fault, Sick, Writes,
+    Fault, HANG, Sick, Writes,
     harness::{
         MIB, NO_QUOTA, Options, RawClient,
         disk::Disk,
@@ -16,7 +16,7 @@ use crate::{
         requests::{PUTS_PER_TXN, key, put_txn},
         take_peak_memory_bytes,
     },
-    load::{Load, Seen, open_watch},
+    load::{Load, Seen, Timing, open_watch},
     syncs::SyncDelay,
 };
 
@@ -121,6 +121,30 @@ impl Cluster {
             elections,
             growth_mib,
         }
+    }
+
+    /// Runs the load for `duration`, and lets the syncs of the leader hang during `stall`. Returns the puts of all clients.
+    pub async fn stall_leader(&mut self, writes: Writes, stall: Range<Duration>, duration: Duration) -> Vec<Timing> {
+        let mut clients = join_all(self.members.iter().map(Client::connect)).await;
+        let watches = join_all(clients.iter().map(|client| open_watch(client, self.keys))).await;
+        let lease = clients[0].grant(600).await;
+        let puts_per_second = writes.per_second / self.members.len() as f64;
+        let start = Instant::now();
+        let load = Load { keys: self.keys, value_bytes: writes.value_bytes, puts_per_second, lease, start, duration };
+        let loads = Vec::from_iter(
+            clients.into_iter().zip(watches).map(|(client, watch)| tokio::spawn(load.run(client, watch))),
+        );
+
+        sleep_until(start + stall.start).await;
+        let leader = find_leader(&self.members, None).await.position;
+        self.begin_fault(leader, HANG);
+        sleep_until(start + stall.end).await;
+        self.end_fault(leader, HANG);
+
+        let seen = Vec::from_iter(join_all(loads).await.into_iter().map(|seen| seen.expect("the load does not panic")));
+        self.members.iter_mut().for_each(Server::wait_until_healthy);
+        self.check_writes(&seen).await;
+        seen.into_iter().flat_map(|seen| seen.put_timings).collect()
     }
 
     fn begin_fault(&self, member: usize, fault: Fault) {

@@ -19,7 +19,7 @@ use crate::harness::{Latencies, requests::key};
 
 const READS_PER_SECOND: f64 = 50.0;
 const RENEWALS_PER_SECOND: f64 = 10.0;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
 pub struct Load {
@@ -43,6 +43,22 @@ pub struct Seen {
     pub errors: usize,
     /// The keys that were written, with their revisions.
     pub acknowledged: Vec<(usize, i64)>,
+    pub put_timings: Vec<Timing>,
+}
+
+/// The times of one request.
+#[derive(Clone, Copy)]
+pub struct Timing {
+    /// Since the start of the load.
+    pub due: Duration,
+    /// `None` if the request has failed.
+    pub latency: Option<Duration>,
+}
+
+struct Outcome<T> {
+    timing: Timing,
+    /// `None` if the request has failed.
+    result: Option<T>,
 }
 
 impl Load {
@@ -70,15 +86,16 @@ impl Load {
             results = requests => results,
             () = events => unreachable!("it never ends"),
         };
-        seen.acknowledged = puts.iter().flatten().map(|(written, _)| *written).collect();
+        seen.acknowledged = puts.iter().filter_map(|put| put.result).collect();
+        seen.put_timings = puts.iter().map(|put| put.timing).collect();
         seen.puts = latencies(&puts, &mut seen.errors);
         seen.gets = latencies(&gets, &mut seen.errors);
         seen.renewals = latencies(&renewals, &mut seen.errors);
         seen
     }
 
-    /// Returns the result and the latency of each request that has succeeded, and `None` for each other.
-    async fn repeat<T, F>(self, per_second: f64, request: impl Fn(Instant) -> F) -> Vec<Option<(T, Duration)>>
+    /// Sends requests on a schedule, even while earlier ones are pending.
+    async fn repeat<T, F>(self, per_second: f64, request: impl Fn(Instant) -> F) -> Vec<Outcome<T>>
     where
         T: Send + 'static,
         F: Future<Output = Option<T>> + Send + 'static,
@@ -89,7 +106,11 @@ impl Load {
         while due < self.start + self.duration {
             sleep_until(due).await;
             let request = timeout_at(due + REQUEST_TIMEOUT, request(due));
-            pending.spawn(async move { Some((request.await.ok()??, due.elapsed())) });
+            pending.spawn(async move {
+                let result = request.await.ok().flatten();
+                let latency = result.is_some().then(|| due.elapsed());
+                Outcome { timing: Timing { due: due - self.start, latency }, result }
+            });
             due += interval;
         }
         pending.join_all().await
@@ -119,9 +140,9 @@ pub async fn open_watch(client: &Client, keys: usize) -> WatchStream {
     WatchStream::with_watcher(client, create).await
 }
 
-fn latencies<T>(results: &[Option<(T, Duration)>], errors: &mut usize) -> Latencies {
-    *errors += results.iter().filter(|result| result.is_none()).count();
+fn latencies<T>(outcomes: &[Outcome<T>], errors: &mut usize) -> Latencies {
+    *errors += outcomes.iter().filter(|outcome| outcome.result.is_none()).count();
     Latencies::from_seconds(
-        results.iter().map(|result| result.as_ref().map_or(f64::INFINITY, |(_, time)| time.as_secs_f64())),
+        outcomes.iter().map(|outcome| outcome.timing.latency.map_or(f64::INFINITY, |time| time.as_secs_f64())),
     )
 }

@@ -1,9 +1,10 @@
-//! What clients notice of slow and sick disks, compared with etcd. See `benches/scenarios.md`.
+//! What clients notice of slow and sick disks, compared with etcd. See `benches/RUNNING.md`.
 
 mod cluster;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod load;
+mod stall_plot;
 mod syncs;
 
 use std::time::Duration;
@@ -191,7 +192,30 @@ impl Summary {
 async fn main() {
     let options = Options::parse();
     println!("{}", processor());
-    let mut table = Table::begin(&[
+    let servers = options.list::<String>("--servers", options.pick("actd", "actd,etcd"));
+    let is_short_check = options.tiny && !options.has("--rows");
+    let is_selected = |name: &str| if is_short_check { TINY_ROWS.contains(&name) } else { options.selects(name) };
+    if is_selected(stall_plot::NAME)
+        && let Err(reason) = stall_plot::run(&options, &servers).await
+    {
+        println!("skipped: {reason}");
+    }
+    let mut table = None;
+    for mut group in groups() {
+        group.rows.iter_mut().for_each(|row| row.name = format!("{}: {}", group.name, row.name));
+        group.rows.retain(|row| is_selected(&row.name));
+        for server in &servers {
+            if !group.rows.is_empty()
+                && let Err(reason) = run_group(&options, &group, server, table.get_or_insert_with(begin_table)).await
+            {
+                println!("skipped: {reason}");
+            }
+        }
+    }
+}
+
+fn begin_table() -> Table<'static> {
+    Table::begin(&[
         Text("row", 30),
         Text("server", 6),
         Number("put p50 / p99", 13),
@@ -201,20 +225,7 @@ async fn main() {
         Number("errors / elections", 18),
         Number("+MiB", 4),
         Text("met", 3),
-    ]);
-    let is_short_check = options.tiny && !options.has("--rows");
-    let is_selected = |name: &str| if is_short_check { TINY_ROWS.contains(&name) } else { options.selects(name) };
-    for mut group in groups() {
-        group.rows.iter_mut().for_each(|row| row.name = format!("{}: {}", group.name, row.name));
-        group.rows.retain(|row| is_selected(&row.name));
-        for server in options.list::<String>("--servers", options.pick("actd", "actd,etcd")) {
-            if !group.rows.is_empty()
-                && let Err(reason) = run_group(&options, &group, &server, &mut table).await
-            {
-                println!("skipped: {reason}");
-            }
-        }
-    }
+    ])
 }
 
 async fn run_group(options: &Options, group: &Group, server: &str, table: &mut Table<'_>) -> Result<(), String> {
