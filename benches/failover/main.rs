@@ -1,5 +1,5 @@
 //! What clients notice when the leader fails, and whether a healthy leader stays, compared with etcd. See
-//! `benches/scenarios.md`.
+//! `benches/RUNNING.md`.
 
 mod cluster;
 mod comparison;

@@ -13,14 +13,12 @@ pub enum Column<'a> {
 
 pub struct Table<'a> {
     columns: Vec<Column<'a>>,
-    /// All printed lines.
-    pub text: String,
 }
 
 impl<'a> Table<'a> {
     /// Prints the header.
     pub fn begin(columns: &[Column<'a>]) -> Self {
-        let mut table = Self { columns: columns.to_vec(), text: String::new() };
+        let mut table = Self { columns: columns.to_vec() };
         let (titles, rules): (Vec<_>, String) = columns
             .iter()
             .map(|column| match *column {
@@ -30,7 +28,7 @@ impl<'a> Table<'a> {
             .unzip();
         println!();
         table.add(&titles);
-        table.print(format!("|{rules}"));
+        println!("|{rules}");
         table
     }
 
@@ -40,12 +38,7 @@ impl<'a> Table<'a> {
             Text(_, width) => format!(" {:<width$} |", cell.as_ref()),
             Number(_, width) => format!(" {:>width$} |", cell.as_ref()),
         });
-        self.print(format!("|{}", padded.collect::<String>()));
-    }
-
-    fn print(&mut self, line: String) {
-        println!("{line}");
-        self.text.extend([&line, "\n"]);
+        println!("|{}", padded.collect::<String>());
     }
 }
 
@@ -134,5 +127,5 @@ pub fn format_number(value: f64) -> String {
 }
 
 pub fn format_ratio(value: f64, base: f64) -> String {
-    if base == 0.0 { String::new() } else { format!("{:.2}", value / base) }
+    if base == 0.0 { "–".to_owned() } else { format!("{:.2}", value / base) }
 }

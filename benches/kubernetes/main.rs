@@ -1,5 +1,5 @@
 //! Runs the control plane of Kubernetes with simulated nodes, first on `actd` and then on etcd. Compares the CPU time
-//! and memory of the two stores, and the latencies that the API server measures. See `benches/scenarios.md`.
+//! and memory of the two stores, and the latencies that the API server measures. See `benches/RUNNING.md`.
 
 #[path = "../harness/mod.rs"]
 mod harness;

@@ -1,4 +1,4 @@
-//! Measures parts of the store in this process, without a server. See `benches/README.md`.
+//! Measures parts of the store in this process, without a server. See `benches/RUNNING.md`.
 
 #[path = "../harness/mod.rs"]
 mod harness;

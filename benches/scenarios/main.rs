@@ -1,4 +1,4 @@
-//! Scenarios with a load on a server, and a probe beside it. See `benches/scenarios.md`.
+//! Scenarios with a load on a server, and a probe beside it. See `benches/RUNNING.md`.
 
 mod beside_lists;
 #[path = "../harness/mod.rs"]

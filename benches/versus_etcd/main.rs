@@ -1,4 +1,4 @@
-//! Compares `actd` with a real etcd on the same machine, in alternating rounds. See `benches/README.md`.
+//! Compares `actd` with a real etcd on the same machine, in alternating rounds. See `benches/RUNNING.md`.
 //!
 //! The most important result is the ratio of the CPU time per operation. The rates show less of the difference between
 //! the servers, because the client uses much of the CPU time on a small machine.

@@ -1,5 +1,5 @@
-//! Prints the table, and saves the results as `results.json` and `latency.svg`. Can also write them into
-//! `benches/README.md`.
+//! Prints the table with its goals, and saves the results as `results.json` and `latency.svg`. Can also write them into
+//! `benches/README.md`, which is for users and has no goals.
 
 use std::{
     fs,
@@ -22,10 +22,16 @@ const SERVERS: [&str; 3] = ["actd", "etcd", "release"];
 const MARKS: [&str; 2] =
     ["<!-- begin of the results of versus_etcd -->\n", "<!-- end of the results of versus_etcd -->\n"];
 
+/// The text before the table in `benches/README.md`.
+const MEANING: &str = "A ratio of 0.25 means that actd needs a quarter of what etcd needs. Lower is better, except for \
+                       `compaction: put rate`.";
+
 pub struct Report {
     /// The lines before the table.
     settings: String,
     table: Table<'static>,
+    /// The table for `benches/README.md`.
+    readme_table: String,
     versions: Vec<String>,
     rows: Vec<Value>,
     /// Latencies over the offered load, for each server.
@@ -36,37 +42,43 @@ impl Report {
     /// Prints the settings and the header of the table.
     pub fn begin(options: &Options) -> Self {
         let versions: Vec<String> = options.programs().map(|program| version(&program)).collect();
-        let mut settings = String::new();
-        for (server, version) in SERVERS.iter().zip(&versions) {
-            settings += &format!("- {server}: {version}\n");
+        let mut settings = format!("- servers: {}; {}\n", versions[0], versions[1]);
+        if let Some(version) = versions.get(2) {
+            settings += &format!("- from `cargo build --release`: {version}\n");
         }
         settings += &format!("- processor: {}\n", processor());
         settings += &format!(
-            "- {} keys, or {} in rows with a large store; values of {} B; {} rounds of {:?}; {} TLS\n",
+            "- {} keys, or {} in rows with a large store; values of {} B; {} rounds of {} s; {} TLS\n",
             options.keys,
             options.many_keys,
             options.value_bytes,
             options.rounds,
-            options.round_time,
+            options.round_time.as_secs_f64(),
             if options.tls.is_some() { "with" } else { "without" }
         );
         print!("{settings}");
         let mut columns = COMPARISON.to_vec();
+        let mut titles = vec!["measurement", "unit", "actd", "etcd", "actd ÷ etcd"];
         if options.has("--actd-release") {
-            columns.extend(["release", "÷ etcd", "÷ actd"].map(|title| Number(title, 7)));
+            columns.extend(["cargo build", "cargo ÷ etcd", "cargo ÷ actd"].map(|title| Number(title, 12)));
+            titles.extend(["actd from `cargo build --release`", "its ratio to etcd"]);
         }
+        let readme_table = format!("| {} |\n|---|---|{}\n", titles.join(" | "), "---:|".repeat(titles.len() - 2));
         let latencies = options.programs().map(|_| Vec::new()).collect();
-        Self { settings, table: Table::begin(&columns), versions, rows: Vec::new(), latencies }
+        Self { settings, table: Table::begin(&columns), readme_table, versions, rows: Vec::new(), latencies }
     }
 
     /// Prints one row. `values` has one result for each server.
     pub fn add(&mut self, row: &Row, values: &[f64]) {
         let (actd, etcd, release) = (values[0], values[1], values.get(2).copied());
         let mut cells = comparison(row.name, [actd, etcd], row.unit, row.goal);
+        let mut numbers = vec![format_number(actd), format_number(etcd), format_ratio(actd, etcd)];
         if let Some(value) = release {
             cells.extend([format_number(value), format_ratio(value, etcd), format_ratio(value, actd)]);
+            numbers.extend([format_number(value), format_ratio(value, etcd)]);
         }
         self.table.add(&cells);
+        self.readme_table += &format!("| {} | {} | {} |\n", row.name, row.unit, numbers.join(" | "));
         self.rows.push(json!({
             "row": row.name, "actd": actd, "etcd": etcd, "unit": row.unit, "ratio": actd / etcd,
             "goal": row.goal.to_string(), "met": row.goal.is_met(actd, etcd), "release": release,
@@ -108,8 +120,9 @@ impl Report {
         let date = output_of(Command::new("date").args(["-u", "+%F"]));
         let commit = output_of(Command::new("git").current_dir(&dir).args(["describe", "--always", "--dirty"]));
         let plot = "![Latency of puts over the offered load](latency.svg)";
-        let (settings, table) = (&self.settings, &self.table.text);
-        let results = format!("{date}, commit {commit}, built with `{build}`.\n\n{settings}\n{table}\n{plot}");
+        let (settings, table) = (&self.settings, &self.readme_table);
+        let results =
+            format!("{date}, commit {commit}, built with `{build}`.\n\n{settings}\n{MEANING}\n\n{table}\n{plot}");
         write(&dir.join("README.md"), &format!("{before}{begin}\n{results}\n\n{end}{after}"));
         write(&dir.join("latency.svg"), &plot::svg(&self.latencies));
     }
@@ -120,12 +133,17 @@ fn write(path: &Path, text: &str) {
     println!("saved {}", path.display());
 }
 
-/// Returns the version and the implementation, for example `3.7.1, go1.26.8`.
+/// Returns for example `actd 0.1.0, fast build` or `etcd 3.7.5`.
 fn version(program: &Path) -> String {
     // Remove the variable `ETCD_BIN`, because etcd would read it as a flag.
     let text = output_of(Command::new(program).arg("--version").env_remove("ETCD_BIN"));
     let value = |name| text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("unknown").trim();
-    format!("{}, {}", value("etcd Version:"), value("Go Version:"))
+    // actd has its own version in place of that of Go: `none (actd 0.1.0, Rust, build fast)`.
+    let own = value("Go Version:").strip_prefix("none (").and_then(|rest| rest.split_once(", Rust, build "));
+    match own {
+        Some((version, build)) => format!("{version}, {} build", build.trim_end_matches(')')),
+        None => format!("etcd {}", value("etcd Version:")),
+    }
 }
 
 fn output_of(command: &mut Command) -> String {
