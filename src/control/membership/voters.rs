@@ -60,8 +60,13 @@ impl Core {
         let connections = &self.wiring.connections;
         let connection = |id| {
             let MemberReport { is_standby, is_disk_full, .. } = connections.report(id);
-            let (snapshot_progress, snapshot_failures) = connections.snapshot_progress(id);
-            Connection { is_standby, is_disk_full, snapshot_progress, snapshot_failures }
+            let snapshots = connections.snapshot_progress(id);
+            Connection {
+                is_standby,
+                is_disk_full,
+                snapshot_progress: snapshots.steps,
+                snapshot_failures: snapshots.failures,
+            }
         };
         let Some(change) = self.repair.next_change(&leader, &members, connection, turn.unix_time.as_secs()) else {
             return turn.after(REPAIR_INTERVAL, Message::Repair);

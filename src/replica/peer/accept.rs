@@ -155,7 +155,8 @@ impl Transport {
                 Ok((sender, peer)) if path == "/raft" => self.receive_message(sender, &peer.metrics, request).await,
                 Ok((sender, _)) if path == resume::POSITION_PATH => self.report_position(sender, request.headers()),
                 Ok((sender, peer)) => {
-                    let (transport, failure) = (self.clone(), "cannot receive the database");
+                    let transport = self.clone();
+                    let failure = "cannot receive the database";
                     let receive = async move { transport.receive_snapshot(sender, peer.metrics, request).await };
                     let received = run_on(&self.shared.background_runtime, receive).await;
                     received.unwrap_or_else(|_| error_response(StatusCode::INTERNAL_SERVER_ERROR, failure))
@@ -178,10 +179,13 @@ impl Transport {
     /// Tells the peer actor what the sender of a probe says about its own peer URLs.
     fn note_address_fault(&self, headers: &HeaderMap) {
         let fault = probe::address_fault_in(headers);
-        if wire::header_text(headers, wire::CLUSTER_ID_HEADER) == hex(self.shared.cluster_id)
-            && let Some(peer) = wire::parse_id(wire::header_text(headers, wire::SENDER_ID)).and_then(|id| self.peer(id))
-            && (fault.is_some() || peer.state.load().address_fault.is_some())
-        {
+        if wire::header_text(headers, wire::CLUSTER_ID_HEADER) != hex(self.shared.cluster_id) {
+            return;
+        }
+        let sender = wire::parse_id(wire::header_text(headers, wire::SENDER_ID));
+        let Some(peer) = sender.and_then(|id| self.peer(id)) else { return };
+        let has_or_had_fault = fault.is_some() || peer.state.load().address_fault.is_some();
+        if has_or_had_fault {
             peer.actor.control(Control::AddressReported(fault));
         }
     }
@@ -234,14 +238,20 @@ impl Transport {
             }
             return Err(Box::new(error_response(StatusCode::NOT_FOUND, "error sender not found")));
         };
-        self.refuse_copy(sender, &peer, request.headers()).map_or(Ok((sender, peer)), |refusal| Err(Box::new(refusal)))
+        match self.refuse_copy(sender, &peer, request.headers()) {
+            Some(refusal) => Err(Box::new(refusal)),
+            None => Ok((sender, peer)),
+        }
     }
 
     /// Returns an error response if a request comes from another process than the one at the URL of the member `sender`.
     /// Both would vote and acknowledge entries under the same id.
     fn refuse_copy(&self, sender: u64, peer: &PeerHandle, headers: &HeaderMap) -> Option<HttpResponse> {
         let process_id = headers.get(wire::PROCESS_ID)?;
-        peer.state.load().process_id.as_ref().filter(|original| process_id != original.as_str())?;
+        let is_copy = peer.state.load().process_id.as_ref().is_some_and(|original| process_id != original.as_str());
+        if !is_copy {
+            return None;
+        }
         if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::CopiedMember) {
             tracing::warn!(
                 peer = hex(sender),
@@ -330,14 +340,15 @@ impl Transport {
         request: Request<body::Incoming>,
     ) -> HttpResponse {
         let resumable = resume::parse_header(request.headers());
-        let resumed = resumable.and_then(|(id, _)| self.find_reception(sender, id));
+        let resumed = resumable.and_then(|header| self.find_reception(sender, header.id));
         let transfer = resumed.is_none().then(|| metrics.snapshots_received.start());
         let mut body = request.into_body();
         let declared_length = body.size_hint().exact();
         let decode_error = |reason: String| {
             error_response(StatusCode::BAD_REQUEST, &format!("failed to decode raft message ({reason})"))
         };
-        let (mut decoder, mut bytes_read) = (SnapshotMessageDecoder::default(), 0);
+        let mut decoder = SnapshotMessageDecoder::default();
+        let mut bytes_read = 0;
         let (message, first_chunk) = loop {
             let chunk = match next_chunk(&mut body).await {
                 Ok(Some(chunk)) => chunk,
@@ -383,16 +394,17 @@ impl Transport {
                 metrics.received_bytes.increment(database_bytes as u64);
                 result
             }
-            Some((_, 1..)) if resumed.is_none() => Err(UNKNOWN_TRANSFER.to_owned()),
-            Some((id, position)) => {
+            Some(header) if header.position > 0 && resumed.is_none() => Err(UNKNOWN_TRANSFER.to_owned()),
+            Some(resume::TransferHeader { id, position }) => {
                 let reception = resumed.unwrap_or_else(|| {
                     let reception =
-                        Reception::start((sender, id), chunks_tx, receive().boxed(), metrics, resume::IDLE_TIMEOUT);
+                        Reception::start(sender, id, chunks_tx, receive().boxed(), metrics, resume::IDLE_TIMEOUT);
                     *self.reception.lock().unwrap_or_else(PoisonError::into_inner) = Some(reception.clone());
                     reception
                 });
                 let rest = body.into_data_stream().map_err(io::Error::other);
-                reception.receive((position, stream::iter([Ok(first_chunk)]).chain(rest).boxed())).await
+                let bytes = stream::iter([Ok(first_chunk)]).chain(rest).boxed();
+                reception.receive(resume::Attempt { position, bytes }).await
             }
         };
         result.map_or_else(|reason| error_response(StatusCode::INTERNAL_SERVER_ERROR, &reason), |()| no_content())
@@ -400,12 +412,13 @@ impl Transport {
 
     fn find_reception(&self, sender: u64, id: u64) -> Option<Reception> {
         let newest = self.reception.lock().unwrap_or_else(PoisonError::into_inner);
-        newest.clone().filter(|reception| (reception.sender, reception.id) == (sender, id))
+        newest.clone().filter(|reception| reception.sender == sender && reception.id == id)
     }
 
     /// Tells the sender of a snapshot where to continue, or that the transfer has ended.
     fn report_position(&self, sender: u64, headers: &HeaderMap) -> HttpResponse {
-        let Some(reception) = resume::parse_header(headers).and_then(|(id, _)| self.find_reception(sender, id)) else {
+        let Some(reception) = resume::parse_header(headers).and_then(|header| self.find_reception(sender, header.id))
+        else {
             return error_response(StatusCode::NOT_FOUND, UNKNOWN_TRANSFER);
         };
         match reception.result.peek() {
@@ -419,7 +432,8 @@ impl Transport {
 /// Reads and decodes a posted message. Returns the message and its encoded length, or the error text.
 async fn read_message(body: body::Incoming) -> Result<(Message, usize), &'static str> {
     let read = async {
-        let (mut body, mut bytes) = (Limited::new(body, POSTED_BYTES_MAX), BytesMut::new());
+        let mut body = Limited::new(body, POSTED_BYTES_MAX);
+        let mut bytes = BytesMut::new();
         while let Some(frame) = timeout(STREAM_IO_TIMEOUT, body.frame()).await.ok()? {
             bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
         }

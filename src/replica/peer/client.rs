@@ -270,7 +270,10 @@ impl Client {
         let mut asked = Vec::new();
         for Member { id, peer_urls, .. } in members.iter().filter(|member| !member.peer_urls.is_empty()) {
             let calls: Vec<_> = peer_urls.iter().map(|url| Box::pin(self.report(url, timeout))).collect();
-            asked.push(async move { Some((*id, select_ok(calls).await.ok()?.0)) });
+            asked.push(async move {
+                let (report, _other_calls) = select_ok(calls).await.ok()?;
+                Some((*id, report))
+            });
         }
         join_all(asked).await.into_iter().flatten().collect()
     }
@@ -285,7 +288,8 @@ impl Client {
         timeout: Duration,
     ) -> Result<T, Error> {
         let body = serde_json::to_vec(revisions).map_err(|e| no_valid_response(url, e))?.into();
-        let (content_type, token) = (Some("application/json"), Some(secret.to_owned()));
+        let content_type = Some("application/json");
+        let token = Some(secret.to_owned());
         let call = Call { method: Method::POST, content_type, token, body, ..get(AUTHORS_PATH) };
         let (_, body) = self.call(url, call, timeout).await?;
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
@@ -413,7 +417,7 @@ impl Client {
 
     async fn send_call(&self, url_text: &str, call: Call, timeout: Duration) -> Result<(HeaderMap, Bytes), Error> {
         let url = Url::parse(url_text).map_err(|e| no_valid_response(url_text, e))?;
-        let (limit, is_idempotent, errors) = (call.response_bytes_max, call.is_idempotent, call.errors);
+        let Call { response_bytes_max, is_idempotent, errors, .. } = call;
         let mut request = call.into_request(dial::host_header(&url)).map_err(|e| no_valid_response(url_text, e))?;
         request.headers_mut().insert(identity::HEADER, identity::to_header(&self.identity.load()));
         let connections = self.connections_to(url_text);
@@ -447,7 +451,8 @@ impl Client {
             }
         };
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, limit).collect().await.map_err(|e| no_valid_response(url_text, e))?.to_bytes();
+        let body = Limited::new(body, response_bytes_max).collect().await;
+        let body = body.map_err(|e| no_valid_response(url_text, e))?.to_bytes();
         if is_idempotent {
             connections.idle().push_back(connection);
         }

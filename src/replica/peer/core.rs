@@ -14,7 +14,8 @@
 //!
 //! Effects begin after the turn. So the process id of a stream is published before its first message is read.
 //!
-//! A pause stops only the messages with entries. Results and timers go on, or a member that restarts would be taken for a copy.
+//! A pause stops only the messages with entries. Results and timers are still handled. Otherwise the old process
+//! id would stay, and a restarted member would be refused as a copy.
 
 mod dialling;
 mod probing;
@@ -50,7 +51,7 @@ use super::{
     codec::StreamKind,
     hints::HintMessage,
     messages::{Control, Effect, Failure, LargeProbe, Message, Outcome, Task},
-    state::{PeerHandle, PeerState},
+    state::{PeerHandle, PeerState, ReportedFault},
     stream::StreamQueue,
     wire,
 };
@@ -185,7 +186,7 @@ impl Core {
         wire::trusts(&*self.wiring.events, self.wiring.own_id, self.wiring.id)
     }
 
-    /// Called when the member says that this one was removed, which ends the process. Returns whether it is believed.
+    /// Called when the member says that this one was removed, which ends the process. Returns whether the member is trusted.
     fn on_own_removal(&self) -> bool {
         let is_trusted = self.is_trusted();
         if is_trusted {
@@ -220,7 +221,8 @@ impl Core {
         }
     }
 
-    /// A refusal alone is no crash: while the member's own connections are open, a proxy or a firewall is more likely.
+    /// Reports a crash if the member's port refuses connections and its own streams have closed. While they are open, the refusal
+    /// more likely comes from a proxy or a firewall.
     fn report_if_crashed(&self) {
         let has_open_stream = self.accepted.iter().any(Option::is_some) && !sim::has(Bug::RefusalAloneIsCrash);
         if self.is_refused && !has_open_stream {
@@ -248,12 +250,14 @@ impl Core {
 
     fn send_hints(&mut self) {
         let hints = std::mem::take(&mut self.hints);
-        if let (Some(_), Some(stream)) = (&self.announced, self.accepted(StreamKind::Message)) {
+        let accepts_hints = self.announced.is_some();
+        if accepts_hints && let Some(stream) = self.accepted(StreamKind::Message) {
             stream.push_if_idle(HintMessage::Hints(hints).encode());
         }
     }
 
-    /// Whether the member's connections work is seen here. Why they fail is known only to the member, which reports it.
+    /// Returns why the other member's connections to this one fail. The accepted stream shows whether they work. The cause comes
+    /// from that member's report, because only the dialling side sees the error.
     fn incoming_fault(&self) -> Option<LinkFault> {
         let own_id = hex(self.wiring.own_id);
         let link = self.state.report.links.iter().flatten().find(|link| link.peer == own_id);
@@ -313,7 +317,7 @@ impl Actor for Core {
             Control::StreamAccepted { kind, queue, is_actd } => self.on_stream_accepted(kind, queue, is_actd, turn.now),
             Control::StreamClosed(kind) => self.on_stream_closed(kind),
             Control::AddressReported(fault) => {
-                self.state.address_fault = fault.map(|fault| (fault, turn.now));
+                self.state.address_fault = fault.map(|fault| ReportedFault { fault, reported_at: turn.now });
                 self.has_changed = true;
             }
             Control::PrefixesAnnounced(prefixes) => self.wiring.handle.hints.set_prefixes(prefixes),
@@ -348,6 +352,7 @@ impl Actor for Core {
     fn next_wake(&self) -> Option<Instant> {
         let calls = [self.diallers[0].due_at(), self.diallers[1].due_at(), self.probes.due_at()];
         let calls = calls.into_iter().filter(|_| !self.state.urls.is_empty());
-        calls.chain([self.transfer.as_ref().and_then(Transfer::due_at), self.announce_at]).flatten().min()
+        let timers = [self.transfer.as_ref().and_then(Transfer::due_at), self.announce_at];
+        calls.chain(timers).flatten().min()
     }
 }

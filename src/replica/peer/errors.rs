@@ -42,6 +42,7 @@ pub fn to_response(table: ErrorTable, error: &Error) -> Option<Response> {
 
 /// Returns the error for a response, or `None` if the table does not contain the response.
 pub(super) fn from_response(table: ErrorTable, status: StatusCode, text: &str) -> Option<Error> {
-    let (error, ..) = table.iter().find(|(_, listed_status, listed)| (*listed_status, *listed) == (status, text))?;
+    let (error, ..) =
+        table.iter().find(|(_, listed_status, listed_text)| *listed_status == status && *listed_text == text)?;
     Some(error.clone())
 }

@@ -54,11 +54,14 @@ pub struct TrustedCertificate;
 
 /// Listening sockets that do not accept connections yet. New connections wait in the queue of the kernel.
 pub struct BoundSockets {
-    sockets: Vec<(Socket, UsesTls)>,
+    sockets: Vec<BoundSocket>,
     acceptor: Option<Arc<Acceptor>>,
 }
 
-type UsesTls = bool;
+struct BoundSocket {
+    socket: Socket,
+    uses_tls: bool,
+}
 
 enum Socket {
     Tcp(std::net::TcpListener),
@@ -107,7 +110,7 @@ impl BoundSockets {
                     Listener::Unix(l) => Socket::Unix(l.into_std()?),
                 },
             };
-            sockets.push((socket, url.is_secure()));
+            sockets.push(BoundSocket { socket, uses_tls: url.is_secure() });
         }
         Ok(Self { sockets, acceptor: None })
     }
@@ -122,7 +125,7 @@ impl BoundSockets {
     pub fn addresses(&self) -> Vec<std::net::SocketAddr> {
         self.sockets
             .iter()
-            .filter_map(|(socket, _)| match socket {
+            .filter_map(|bound| match &bound.socket {
                 Socket::Tcp(listener) => listener.local_addr().ok(),
                 Socket::Unix(_) | Socket::Simulated(_) => None,
             })
@@ -132,7 +135,7 @@ impl BoundSockets {
     /// Responds to other members that this one has no data yet, until the result is dropped.
     pub fn answer_without_data(&self) -> io::Result<WithoutData> {
         let mut port = WithoutData::default();
-        for (socket, uses_tls) in &self.sockets {
+        for BoundSocket { socket, uses_tls } in &self.sockets {
             port.serve(socket.try_clone()?.into_listener()?, self.acceptor.clone().filter(|_| *uses_tls));
         }
         Ok(port)
@@ -149,7 +152,7 @@ impl BoundSockets {
     ) -> ListenerGuard {
         let (stop, stopped) = tokio::sync::watch::channel(());
         let clients = Clients::new(connections_max, usize::MAX);
-        for (socket, uses_tls) in self.sockets {
+        for BoundSocket { socket, uses_tls } in self.sockets {
             let acceptor = self.acceptor.clone().filter(|_| uses_tls);
             assert_eq!(acceptor.is_some(), uses_tls, "a URL with TLS has a certificate");
             let service = PeerPortService {
@@ -225,8 +228,9 @@ async fn handle_connection(
     open: OpenConnection,
 ) {
     let Some(acceptor) = service.acceptor.clone() else {
-        // The simulation has no TLS, and no strangers.
-        return serve_http(socket, sim::machine().map(|_| TrustedCertificate), service, open).await;
+        // The simulation has no TLS, so it trusts all connections.
+        let certificate = sim::machine().map(|_| TrustedCertificate);
+        return serve_http(socket, certificate, service, open).await;
     };
     let handshake = async move { acceptor.accept(socket, remote_address).await };
     match run_on(&service.transport.shared.background_runtime, handshake).await {
@@ -336,7 +340,9 @@ impl PeerPortService {
         if let Some(rejection) = web::reject_web_page(request.headers()) {
             return Ok(rejection.map(Body::Complete));
         }
-        let (shared, path) = (&self.transport.shared, request.uri().path());
+        let shared = &self.transport.shared;
+        let path = request.uri().path();
+        // Report a sender that has a trusted certificate but is not in the member list.
         if request.extensions().get::<TrustedCertificate>().is_some()
             && let Some(sender) = wire::parse_id(wire::header_text(request.headers(), wire::SENDER_ID))
             && !shared.events.is_listed(sender)
@@ -344,8 +350,10 @@ impl PeerPortService {
         {
             shared.events.on_trusted_stranger(url);
         }
-        // A member from before a recovery must learn whether it may return as a standby.
-        let mut response = if path != REPLACEMENTS_PATH && shared.is_from_other_cluster(request.headers()) {
+        // Other clusters may read the replacements: a member from before a recovery must learn whether it may
+        // return as a standby.
+        let must_refuse = path != REPLACEMENTS_PATH && shared.is_from_other_cluster(request.headers());
+        let mut response = if must_refuse {
             let mut refusal = web::text_error(StatusCode::PRECONDITION_FAILED, identity::MISMATCH);
             let cluster_id = HeaderValue::try_from(hex(shared.cluster_id)).expect("hexadecimal digits");
             refusal.headers_mut().insert(CLUSTER_ID_HEADER, cluster_id);

@@ -145,7 +145,7 @@ impl Failure {
         Self::new(LinkCause::Other, reason)
     }
 
-    /// Goes by the text, because the libraries for HTTP and TLS wrap the errors of the layers below them.
+    /// Finds the cause in the text of the error, because the libraries for HTTP and TLS wrap the errors of the layers below them.
     pub(super) fn of_connection(error: &dyn std::error::Error) -> Self {
         let reason = dial::error_chain(error);
         let text = reason.to_lowercase();

@@ -30,8 +30,9 @@ pub struct PeerMetrics {
 
 impl PeerMetrics {
     pub(super) fn new(metrics: &Metrics, local: &str, remote: &str) -> Self {
-        let (labels, to_label, from_label) =
-            ([("Local", local), ("Remote", remote)], [("To", remote)], [("From", remote)]);
+        let labels = [("Local", local), ("Remote", remote)];
+        let to_label = [("To", remote)];
+        let from_label = [("From", remote)];
         Self {
             active: metrics.active_peers.with(&labels),
             disconnects: metrics.disconnected_peers.with(&labels),

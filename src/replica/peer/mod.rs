@@ -274,6 +274,15 @@ impl MemberReport {
     }
 }
 
+/// The progress of the snapshots that are sent to one member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SnapshotProgress {
+    /// Changes while a snapshot makes progress.
+    pub steps: u64,
+    /// Number of snapshots that have failed.
+    pub failures: u64,
+}
+
 /// Tells the API which other members are connected, and how fast they respond. Also passes hints to them.
 pub trait MemberConnections: Send + Sync + 'static {
     /// Returns the time at which the member `id` connected, or `None` if it is not connected.
@@ -313,10 +322,9 @@ pub trait MemberConnections: Send + Sync + 'static {
         false
     }
 
-    /// Returns a number that changes while a snapshot for the member `id` makes progress, and the number of snapshots that
-    /// have failed.
-    fn snapshot_progress(&self, _id: u64) -> (u64, u64) {
-        (0, 0)
+    /// Returns the progress of the snapshots for the member `id`.
+    fn snapshot_progress(&self, _id: u64) -> SnapshotProgress {
+        SnapshotProgress::default()
     }
 
     /// Returns the measured round-trip times to the member.

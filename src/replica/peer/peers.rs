@@ -54,7 +54,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 const UNANSWERED_FETCHES_MAX: u32 = 60;
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-/// What the actor publishes.
+/// The state that the actor publishes.
 #[derive(Clone, Default)]
 pub(super) struct PeerList {
     pub peers: BTreeMap<u64, PeerHandle>,

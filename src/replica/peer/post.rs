@@ -66,7 +66,8 @@ impl Target {
 
     /// Sends a database snapshot to the other member. `message` is the `MsgSnap` that this member's raft wants to send.
     pub(super) async fn send_snapshot(self, message: Message, format: Format) -> Result<(), Failure> {
-        let (metrics, peer) = (&self.peer.metrics, hex(self.id));
+        let metrics = &self.peer.metrics;
+        let peer = hex(self.id);
         let transfer = metrics.snapshots_sent.start();
         let mut opening = self.shared.databases.open(message, format);
         let (message, database) = loop {
@@ -96,7 +97,9 @@ impl Target {
         let shared_chunks = Arc::new(Mutex::new(SentChunks::new(database.chunks, transfer_id.is_some())));
         let chunks = || shared_chunks.lock().unwrap_or_else(PoisonError::into_inner);
         let path = if transfer_id.is_some() { resume::RECORDS_PATH } else { "/raft/snapshot" };
-        let (head, mut position, mut progress_time) = (head.freeze(), 0, Instant::now());
+        let head = head.freeze();
+        let mut position = 0;
+        let mut progress_time = Instant::now();
         loop {
             let body = SnapshotBody {
                 length: database.length.map(|length| length + head.len() as u64),
@@ -105,7 +108,7 @@ impl Target {
                 position,
                 metrics: self.peer.metrics.clone(),
             };
-            let transfer = transfer_id.map(|id| (id, position));
+            let transfer = transfer_id.map(|id| resume::TransferHeader { id, position });
             let reason = match self.post_transfer(&self.current_url()?, path, transfer, body).await {
                 Ok(response) => return check_response(response).await.map(|()| chunks().end),
                 Err(e) => dial::error_chain(&e),
@@ -123,7 +126,8 @@ impl Target {
                 return Err(failure("too many bytes were lost to continue"));
             }
             if received > position {
-                (position, progress_time) = (received, Instant::now());
+                position = received;
+                progress_time = Instant::now();
             } else if progress_time.elapsed() > resume::IDLE_TIMEOUT {
                 return Err(failure("no more bytes arrive"));
             }
@@ -137,7 +141,8 @@ impl Target {
         while Instant::now() < deadline {
             sleep(resume::RETRY_INTERVAL).await;
             let url = self.current_url()?;
-            let ask = self.post_transfer(&url, resume::POSITION_PATH, Some((id, 0)), Full::<Bytes>::default());
+            let transfer = resume::TransferHeader { id, position: 0 };
+            let ask = self.post_transfer(&url, resume::POSITION_PATH, Some(transfer), Full::<Bytes>::default());
             match timeout(STREAM_IO_TIMEOUT, ask).await {
                 Ok(Ok(response)) if response.status() == StatusCode::OK => {
                     // This fails if the connection breaks again.
@@ -154,12 +159,12 @@ impl Target {
         Err(Failure::other(format!("cannot continue within {:?}", resume::RECONNECT_TIMEOUT)))
     }
 
-    /// Posts on a new connection. `transfer` is the id and the position for [`resume::HEADER`].
+    /// Posts on a new connection.
     async fn post_transfer<B>(
         &self,
         url: &Url,
         path: &str,
-        transfer: Option<(u64, u64)>,
+        transfer: Option<resume::TransferHeader>,
         body: B,
     ) -> io::Result<Response<body::Incoming>>
     where
@@ -168,7 +173,7 @@ impl Target {
         let mut connection = dial::connect(url, self.shared.post_options()).await?;
         let mut request =
             self.shared.request(Method::POST, url, path).header(header::CONTENT_TYPE, "application/octet-stream");
-        if let Some((id, position)) = transfer {
+        if let Some(resume::TransferHeader { id, position }) = transfer {
             request = request.header(resume::HEADER, format!("{id}/{position}"));
         }
         let request = request.body(body).map_err(io::Error::other)?;

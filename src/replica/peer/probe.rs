@@ -28,7 +28,7 @@ const OWN_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A large probe has stalled if no byte arrives for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_BYTES_MAX: usize = 4096;
-/// More than a jumbo frame holds.
+/// Padding in the response to a large probe. It is larger than a jumbo frame, so it fills a packet at any MTU.
 const PADDING_BYTES: usize = 16 << 10;
 
 pub(crate) const PATH: &str = "/raft/probing";
@@ -154,7 +154,7 @@ impl Target {
 }
 
 impl TransportState {
-    /// Nobody can call a member whose peer URLs do not lead to it, so it says this in its own probes.
+    /// If this member's peer URLs do not lead to it, the others cannot ask it for a report. So its probes carry that fault.
     fn probe_request(&self, url: &Url) -> http::request::Builder {
         let request = self.request(Method::GET, url, PATH);
         match self.peers.load().own_address_fault() {
@@ -172,7 +172,8 @@ impl TransportState {
             Some(connection.send_request(request).await.ok()?.into_parts().0)
         };
         let answers = join_all(self.own_urls().into_iter().map(|url| timeout(OWN_PROBE_TIMEOUT, ask(url)))).await;
-        let answers: Vec<_> = answers.into_iter().flatten().flatten().collect();
+        let in_time = answers.into_iter().filter_map(Result::ok);
+        let answers: Vec<_> = in_time.flatten().collect();
         if answers.iter().any(|answer| answer.headers.get(wire::PROCESS_ID) == Some(&self.process_id)) {
             return None;
         }

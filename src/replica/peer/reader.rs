@@ -35,7 +35,8 @@ impl Target {
         let request = shared.request(Method::GET, url, &path).header(wire::RECIPIENT_ID, hex(self.id));
         let request = request.body(Empty::<Bytes>::new()).map_err(Failure::other)?;
         let (head, body) = connection.send_request(request).await.map_err(|e| Failure::of_connection(&e))?.into_parts();
-        let (own, identity) = (shared.identity.load_full(), identity::from_headers(&head.headers));
+        let own = shared.identity.load_full();
+        let identity = identity::from_headers(&head.headers);
         let is_other_cluster = match head.status {
             StatusCode::GONE => !own.obeys_removal_by(&identity),
             _ => own.differs_from(&identity),

@@ -44,13 +44,20 @@ pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// If packets just disappear, the sender notices this only when a write times out. The receiver must wait longer than that.
 pub(super) const IDLE_TIMEOUT: Duration = wire::POST_WRITE_TIMEOUT.saturating_mul(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// More than the buffers of a connection hold. Those of Linux grow to 10 MiB in total.
+/// The sender keeps this many sent bytes. It is more than the socket buffers of a connection, which grow to 10 MiB on Linux.
 const KEPT_BYTES_MIN: u64 = 32 << 20;
 
-/// Returns the id and the position in [`HEADER`].
-pub(super) fn parse_header(headers: &HeaderMap) -> Option<(u64, u64)> {
+/// The value of [`HEADER`].
+#[derive(Clone, Copy)]
+pub(super) struct TransferHeader {
+    pub id: u64,
+    /// The position of the request's first byte in the database.
+    pub position: u64,
+}
+
+pub(super) fn parse_header(headers: &HeaderMap) -> Option<TransferHeader> {
     let (id, position) = wire::header_text(headers, HEADER).split_once('/')?;
-    Some((id.parse().ok()?, position.parse().ok()?))
+    Some(TransferHeader { id: id.parse().ok()?, position: position.parse().ok()? })
 }
 
 /// The chunks of a snapshot on the sender. The newest ones can be read again.
@@ -111,8 +118,12 @@ impl SentChunks {
     }
 }
 
-/// The bytes of one request, and the position of the first of them.
-type Attempt = (u64, BoxStream<'static, io::Result<Bytes>>);
+/// The part of a database that one request brings.
+pub(super) struct Attempt {
+    /// The position of the next byte of `bytes` in the database.
+    pub position: u64,
+    pub bytes: BoxStream<'static, io::Result<Bytes>>,
+}
 
 /// A transfer on the receiver. It outlives the requests that bring its bytes, and ends when its last clone is dropped.
 #[derive(Clone)]
@@ -127,14 +138,17 @@ pub(super) struct Reception {
 impl Reception {
     /// Starts the task that passes the bytes of all requests to `chunks`. `result` ends when the snapshot is installed.
     pub(super) fn start(
-        (sender, id): (u64, u64),
+        sender: u64,
+        id: u64,
         chunks: mpsc::Sender<io::Result<Bytes>>,
         result: BoxFuture<'static, Result<(), String>>,
         metrics: Arc<PeerMetrics>,
         idle_timeout: Duration,
     ) -> Self {
-        let ((attempts, attempts_rx), received_bytes) = (mpsc::channel(1), Arc::<AtomicU64>::default());
-        let (received, result) = (received_bytes.clone(), result.shared());
+        let (attempts, attempts_rx) = mpsc::channel(1);
+        let received_bytes = Arc::<AtomicU64>::default();
+        let received = received_bytes.clone();
+        let result = result.shared();
         let end = result.clone();
         tokio::spawn(async move {
             if let Err(reason) = forward(attempts_rx, &chunks, &received, &metrics, idle_timeout).await {
@@ -168,25 +182,32 @@ async fn forward(
     metrics: &PeerMetrics,
     idle_timeout: Duration,
 ) -> Result<(), &'static str> {
+    enum Next {
+        Attempt(Option<Attempt>),
+        Chunk(Option<io::Result<Bytes>>),
+    }
+
     let no_connection = || futures_util::stream::pending().boxed();
-    let (mut position, mut body) = (0, no_connection());
+    let mut current = Attempt { position: 0, bytes: no_connection() };
     loop {
         let next = async {
             // Prefer a new request, because the old connection may be broken without reporting an error.
             tokio::select! {
                 biased;
-                attempt = attempts.recv() => Err(attempt),
-                chunk = body.next() => Ok(chunk),
+                attempt = attempts.recv() => Next::Attempt(attempt),
+                chunk = current.bytes.next() => Next::Chunk(chunk),
             }
         };
         match timeout(idle_timeout, next).await.map_err(|_| "the sender has not continued in time")? {
-            Err(attempt) => (position, body) = attempt.ok_or("another transfer has begun")?,
-            Ok(None) => return Ok(()),
-            Ok(Some(Err(_))) => body = no_connection(),
-            Ok(Some(Ok(mut chunk))) => {
-                let known =
-                    received_bytes.load(Relaxed).checked_sub(position).ok_or("the sender has left out bytes")?;
-                position += chunk.len() as u64;
+            Next::Attempt(attempt) => current = attempt.ok_or("another transfer has begun")?,
+            Next::Chunk(None) => return Ok(()),
+            Next::Chunk(Some(Err(_))) => current.bytes = no_connection(),
+            Next::Chunk(Some(Ok(mut chunk))) => {
+                let known = received_bytes
+                    .load(Relaxed)
+                    .checked_sub(current.position)
+                    .ok_or("the sender has left out bytes")?;
+                current.position += chunk.len() as u64;
                 metrics.received_bytes.increment(chunk.len() as u64);
                 chunk.advance(known.min(chunk.len() as u64) as usize);
                 received_bytes.fetch_add(chunk.len() as u64, Relaxed);
@@ -217,7 +238,8 @@ mod tests {
         };
         let collected = tokio::spawn(collect).map(Result::unwrap).boxed();
         Reception::start(
-            (2, 7),
+            2,
+            7,
             chunks_tx,
             collected,
             Arc::new(PeerMetrics::new(&Metrics::default(), "1", "2")),
@@ -229,14 +251,14 @@ mod tests {
     async fn interrupt(reception: &Reception, text: &'static str, breaks: bool) {
         let error = breaks.then(|| Err(io::Error::other("reset")));
         let body = stream::iter([Ok(text.into())].into_iter().chain(error)).chain(stream::pending());
-        reception.attempts.send((0, body.boxed())).await.unwrap();
+        reception.attempts.send(Attempt { position: 0, bytes: body.boxed() }).await.unwrap();
         while reception.position() < text.len() as u64 {
             tokio::task::yield_now().await;
         }
     }
 
     fn rest(position: u64, chunks: &'static [&'static str]) -> Attempt {
-        (position, stream::iter(chunks.iter().map(|chunk| Ok(Bytes::from(*chunk)))).boxed())
+        Attempt { position, bytes: stream::iter(chunks.iter().map(|chunk| Ok(Bytes::from(*chunk)))).boxed() }
     }
 
     #[tokio::test]

@@ -61,12 +61,18 @@ pub(super) struct PeerState {
     pub has_accepted_stream: bool,
     pub report: MemberReport,
     pub latency: Latency,
-    /// What the member has last said about its own peer URLs, and when.
-    pub address_fault: Option<(AddressFault, Instant)>,
+    /// The fault of its own peer URLs that the member has reported in its last probe.
+    pub address_fault: Option<ReportedFault>,
     /// Why this member's connections to the other one fail.
     pub outgoing: Option<LinkFault>,
     /// Why the other member's connections to this one fail.
     pub incoming: Option<LinkFault>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReportedFault {
+    pub fault: AddressFault,
+    pub reported_at: Instant,
 }
 
 impl PeerState {
@@ -89,11 +95,11 @@ impl PeerState {
     }
 
     pub(super) fn current_address_fault(&self, now: Instant) -> Option<AddressFault> {
-        let (fault, reported_at) = self.address_fault.filter(|_| !self.answers_at_url())?;
+        let ReportedFault { fault, reported_at } = self.address_fault.filter(|_| !self.answers_at_url())?;
         (now < reported_at + ADDRESS_FAULT_AGE_MAX).then_some(fault)
     }
 
-    /// `id` is that of the member.
+    /// Returns the link to this peer, whose member ID is `id`.
     pub(super) fn link(&self, id: u64) -> Link {
         Link { peer: hex(id), outgoing: self.outgoing.clone(), incoming: self.incoming.clone() }
     }

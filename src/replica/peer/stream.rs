@@ -69,7 +69,8 @@ impl StreamQueue {
         }
         let bytes = message_bytes(&message);
         let queued = self.state.queued_bytes.fetch_add(bytes, Relaxed);
-        let accepted = (queued == 0 || queued + bytes <= QUEUE_BYTES_MAX) && self.messages.try_send(message).is_ok();
+        let has_room = queued == 0 || queued + bytes <= QUEUE_BYTES_MAX;
+        let accepted = has_room && self.messages.try_send(message).is_ok();
         if !accepted {
             self.state.queued_bytes.fetch_sub(bytes, Relaxed);
         }
@@ -78,7 +79,8 @@ impl StreamQueue {
 
     /// Queues a message without entries, unless the stream is slow and the space may be needed for raft's messages.
     pub(crate) fn push_if_idle(&self, message: Message) -> bool {
-        QUEUE_MAX - self.control.capacity() < IDLE_QUEUE_MAX && self.try_push(message)
+        let queued = QUEUE_MAX - self.control.capacity();
+        queued < IDLE_QUEUE_MAX && self.try_push(message)
     }
 
     pub(crate) fn is_disconnected(&self) -> bool {

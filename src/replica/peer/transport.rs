@@ -19,7 +19,7 @@ use actd_kit::{
 use actd_store::{cluster::Member, watch::hints::Hint};
 
 use super::{
-    AddressFault, Latency, MemberConnections, MemberReport, PeerEvents, accept,
+    AddressFault, Latency, MemberConnections, MemberReport, PeerEvents, SnapshotProgress, accept,
     client::Client,
     identity::IdentityCell,
     messages::Control,
@@ -72,7 +72,9 @@ pub struct Transport {
 impl Transport {
     /// Starts the transport without connections. [`Transport::set_members`] adds them.
     pub fn start(wiring: Wiring) -> Arc<Self> {
-        let (arbiter, registry, metrics) = (wiring.arbiter.clone(), wiring.registry.clone(), wiring.metrics.clone());
+        let arbiter = wiring.arbiter.clone();
+        let registry = wiring.registry.clone();
+        let metrics = wiring.metrics.clone();
         let dial_timeout = DIAL_TIMEOUT_EXTRA + wiring.election_timeout;
         let client = Client::new(wiring.tls.clone())
             .with_identity(wiring.identity.clone())
@@ -193,10 +195,10 @@ impl MemberConnections for Transport {
         list.peers.values().any(|peer| !peer.is_unlisted && peer.state.load().process_id == process_id)
     }
 
-    fn snapshot_progress(&self, id: u64) -> (u64, u64) {
-        let Some(PeerHandle { metrics, state, .. }) = self.peer(id) else { return (0, 0) };
+    fn snapshot_progress(&self, id: u64) -> SnapshotProgress {
+        let Some(PeerHandle { metrics, state, .. }) = self.peer(id) else { return SnapshotProgress::default() };
         let steps = metrics.snapshot_steps.load(Relaxed).wrapping_add(state.load().report.snapshot_bytes);
-        (steps, metrics.snapshot_failures.load(Relaxed))
+        SnapshotProgress { steps, failures: metrics.snapshot_failures.load(Relaxed) }
     }
 
     fn latency(&self, id: u64) -> Latency {

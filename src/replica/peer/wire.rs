@@ -32,7 +32,8 @@ pub(crate) const SENDER_ID: &str = "x-server-from";
 /// Header of each request, and of the responses that carry a report: the newest protocol of actd that the sender understands. It
 /// also understands all older ones. A member without this header counts as etcd. See `config/manual/formats.md`.
 pub(crate) const PROTOCOL_HEADER: &str = "x-actd-protocol";
-/// Reports, snapshots as records, hints for watchers, and entries with marks or limits.
+/// The protocol of this release. Version 1 has reports, snapshots as records, hints for watchers, and entries with
+/// marks or limits.
 pub(crate) const PROTOCOL: u32 = 1;
 
 /// Returns 0 for etcd.
@@ -191,7 +192,8 @@ impl TransportState {
     /// Returns whether a request must be refused, because its sender has another cluster identity. Returns false if the
     /// cluster id differs, too, because the check of the cluster id refuses such requests.
     pub(crate) fn is_from_other_cluster(&self, headers: &HeaderMap) -> bool {
-        let (identity, cluster_id) = (identity::from_headers(headers), header_text(headers, CLUSTER_ID_HEADER));
+        let identity = identity::from_headers(headers);
+        let cluster_id = header_text(headers, CLUSTER_ID_HEADER);
         let has_other_id = !cluster_id.is_empty() && cluster_id != hex(self.cluster_id);
         if has_other_id || !identity.differs_from(&self.identity.load()) {
             return false;
@@ -208,7 +210,8 @@ impl TransportState {
     pub(crate) fn deliver(&self, sender: u64, message: Message) -> Result<(), RejectedMessage> {
         let (from, to) = (message.from(), message.to());
         let is_forwarded = matches!(message.r#type(), MessageType::MsgProp | MessageType::MsgReadIndex);
-        if to != self.member_id || self.events.is_removed(from) || from != sender && !is_forwarded {
+        let is_valid_author = from == sender || is_forwarded;
+        if to != self.member_id || self.events.is_removed(from) || !is_valid_author {
             return Err(RejectedMessage { from, to });
         }
         self.events.on_message(message);

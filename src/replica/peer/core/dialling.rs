@@ -45,7 +45,7 @@ enum Stage {
         until: Instant,
     },
     Dialling(Attempt),
-    /// The number is that of the effect that reads.
+    /// `Attempt::number` now identifies the effect that reads the stream.
     Open(Attempt),
     /// The actor has stopped, or this member was removed from the cluster.
     Ended,
@@ -75,7 +75,7 @@ impl Dialler {
         if let Stage::Waiting { until } = self.stage { Some(until) } else { None }
     }
 
-    /// An open stream stays, as in etcd.
+    /// Dials again at once, unless the stream is open. As in etcd, an open stream keeps its old URL.
     pub(super) fn on_new_urls(&mut self, now: Instant) {
         if matches!(self.stage, Stage::Waiting { .. } | Stage::Dialling(_)) {
             self.stage = Stage::Waiting { until: now };
@@ -145,7 +145,8 @@ impl Core {
         let number = self.start(Task::Read(kind, stream.bytes), turn);
         let dialler = &mut self.diallers[index];
         if dialler.log_filter.should_log_connected() {
-            let (peer, url) = (hex(self.wiring.id), attempt.url.as_str());
+            let peer = hex(self.wiring.id);
+            let url = attempt.url.as_str();
             tracing::info!(peer, stream = kind.path(), url, "stream to a peer connected");
         }
         dialler.fault = None;
@@ -179,7 +180,8 @@ impl Core {
         let dialler = &mut self.diallers[index];
         dialler.fault = Some(failure.fault());
         dialler.refusals_as_copy = if matches!(failure, Failure::OwnCopy) { dialler.refusals_as_copy + 1 } else { 0 };
-        let (peer, stream) = (hex(self.wiring.id), dialler.kind.path());
+        let peer = hex(self.wiring.id);
+        let stream = dialler.kind.path();
         match failure {
             Failure::OwnCopy => {
                 if dialler.refusals_as_copy == REFUSALS_AS_COPY_MAX && dialler.kind == StreamKind::Message {
@@ -203,7 +205,13 @@ impl Core {
 struct StreamLogFilter {
     connected: bool,
     first_failure: Option<Instant>,
-    last_logged: Option<(String, Instant)>,
+    last_logged: Option<LoggedFailure>,
+}
+
+#[derive(Debug)]
+struct LoggedFailure {
+    reason: String,
+    at: Instant,
 }
 
 /// While a stream is down, at least this time passes between two logged errors.
@@ -224,11 +232,11 @@ impl StreamLogFilter {
         let should_log = match &self.last_logged {
             _ if self.connected => true,
             None => now.saturating_duration_since(first_failure) >= START_TIME,
-            Some((last_text, time)) => last_text != reason && now.saturating_duration_since(*time) >= LOG_INTERVAL_MIN,
+            Some(last) => last.reason != reason && now.saturating_duration_since(last.at) >= LOG_INTERVAL_MIN,
         };
         self.connected = false;
         if should_log {
-            self.last_logged = Some((reason.to_owned(), now));
+            self.last_logged = Some(LoggedFailure { reason: reason.to_owned(), at: now });
         }
         should_log
     }

@@ -18,9 +18,9 @@ use crate::peer::messages::{Failure, LargeProbe, ProbeAnswer, Task};
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// After a stream has timed out, and while large probes fail, each small probe is followed by a large one.
 pub(super) const LARGE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// On a slower link, a large probe would prove nothing.
+/// A link with a longer round trip gets no large probes, because they could stall even with a correct MTU.
 const ROUND_TRIP_MAX_FOR_LARGE_PROBE: Duration = Duration::from_millis(500);
-/// A single one can also stall because the link was cut just then.
+/// Number of stalled large probes in a row that count as a fault. One is not enough: the whole link may have failed just then.
 const STALLS_MIN: u32 = 2;
 /// A warning is logged if the clocks of two members differ by more than this.
 const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
@@ -101,12 +101,10 @@ impl Core {
         let accepts_connections = answer.report.problems.iter().all(|id| id != CANNOT_ACCEPT.id);
         let answers_large_probes = answer.report.links.is_some() && accepts_connections;
         self.set_report(answer.report, probe.began_at);
+        let is_large_probe_due = self.probes.large.is_none() && turn.now >= self.probes.next_large_at;
         if !answers_large_probes {
             self.probes.stalls = 0;
-        } else if self.probes.large.is_none()
-            && turn.now >= self.probes.next_large_at
-            && answer.round_trip <= ROUND_TRIP_MAX_FOR_LARGE_PROBE
-        {
+        } else if is_large_probe_due && answer.round_trip <= ROUND_TRIP_MAX_FOR_LARGE_PROBE {
             self.probes.large = Some(self.start(Task::ProbeLarge(probe.url), turn));
         }
     }
@@ -115,7 +113,7 @@ impl Core {
         self.state.latency.failures += 1;
         // Either clock may change before the next probe succeeds.
         self.state.latency.clock = None;
-        // Small messages do not pass either.
+        // Small messages do not pass either, so stalled large probes do not indicate a wrong MTU.
         self.probes.large = None;
         self.probes.stalls = 0;
         self.on_url_failed(url);
@@ -123,7 +121,8 @@ impl Core {
     }
 
     pub(super) fn on_probed_large(&mut self, number: u64, result: LargeProbe, now: Instant) {
-        let (probes, peer) = (&mut self.probes, hex(self.wiring.id));
+        let probes = &mut self.probes;
+        let peer = hex(self.wiring.id);
         if probes.large.take_if(|large| *large == number).is_none() {
             return;
         }

@@ -53,7 +53,8 @@ struct Post {
 impl Posts {
     fn try_push(&mut self, message: Message) -> bool {
         let bytes = self.queued_bytes + message_bytes(&message);
-        let has_room = self.queue.is_empty() || self.queue.len() < QUEUE_MAX && bytes <= QUEUE_BYTES_MAX;
+        let is_within_limits = self.queue.len() < QUEUE_MAX && bytes <= QUEUE_BYTES_MAX;
+        let has_room = self.queue.is_empty() || is_within_limits;
         if has_room {
             self.queue.push_back(message);
             self.queued_bytes = bytes;
@@ -69,7 +70,7 @@ impl Posts {
 pub(super) enum Transfer {
     /// Dropping this cancels the effect.
     Running { number: u64, cancel: oneshot::Sender<()> },
-    /// Raft starts the next transfer as soon as it learns of the failure, so it learns of it later.
+    /// Raft is told of the failure only at `report_at`, because it then starts the next transfer at once.
     Failed { request: SnapshotRequest, report_at: Instant },
 }
 
