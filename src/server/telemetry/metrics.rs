@@ -281,7 +281,8 @@ pub struct MetricsInner {
 impl Metrics {
     /// Creates all metrics. If `extensive` is true, the durations of RPCs are measured, too.
     pub fn new(extensive: bool) -> Self {
-        let (handles, store) = (Handles::default(), actd_store::metrics::Metrics::default());
+        let handles = Handles::default();
+        let store = actd_store::metrics::Metrics::default();
         // As in etcd, this metric must be present in the first scrape.
         handles.scrapes.with(&[("code", "200")]).increment(0);
         // `rate` misses the first increase of a counter that does not exist before.

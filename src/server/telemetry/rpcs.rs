@@ -18,15 +18,13 @@ use super::metrics::Handles;
 
 #[derive(Debug)]
 pub struct Rpcs {
-    methods: Vec<(Method, OnceLock<MethodMetrics>)>,
+    methods: Vec<Method>,
     /// Positions in `methods`, by path.
     by_path: HashMap<String, usize>,
     started: Labeled<Counter>,
     handled: Labeled<Counter>,
-    /// Received messages by method, and received bytes of all methods.
-    received: (Labeled<Counter>, Counter),
-    /// Sent messages by method, and sent bytes of all methods.
-    sent: (Labeled<Counter>, Counter),
+    received: TrafficCounters,
+    sent: TrafficCounters,
     /// Durations of calls. `None` without `--metrics=extensive`.
     times: Option<MetricFamily>,
     pub(crate) outcomes: OutcomeCounters,
@@ -37,6 +35,14 @@ struct Method {
     service: String,
     name: String,
     kind: &'static str,
+    metrics: OnceLock<MethodMetrics>,
+}
+
+/// The counters of all methods for one direction, either received or sent.
+#[derive(Debug)]
+struct TrafficCounters {
+    messages_by_method: Labeled<Counter>,
+    bytes: Counter,
 }
 
 #[derive(Debug)]
@@ -77,8 +83,12 @@ impl Rpcs {
                     (true, false) => "client_stream",
                     (true, true) => "bidi_stream",
                 };
-                let method = Method { service: name.clone(), name: method.name().to_owned(), kind };
-                methods.push((method, OnceLock::new()));
+                methods.push(Method {
+                    service: name.clone(),
+                    name: method.name().to_owned(),
+                    kind,
+                    metrics: OnceLock::new(),
+                });
             }
         }
         let rpcs = Self {
@@ -86,15 +96,24 @@ impl Rpcs {
             by_path,
             started: handles.rpcs_started.clone(),
             handled: handles.rpcs_handled.clone(),
-            received: (handles.rpc_messages_received.clone(), handles.client_received_bytes.clone()),
-            sent: (handles.rpc_messages_sent.clone(), handles.client_sent_bytes.clone()),
+            received: TrafficCounters {
+                messages_by_method: handles.rpc_messages_received.clone(),
+                bytes: handles.client_received_bytes.clone(),
+            },
+            sent: TrafficCounters {
+                messages_by_method: handles.rpc_messages_sent.clone(),
+                bytes: handles.client_sent_bytes.clone(),
+            },
             times: extensive.then(|| handles.rpc_times.clone()),
             outcomes: OutcomeCounters::default(),
         };
         // Create the metrics of all methods now, so that `/metrics` shows them before the first call. As in etcd, the
         // methods of locks and elections appear only after their first call.
-        for index in (0..rpcs.methods.len()).filter(|index| !rpcs.methods[*index].0.service.starts_with("v3")) {
-            rpcs.method_metrics(index);
+        for (index, method) in rpcs.methods.iter().enumerate() {
+            let is_lock_or_election = method.service.starts_with("v3");
+            if !is_lock_or_election {
+                rpcs.method_metrics(index);
+            }
         }
         rpcs
     }
@@ -119,13 +138,13 @@ impl Rpcs {
     }
 
     pub(crate) fn method_metrics(&self, index: usize) -> &MethodMetrics {
-        let (method, metrics) = &self.methods[index];
-        metrics.get_or_init(|| {
+        let method = &self.methods[index];
+        method.metrics.get_or_init(|| {
             let labels =
                 [("grpc_type", method.kind), ("grpc_service", &*method.service), ("grpc_method", &*method.name)];
-            let traffic = |(messages, bytes): &(Labeled<Counter>, Counter)| Traffic {
-                messages: messages.with(&labels),
-                bytes: bytes.clone(),
+            let traffic = |all: &TrafficCounters| Traffic {
+                messages: all.messages_by_method.with(&labels),
+                bytes: all.bytes.clone(),
             };
             MethodMetrics {
                 kind: method.kind,
@@ -167,8 +186,14 @@ impl Traffic {
 #[derive(Debug)]
 pub struct CallsByClientVersion {
     requests: Labeled<Counter>,
-    /// Each element contains a client version, whether the calls are streams, and the number of these calls.
-    counters: [OnceLock<(String, bool, Counter)>; LABEL_SETS_MAX],
+    counters: [OnceLock<LabelSet>; LABEL_SETS_MAX],
+}
+
+#[derive(Debug)]
+struct LabelSet {
+    version: String,
+    is_stream: bool,
+    calls: Counter,
 }
 
 /// Maximum number of label sets. A label set consists of a client version and a type of call. The limit is necessary
@@ -183,13 +208,15 @@ impl CallsByClientVersion {
 
     pub(crate) fn count_call(&self, version: &str, is_stream: bool) {
         for (n, slot) in self.counters.iter().enumerate() {
-            let (name, counts_streams, count) = slot.get_or_init(|| {
+            let set = slot.get_or_init(|| {
                 let kind = if is_stream { "stream" } else { "unary" };
                 let labels = [("type", kind), ("client_api_version", version)];
-                (version.to_owned(), is_stream, self.requests.with(&labels))
+                LabelSet { version: version.to_owned(), is_stream, calls: self.requests.with(&labels) }
             });
-            if (name == version && *counts_streams == is_stream) || n + 1 == LABEL_SETS_MAX {
-                return count.increment(1);
+            let is_match = set.version == version && set.is_stream == is_stream;
+            let is_last = n + 1 == LABEL_SETS_MAX;
+            if is_match || is_last {
+                return set.calls.increment(1);
             }
         }
     }

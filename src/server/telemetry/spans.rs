@@ -34,8 +34,8 @@ use opentelemetry_sdk::{
 use tonic::Code;
 
 /// Instrumentation scopes of the spans. They are the same as in etcd, because dashboards select spans by scope.
-const CALL_SCOPE: (&str, &str) =
-    ("go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc", "0.68.0");
+const CALL_SCOPE: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
+const CALL_SCOPE_VERSION: &str = "0.68.0";
 const STEP_SCOPE: &str = "go.etcd.io/etcd";
 
 /// Texts in spans are truncated to this length, because a key can be as long as a request.
@@ -83,7 +83,7 @@ impl Tracing {
             .with_resource(resource.build())
             .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(share))))
             .build();
-        let call_scope = InstrumentationScope::builder(CALL_SCOPE.0).with_version(CALL_SCOPE.1).build();
+        let call_scope = InstrumentationScope::builder(CALL_SCOPE).with_version(CALL_SCOPE_VERSION).build();
         Ok(Self {
             call_tracer: provider.tracer_with_scope(call_scope),
             step_tracer: provider.tracer(STEP_SCOPE),
@@ -108,7 +108,7 @@ impl Tracing {
             span.set_attribute(KeyValue::new("server.address", server.ip().to_string()));
             span.set_attribute(KeyValue::new("server.port", i64::from(server.port())));
         }
-        Span(Some(Arc::new((parent.with_span(span), self.step_tracer.clone()))))
+        Span(Some(Arc::new(TracedSpan { context: parent.with_span(span), step_tracer: self.step_tracer.clone() })))
     }
 
     /// Sends the spans that have ended, and drops all later ones. Blocks for up to 3 seconds.
@@ -122,7 +122,13 @@ impl Tracing {
 /// The span of a call or of one of its steps. Empty if the call is not traced. The span ends when its last clone is
 /// dropped.
 #[derive(Clone, Debug, Default)]
-pub struct Span(Option<Arc<(Context, SdkTracer)>>);
+pub struct Span(Option<Arc<TracedSpan>>);
+
+#[derive(Debug)]
+struct TracedSpan {
+    context: Context,
+    step_tracer: SdkTracer,
+}
 
 impl Span {
     pub const NONE: Span = Span(None);
@@ -133,29 +139,29 @@ impl Span {
 
     /// Begins a step within this span.
     pub fn step(&self, name: &'static str, attributes: impl FnOnce() -> Vec<KeyValue>) -> Span {
-        let Some((context, tracer)) = self.0.as_deref() else { return Span::NONE };
+        let Some(TracedSpan { context, step_tracer }) = self.0.as_deref() else { return Span::NONE };
         let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Internal).with_attributes(attributes());
-        let span = tracer.build_with_context(builder, context);
-        Span(Some(Arc::new((context.with_span(span), tracer.clone()))))
+        let span = step_tracer.build_with_context(builder, context);
+        Span(Some(Arc::new(TracedSpan { context: context.with_span(span), step_tracer: step_tracer.clone() })))
     }
 
     /// Adds an event to the span. Does nothing if the call is not traced.
     pub fn event(&self, name: &'static str) {
-        if let Some((context, _)) = self.0.as_deref() {
+        if let Some(TracedSpan { context, .. }) = self.0.as_deref() {
             context.span().add_event(name, Vec::new());
         }
     }
 
     /// Adds an error to the span. Does nothing if the call is not traced.
     pub fn error(&self, error: &dyn std::error::Error) {
-        if let Some((context, _)) = self.0.as_deref() {
+        if let Some(TracedSpan { context, .. }) = self.0.as_deref() {
             context.span().record_error(error);
         }
     }
 
     /// Ends the span of a call. The spans of its steps can end later.
     pub(crate) fn end_call(&self, code: Code, message: &str) {
-        let Some((context, _)) = self.0.as_deref() else { return };
+        let Some(TracedSpan { context, .. }) = self.0.as_deref() else { return };
         let span = context.span();
         // These codes are failures of the server. All other codes mean success or an error of the client.
         if let Code::Unknown
@@ -222,11 +228,12 @@ struct LoggedExporter {
 impl SpanExporter for LoggedExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.exporter.export(batch).await;
-        match (&result, self.is_failing.swap(result.is_err(), Relaxed)) {
-            (Err(e), false) => {
+        let was_failing = self.is_failing.swap(result.is_err(), Relaxed);
+        match &result {
+            Err(e) if !was_failing => {
                 tracing::warn!("cannot send spans to the collector: {e}; dropping them until it answers")
             }
-            (Ok(()), true) => tracing::info!("the collector accepts spans again"),
+            Ok(()) if was_failing => tracing::info!("the collector accepts spans again"),
             _ => {}
         }
         result
