@@ -176,11 +176,12 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
         if self.kind().is_some() {
             return Err(A::Error::invalid_type(Unexpected::Seq, &self));
         }
-        while list
-            .next_element_seed(FieldValue { field: self.field, encoded: self.encoded, is_element: true })?
-            .is_some()
-        {}
-        Ok(true)
+        loop {
+            let element = FieldValue { field: self.field, encoded: self.encoded, is_element: true };
+            if list.next_element_seed(element)?.is_none() {
+                return Ok(true);
+            }
+        }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<bool, A::Error> {

@@ -42,8 +42,15 @@ struct OpenMessage {
 
 impl JsonWriter {
     pub(crate) fn new(message: MessageDescriptor, is_stream: bool) -> Self {
-        let (pending, open_messages, json) = (BytesMut::new(), Vec::new(), String::new());
-        Self { message, is_stream, pending, open_messages, bytes_value_left: None, json, ready_bytes: 0 }
+        Self {
+            message,
+            is_stream,
+            pending: BytesMut::new(),
+            open_messages: Vec::new(),
+            bytes_value_left: None,
+            json: String::new(),
+            ready_bytes: 0,
+        }
     }
 
     /// Converts the next data of the response. Returns the JSON that can be sent. For a stream, this JSON consists of
@@ -79,9 +86,11 @@ impl JsonWriter {
         let Some((key, key_bytes)) = decode_varint(&self.pending) else { return Some(false) };
         let Some((value, value_bytes)) = decode_varint(&self.pending[key_bytes..]) else { return Some(false) };
         let head_bytes = key_bytes + value_bytes;
-        let field = object.message.get_field(u32::try_from(key >> 3).ok()?)?;
+        let field_number = u32::try_from(key >> 3).ok()?;
+        let wire_type = key & 7;
+        let field = object.message.get_field(field_number)?;
         let kind = field.kind();
-        let length = match key & 7 {
+        let length = match wire_type {
             VARINT => 0,
             LENGTH_DELIMITED => usize::try_from(value).ok()?,
             _ => return None,

@@ -53,8 +53,8 @@ pub(crate) fn accept(routes: Routes, path: String, request: &mut Request<()>) ->
     let key = headers.get(header::SEC_WEBSOCKET_KEY).filter(|_| request.method() == Method::GET);
     // Only HTTP/1.1 requests have this extension.
     let connection = request.extensions().get::<Connection>().cloned();
-    let (Some(key), true, Some(connection)) = (key, version.is_some_and(|version| version == VERSION), connection)
-    else {
+    let is_supported = version.is_some_and(|version| version == VERSION);
+    let (Some(key), Some(connection)) = (key.filter(|_| is_supported), connection) else {
         let mut response = text_error(StatusCode::BAD_REQUEST, "Bad Request");
         response.headers_mut().insert(header::SEC_WEBSOCKET_VERSION, HeaderValue::from_static(VERSION));
         return response.map(Body::new);
