@@ -67,8 +67,8 @@ impl AllowLists {
     /// rebinding: see [`AllowLists::reject_host`].
     fn is_own_page<B>(&self, request: &Request<B>, origin: &HeaderValue) -> bool {
         let host = host_name(request);
-        is_same_site(request, origin)
-            && (host == "localhost" || host.parse::<IpAddr>().is_ok() || self.page_hosts.contains(&host))
+        let is_known_host = || host == "localhost" || host.parse::<IpAddr>().is_ok() || self.page_hosts.contains(&host);
+        is_same_site(request, origin) && is_known_host()
     }
 
     /// Returns an error response if the request's host is not allowed. This protects against DNS rebinding: a malicious

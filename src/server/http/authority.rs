@@ -76,7 +76,8 @@ impl AuthorityFilter {
     ) -> Poll<io::Result<()>> {
         while !self.read(buf) {
             // Use `buf` as temporary space for the bytes that must be checked.
-            let (old_length, has_room) = (buf.filled().len(), buf.remaining() > 0);
+            let old_length = buf.filled().len();
+            let has_room = buf.remaining() > 0;
             ready!(Pin::new(&mut AsyncReadExt::take(&mut *socket, READ_BYTES_MAX)).poll_read(cx, buf))?;
             if self.state == State::PassThrough || !has_room {
                 break;
@@ -116,8 +117,9 @@ impl AuthorityFilter {
             return Some((0, State::PassThrough));
         }
         let payload = rest.get_mut(..length)?;
-        let state = match head[3] {
-            HEADERS if replace_invalid_authority(head[4], payload).is_some() => State::Replacing,
+        let (kind, flags) = (head[3], head[4]);
+        let state = match kind {
+            HEADERS if replace_invalid_authority(flags, payload).is_some() => State::Replacing,
             HEADERS if self.state == State::FirstRequest => State::PassThrough,
             _ => self.state,
         };
@@ -152,6 +154,7 @@ impl AuthorityFilter {
 fn replace_invalid_authority(flags: u8, payload: &mut [u8]) -> Option<()> {
     let is_set = |flag| usize::from(flags & flag != 0);
     let padding = if flags & PADDED != 0 { usize::from(*payload.first()?) } else { 0 };
+    // The headers follow the length of the padding (1 byte) and the priority (5 bytes), if the frame has them.
     let begin = is_set(PADDED) + 5 * is_set(PRIORITY);
     let block = payload.get_mut(begin..payload.len().checked_sub(padding)?)?;
 

@@ -36,7 +36,8 @@ pub(super) fn join(bytes: &mut [u8]) -> usize {
         if kept.start != written {
             bytes.copy_within(kept.clone(), written);
         }
-        (read, written) = (kept.end, written + kept.len());
+        read = kept.end;
+        written += kept.len();
     }
     if read != written {
         bytes.copy_within(read.., written);
@@ -53,10 +54,11 @@ fn complete_frame_length(bytes: &[u8]) -> Option<usize> {
 /// has a limit for them.
 fn can_join(first: &[u8], second: &[u8]) -> bool {
     let kind_flags_and_stream = LENGTH_BYTES..FRAME_HEAD_BYTES;
-    first[LENGTH_BYTES..].starts_with(&[DATA, 0])
-        && first[kind_flags_and_stream.clone()] == second[kind_flags_and_stream]
-        && first.len().min(second.len()) > FRAME_HEAD_BYTES
-        && first.len() + second.len() <= FRAME_BYTES_MAX + 2 * FRAME_HEAD_BYTES
+    let is_data_without_flags = first[LENGTH_BYTES..].starts_with(&[DATA, 0]);
+    let is_same_kind_and_stream = || first[kind_flags_and_stream.clone()] == second[kind_flags_and_stream.clone()];
+    let have_payloads = first.len().min(second.len()) > FRAME_HEAD_BYTES;
+    let fit_into_one_frame = first.len() + second.len() <= FRAME_BYTES_MAX + 2 * FRAME_HEAD_BYTES;
+    is_data_without_flags && is_same_kind_and_stream() && have_payloads && fit_into_one_frame
 }
 
 #[cfg(test)]

@@ -104,7 +104,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         let calls = client.calls();
         let mut bytes = calls * CALL_BYTES;
         if !self.pings.is_http2() {
-            self.unparsed_bytes = if calls > 0 || received == 0 { 0 } else { self.unparsed_bytes + received };
+            let is_receiving_head = calls == 0 && received > 0;
+            self.unparsed_bytes = if is_receiving_head { self.unparsed_bytes + received } else { 0 };
             self.longest_head = self.longest_head.max(self.unparsed_bytes).min(HEAD_BYTES_MAX);
             bytes += self.longest_head + self.longest_write + self.connection.partial_message_bytes(received);
         } else if self.pings.has_partial_headers {
@@ -154,7 +155,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
         let filled_before = buf.filled().len();
         ready!(self.poll_receive(cx, buf))?;
         let received = buf.filled().len() - filled_before;
-        if let Some(start) = self.pings.first_frame_start(&buf.filled()[filled_before..]).map(|at| filled_before + at) {
+        if let Some(offset) = self.pings.first_frame_start(&buf.filled()[filled_before..]) {
+            let start = filled_before + offset;
             let length = data_frames::join(&mut buf.filled_mut()[start..]);
             buf.set_filled(start + length);
         }

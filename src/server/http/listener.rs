@@ -25,7 +25,8 @@ fn enable_keep_alive(socket: &tokio::net::TcpStream) {
 /// Accepts connections until the process ends. If there are too many, closes the ones that were idle for the longest
 /// time.
 pub(crate) async fn accept(
-    (listener, accepted_early): (Listener, Option<flume::Receiver<EarlyConnection>>),
+    listener: Listener,
+    accepted_early: Option<flume::Receiver<EarlyConnection>>,
     runtimes: Arc<Runtimes>,
     endpoints: ServedEndpoints,
     tls: Option<Tls>,
@@ -46,7 +47,10 @@ pub(crate) async fn accept(
                     let is_local = is_local(address, s.local_addr()?);
                     Ok((ClientSocket::Tcp(s.into_std()?), Some(address), is_local))
                 }
-                Listener::Unix(l) => Ok((ClientSocket::Unix(l.accept().await?.0.into_std()?), None, true)),
+                Listener::Unix(l) => {
+                    let (s, _) = l.accept().await?;
+                    Ok((ClientSocket::Unix(s.into_std()?), None, true))
+                }
             }
         })
         .await;

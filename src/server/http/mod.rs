@@ -54,13 +54,13 @@ pub(crate) async fn respond(
         return rejection.map(Body::new);
     }
     let gateway_path = gateway::v3_path(request.uri().path()).filter(|_| handler.node.replica.settings().gateway);
+    let is_user_of_certificate =
+        || handler.caller.certificate_name.is_some() && handler.node.replica.view().load().auth.is_enabled();
     let mut response = match gateway_path {
         _ if request.method() == Method::OPTIONS => http::Response::default(),
         // The gateway ignores the user name in a client certificate. Reject the request, because the client may expect
         // to be authenticated by its certificate.
-        Some(_)
-            if handler.caller.certificate_name.is_some() && handler.node.replica.view().load().auth.is_enabled() =>
-        {
+        Some(_) if is_user_of_certificate() => {
             web::text_error(StatusCode::BAD_REQUEST, CERTIFICATE_NAME_IGNORED).map(Body::new)
         }
         Some(path) => gateway::respond(routes, &path, &mut request, body).await,

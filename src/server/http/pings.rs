@@ -111,11 +111,14 @@ impl PingLimiter {
 
     /// Returns the position of the first frame that starts in `received`, the next bytes from an HTTP/2 client.
     pub(crate) fn first_frame_start(&self, received: &[u8]) -> Option<usize> {
-        let (mut parser, mut rest) = (self.incoming.clone(), received);
+        let mut parser = self.incoming.clone();
+        let mut rest = received;
         if parser.received_head_bytes > 0 {
             parser.next(&mut rest)?;
         }
-        (self.is_http2() && parser.payload_left < rest.len()).then(|| received.len() - rest.len() + parser.payload_left)
+        let has_frame_start = self.is_http2() && parser.payload_left < rest.len();
+        let parsed_bytes = received.len() - rest.len();
+        has_frame_start.then(|| parsed_bytes + parser.payload_left)
     }
 
     /// Inspects bytes from the client. Returns false if the client has sent too many pings.
@@ -152,10 +155,10 @@ impl PingLimiter {
             return;
         }
         while let Some(head) = self.outgoing.next(&mut bytes) {
-            self.has_responded |= matches!(head.kind, DATA | HEADERS);
-            let ends_stream =
-                head.kind == RST_STREAM || matches!(head.kind, DATA | HEADERS) && head.flags & END_STREAM != 0;
-            if ends_stream {
+            let is_response = matches!(head.kind, DATA | HEADERS);
+            self.has_responded |= is_response;
+            let ends_response = is_response && head.flags & END_STREAM != 0;
+            if ends_response || head.kind == RST_STREAM {
                 self.open_streams.remove(&head.stream);
             }
         }

@@ -183,23 +183,20 @@ impl Runtimes {
         allow_lists: AllowLists,
     ) -> Self {
         let allow_lists = Arc::new(allow_lists);
-        Self(
-            parts
-                .into_iter()
-                .enumerate()
-                .map(|(index, parts)| {
-                    let (accepted_tx, accepted_rx) = flume::unbounded();
-                    let connection_count = node.traffic.connection_counts[index].clone();
-                    let settings =
-                        ConnectionSettings { allow_lists: allow_lists.clone(), limits: limits.clone(), is_tls: false };
-                    let (node, counter) = (node.clone(), connection_count.clone());
-                    node.registry.add_actor(&parts.answer_receiver.stats, || {});
-                    node.registry.add_actor(&parts.hub.stats, node.watches.hubs[index].wake_callback());
-                    start_runtime(index, move || run(index, node, parts, settings, accepted_rx, counter));
-                    Runtime { accepted_tx, connection_count }
-                })
-                .collect(),
-        )
+        let mut runtimes = Vec::new();
+        for (index, parts) in parts.into_iter().enumerate() {
+            let (accepted_tx, accepted_rx) = flume::unbounded();
+            let connection_count = node.traffic.connection_counts[index].clone();
+            let settings =
+                ConnectionSettings { allow_lists: allow_lists.clone(), limits: limits.clone(), is_tls: false };
+            node.registry.add_actor(&parts.answer_receiver.stats, || {});
+            node.registry.add_actor(&parts.hub.stats, node.watches.hubs[index].wake_callback());
+            let node = node.clone();
+            let counter = connection_count.clone();
+            start_runtime(index, move || run(index, node, parts, settings, accepted_rx, counter));
+            runtimes.push(Runtime { accepted_tx, connection_count });
+        }
+        Self(runtimes)
     }
 
     /// Passes the connection to the runtime with the fewest connections.
@@ -245,7 +242,8 @@ async fn run(
     connection_count: Arc<AtomicUsize>,
 ) {
     threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
-    let (metrics, reported_stats) = (node.replica.metrics().clone(), Cell::new(watch::HubStats::default()));
+    let metrics = node.replica.metrics().clone();
+    let reported_stats = Cell::new(watch::HubStats::default());
     let watches = node.watches.clone();
     let hub = watch::run(
         parts.hub_config,
@@ -274,7 +272,9 @@ async fn run(
             handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), None));
             handler.caller.owner = Some(handler.owner.owner_without_token().clone());
         });
-        if let (ClientSocket::Tcp(socket), Some(_)) = (&socket, &routes.handler().node.tracing) {
+        if routes.handler().node.tracing.is_some()
+            && let ClientSocket::Tcp(socket) = &socket
+        {
             routes.server_address = socket.local_addr().ok();
         }
         let settings = settings.clone();

@@ -79,8 +79,15 @@ pub(crate) fn serve(
     clients: &Clients,
 ) -> Vec<JoinHandle<()>> {
     let serve = |port: Port| {
-        let (tls, sockets) = (port.tls(security), (port.listener, port.accepted_early));
-        spawn_task(listener::accept(sockets, runtimes.clone(), port.endpoints, tls, clients.clone()))
+        let tls = port.tls(security);
+        spawn_task(listener::accept(
+            port.listener,
+            port.accepted_early,
+            runtimes.clone(),
+            port.endpoints,
+            tls,
+            clients.clone(),
+        ))
     };
     ports.into_iter().map(serve).collect()
 }
