@@ -36,7 +36,8 @@ pub struct Counts {
 
 pub const PORTS: [&str; 2] = ["client", "peer"];
 
-/// The reasons for a failed handshake, each with the words by which its error is known. The first match counts.
+/// The labels for failed TLS handshakes in metrics, each with lowercase phrases. An error gets the first label for
+/// which its text contains one of the phrases.
 const HANDSHAKE_REASONS: [(&str, &[&str]); 8] = [
     ("refused_by_other_side", &["remote error"]),
     ("no_certificate", &["didn't provide"]),
@@ -74,10 +75,11 @@ fn count_handshake(rejected: &Rejected) {
     let reason = known.map_or(OTHER_REASON, |(reason, _)| reason);
     // The error for an expired certificate contains the current time, so no two are equal.
     let error = if reason == "expired" { "tls: certificate has expired or is not yet valid" } else { &error };
+    let is_about_certificate = !["refused_by_other_side", "not_tls", "timeout", OTHER_REASON].contains(&reason);
     let is_peer_port = rejected.listener_kind == ListenerKind::Peers;
     if !is_peer_port {
         count(Kind::Denial, &format!("TLS handshake failed: {error}"));
-    } else if !["refused_by_other_side", "not_tls", "timeout", OTHER_REASON].contains(&reason) {
+    } else if is_about_certificate {
         count(Kind::PeerCertificate, error);
     }
     let port = PORTS[usize::from(is_peer_port)];

@@ -33,7 +33,7 @@ pub fn self_signed(dir: &Path, hosts: &[&str], years: u64) -> Result<Settings, E
     let (cert_file, key_file) = (file("cert.pem")?, file("key.pem")?);
     if !Path::new(&key_file).exists() || !tls::is_valid_now(&cert_file) {
         DirBuilder::new().recursive(true).mode(0o700).create(&absolute_dir).map_err(|e| failed(&e))?;
-        let (certificate, key) = generate_certificate(hosts, years).map_err(|e| failed(&e))?;
+        let KeyAndCertificate { key, certificate } = generate_certificate(hosts, years).map_err(|e| failed(&e))?;
         for (file, text) in [(&key_file, key), (&cert_file, certificate)] {
             replace_file(&RealDisk, Path::new(file), text.as_bytes()).map_err(|e| failed(&e))?;
         }
@@ -49,8 +49,13 @@ pub fn self_signed(dir: &Path, hosts: &[&str], years: u64) -> Result<Settings, E
     })
 }
 
-/// Returns a new certificate and its key as PEM.
-fn generate_certificate(hosts: &[&str], years: u64) -> Result<(String, String), rcgen::Error> {
+/// Both are in PEM format.
+struct KeyAndCertificate {
+    key: String,
+    certificate: String,
+}
+
+fn generate_certificate(hosts: &[&str], years: u64) -> Result<KeyAndCertificate, rcgen::Error> {
     let hosts: Vec<_> = hosts.iter().filter(|host| !host.is_empty()).map(|host| (*host).to_owned()).collect();
     let mut certificate = CertificateParams::new(hosts)?;
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(UnixTime::now().as_secs());
@@ -64,7 +69,7 @@ fn generate_certificate(hosts: &[&str], years: u64) -> Result<(String, String), 
         vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment, KeyUsagePurpose::CrlSign];
     certificate.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    Ok((certificate.self_signed(&key)?.pem(), key.serialize_pem()))
+    Ok(KeyAndCertificate { certificate: certificate.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 
 #[cfg(test)]
