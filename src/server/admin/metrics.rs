@@ -43,7 +43,7 @@ use http::{HeaderValue, header};
 use crate::node::knobs::KnobUse;
 use crate::{
     api::Handler,
-    node::Node,
+    node::{Feature, Node},
     telemetry::{Metrics, Readings},
 };
 
@@ -139,7 +139,7 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         readings.alarms.with(&[("server_id", &hex(alarm.member_id)), ("alarm_type", kind)]).set(1);
     }
-    for (name, stage, is_enabled) in &node.replica.settings().features {
+    for Feature { name, stage, is_enabled } in &node.replica.settings().features {
         readings.features.with(&[("name", name), ("stage", stage)]).set(u8::from(*is_enabled));
     }
     for member in view.members.iter() {

@@ -78,7 +78,8 @@ impl Handler {
         }
         let replica = &self.node.replica;
         let mut cost = Cost::of_txn(&replica.view().load().kv, &request);
-        // Callers must not learn the result of compares that they may not make, not even from the time.
+        // If only the other branch has a long response, reserve memory for the branch that will probably run. This needs the
+        // caller's permission: otherwise the response time would reveal the result of the compares.
         if replica.is_long_response(cost.response_bytes as usize)
             && Box::pin(replica.check_permission(&caller, |access| access.check_txn(&request))).await.is_ok()
             && let Some(branch) = replica.predict_short_branch(&request, &cost)
@@ -98,7 +99,8 @@ impl Handler {
 }
 
 async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Result<Response<RangeResponse>, Status> {
-    let (replica, client) = (&handler.node.replica, &handler.client);
+    let replica = &handler.node.replica;
+    let client = &handler.client;
     validate::range(&request)?;
     let caller = &caller.with_span("range", || span_attributes::range(&request));
     replica.metrics().store.ranges.increment(1);
@@ -110,17 +112,19 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     let view = replica.checked_view(caller, request.serializable, may_read).await?;
     // A read round can end the wait of many reads at once. Their responses may not all fit into memory.
     client.wait_for_memory().await;
-    let (read_began, checked_auth_revision) = (Instant::now(), view.auth.revision_if_enabled());
+    let read_began = Instant::now();
+    let checked_auth_revision = view.auth.revision_if_enabled();
     let read = |view: &View| match request.range_end.is_empty() {
         // A single row is always read on this thread, even if the row is large.
         true => range::range(&view.kv, &**replica.storage(), &request),
         false => range::range_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request),
     };
     let short_read = replica.read(view.clone(), read);
-    if short_read
-        .as_ref()
-        .map_or_else(|e| matches!(e, mvcc::Error::TooLong), |(_, read)| read.kvs.len() >= LIST_ROWS_MIN)
-    {
+    let is_list = match &short_read {
+        Ok((_, response)) => response.kvs.len() >= LIST_ROWS_MIN,
+        Err(e) => matches!(e, mvcc::Error::TooLong),
+    };
+    if is_list {
         caller.note_list(&request.key, &request.range_end);
     }
     // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
@@ -185,9 +189,8 @@ async fn range_stream(
         let response = send_whole_range(replica, caller, view, request, to_message).await?;
         return Ok(read.attach_to(response.map(|_| tokio_stream::empty())));
     }
-    Ok(read.attach_to(
-        long_response::send_range_stream(replica, caller, &view, &request, is_compressed).map_err(to_status)?,
-    ))
+    let response = long_response::send_range_stream(replica, caller, &view, &request, is_compressed);
+    Ok(read.attach_to(response.map_err(to_status)?))
 }
 
 /// Reads a whole range at once, and sends it as one message. `to_message` creates this message from the range.
@@ -200,7 +203,8 @@ async fn send_whole_range<T: Message + Default + 'static>(
 ) -> Result<Response<T>, Status> {
     let rows = range::count_visited_keys(&view.kv, &request) as usize;
     replica.accounts().prefixes.count(caller.runtime_number(), &request.key, [(Count::ScannedRows, rows)]);
-    let (request_clone, replica_clone) = (request.clone(), replica.clone());
+    let request_clone = request.clone();
+    let replica_clone = replica.clone();
     let estimate = move |view: &View| range::estimate_bytes(&view.kv, &request_clone);
     let read = move |view: &View| {
         let mut response = range::range(&view.kv, &**replica_clone.storage(), &request)?;
@@ -215,7 +219,8 @@ async fn read_only_txn(
     caller: &Caller,
     request: TxnRequest,
 ) -> Result<Response<TxnResponse>, Status> {
-    let (replica, client) = (&handler.node.replica, &handler.client);
+    let replica = &handler.node.replica;
+    let client = &handler.client;
     let caller = &caller.with_span("txn", || span_attributes::txn(&request));
     if let Some(limited) = replica.take_txn_budgets(caller, &request) {
         limited.await?;
@@ -236,13 +241,14 @@ async fn read_only_txn(
     let short_read = replica.read(view.clone(), read);
     if is_large(&short_read, |(response, _)| response.encoded_len()) {
         let mut first_key = None;
-        KeyUse::of_txn(&request, false, &mut |range| _ = first_key.get_or_insert(range.key));
+        KeyUse::of_txn(&request, load::Branches::Expected, &mut |range| _ = first_key.get_or_insert(range.key));
         Box::pin(replica.admit_large_response(caller, first_key.unwrap_or_default())).await?;
     }
     let result = match short_read {
         Err(mvcc::Error::TooLong) => {
-            let (request_to_estimate, request_to_read, replica_clone) =
-                (request.clone(), request.clone(), replica.clone());
+            let request_to_estimate = request.clone();
+            let request_to_read = request.clone();
+            let replica_clone = replica.clone();
             let estimate = move |view: &View| txn::estimate_bytes(&view.kv, &request_to_estimate);
             let read = move |view: &View| {
                 let response = txn::txn_read_only(&view.kv, &**replica_clone.storage(), &request_to_read)?;
@@ -280,14 +286,17 @@ async fn read_only_txn(
 
 /// Returns whether a short read has shown that its response is large, or may be.
 fn is_large<T>(read: &Result<(Arc<View>, T), mvcc::Error>, bytes: impl Fn(&T) -> usize) -> bool {
-    read.as_ref().map_or_else(|e| matches!(e, mvcc::Error::TooLong), |(_, response)| bytes(response) >= LARGE_BYTES)
+    match read {
+        Ok((_, response)) => bytes(response) >= LARGE_BYTES,
+        Err(e) => matches!(e, mvcc::Error::TooLong),
+    }
 }
 
 /// Counts all ranges of a read-only transaction but the first. Returns the first, which is charged for the whole
 /// response.
 fn count_later_ranges<'a>(replica: &Replica, caller: &Caller, txn: &'a TxnRequest) -> Option<KeyUse<'a>> {
     let mut first = None;
-    KeyUse::of_txn(txn, false, &mut |range| match first {
+    KeyUse::of_txn(txn, load::Branches::Expected, &mut |range| match first {
         None => first = Some(range),
         Some(_) => replica.count_use(caller, range),
     });

@@ -9,7 +9,8 @@
 //! | deletes many keys | | no quorum has the disk space for their tombstones (`deletions.rs`) |
 //!
 //! The writes in progress count, too. Each holds its [`Admission`] until raft or the applier has answered, even if its client
-//! has gone. The memory for a long response is needed only while the client is there, so `api::write_response` reserves it.
+//! has disconnected. The memory for a long response is needed only while the client is connected, so
+//! `api::write_response` reserves it.
 //!
 //! The applier works in the order of the log, so nothing can overtake a long write after its admission. `long_writes` keeps
 //! this queue short. That is why short writes, linearizable reads, logins and changes of limits go on during an overload.
@@ -70,8 +71,10 @@ impl LongWrites {
     /// Without this check, the applier would work only for clients that are about to time out.
     fn begin(&self, deadline: Instant) -> Result<LongWriteTimer, request::Error> {
         let began = Instant::now();
+        // Expect one and a half times the longest recent time.
         let expected = Duration::from_micros(self.recent_micros.load(Relaxed) / 2 * 3).min(EXPECTED_TIME_MAX);
-        if self.gate.waiting() > 0 && began + expected > deadline {
+        let would_miss_deadline = || began + expected > deadline;
+        if self.gate.waiting() > 0 && would_miss_deadline() {
             return Err(request::Error::TooManyRequests);
         }
         Ok(LongWriteTimer { began, recent_micros: self.recent_micros.clone() })
@@ -86,6 +89,7 @@ struct LongWriteTimer {
 impl Drop for LongWriteTimer {
     fn drop(&mut self) {
         let micros = self.began.elapsed().as_micros() as u64;
+        // The previous maximum decays by an eighth with each write.
         let _ = self.recent_micros.fetch_update(Relaxed, Relaxed, |recent| Some(micros.max(recent / 8 * 7)));
     }
 }
@@ -93,7 +97,8 @@ impl Drop for LongWriteTimer {
 /// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
 pub(super) fn long_write_bytes(cost: &Cost) -> Option<usize> {
     let bytes = cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST;
-    (bytes > SHORT_COST_MAX || cost.read_bytes > SHORT_READ_BYTES_MAX).then_some((bytes + cost.read_bytes) as usize)
+    let is_long = bytes > SHORT_COST_MAX || cost.read_bytes > SHORT_READ_BYTES_MAX;
+    is_long.then_some((bytes + cost.read_bytes) as usize)
 }
 
 fn growth(request: &Request, view: &mvcc::View, prefix: &[u8]) -> Growth {
@@ -176,7 +181,7 @@ impl Replica {
             _ => None,
         };
         admission.predicted_success = predicted.map(|branch| branch.succeeded);
-        // Only time and memory go by the prediction. Space is reserved for both branches.
+        // The prediction applies only to time and memory. Space is reserved for both branches.
         let likely = predicted.map_or(cost, |branch| branch.cost);
         if let Some(bytes) = long_write_bytes(&likely) {
             admission.permits.push(enter(&self.limits.long_writes.gate, bytes).await?);
@@ -188,8 +193,9 @@ impl Replica {
             admission.timer = Some(self.limits.long_writes.begin(deadline)?);
         }
         // A long response has its memory from another gate.
-        let response_bytes = Some(likely.response_bytes as usize).filter(|bytes| !self.is_long_response(*bytes));
-        let proposal_bytes = stored_bytes.max(response_bytes.unwrap_or(0));
+        let response_bytes = likely.response_bytes as usize;
+        let proposal_bytes =
+            if self.is_long_response(response_bytes) { stored_bytes } else { stored_bytes.max(response_bytes) };
         let mut first_in_line = None;
         loop {
             // Reserve space last, so that writes that still wait at a gate do not hold it.
@@ -204,6 +210,7 @@ impl Replica {
                 Err(Shortage::Reserved { queue }) => queue,
             };
             drop(permit);
+            // Other writes have reserved the rest of a budget. Only the first write in that budget's queue polls.
             if first_in_line.is_none() {
                 first_in_line = Some(enter(queue, 0).await?);
             } else if Instant::now() < deadline {

@@ -95,8 +95,8 @@ impl Replica {
     /// Adds a request to the audit log that was refused, because its caller lacks a permission or a valid token.
     pub(crate) fn audit_denial(&self, caller: &Caller, request: &str, error: &str) {
         if self.accounts.has_audit_log() {
-            self.accounts
-                .audit(&with_caller(Event::new(Kind::Denied, request.to_owned()), caller), Some(error.to_owned()));
+            let event = with_caller(Event::new(Kind::Denied, request.to_owned()), caller);
+            self.accounts.audit(&event, Some(error.to_owned()));
         }
     }
 

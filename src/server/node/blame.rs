@@ -57,7 +57,8 @@ impl Replica {
     pub async fn blame(&self, caller: &Caller, key: &[u8], range_end: &[u8], limit: usize) -> Result<Blame, Error> {
         let may_read = |access: Access| access.check_read(key, range_end);
         let view = self.checked_view(caller, false, may_read).await?;
-        let (kv, key, range_end) = (view.kv.clone(), key.to_vec(), range_end.to_vec());
+        let kv = view.kv.clone();
+        let (key, range_end) = (key.to_vec(), range_end.to_vec());
         // With many keys, the search would delay other requests on this thread.
         let search = move || newest_changes(&kv.index, KeyRange::new(&key, &range_end), kv.revision, limit);
         let found = self.limits.authors.run_blocking_from(caller.source(), search).await;
@@ -103,7 +104,8 @@ impl Replica {
         revisions: &BTreeSet<i64>,
     ) -> (BTreeMap<i64, Author>, Vec<MissingMember>) {
         let answers = join_all(view.members.iter().map(|member| self.ask_for_authors(caller, member, revisions))).await;
-        let (mut authors, mut missing) = (BTreeMap::new(), Vec::new());
+        let mut authors = BTreeMap::new();
+        let mut missing = Vec::new();
         for (member, answer) in view.members.iter().zip(answers) {
             match answer {
                 Ok(known) => authors.extend(known.into_iter().map(|author| (author.revision, author))),

@@ -21,7 +21,7 @@ use super::{Error, Replica};
 /// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000 keys.
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
-/// The quota that a write may need if it is to pass on a full disk.
+/// Size limit for a write that is accepted on a full disk, so that a compaction can free tombstones.
 const SMALL_WRITE_BYTES: u64 = 1 << 10;
 
 /// Returns the room on this member's disk. `None` if the disk cannot be read.
@@ -48,7 +48,8 @@ impl Replica {
         if cost.tombstone_bytes <= room {
             return Ok(Some(permit));
         }
-        let keys_max = (room / cost.tombstone_bytes.div_ceil(cost.deleted_keys)).max(1);
+        let bytes_per_key = cost.tombstone_bytes.div_ceil(cost.deleted_keys);
+        let keys_max = (room / bytes_per_key).max(1);
         Err(Error::NoRoomForDeletion { keys: cost.deleted_keys, keys_max })
     }
 
@@ -60,7 +61,8 @@ impl Replica {
             return false;
         }
         let sum = view.index.summary(KeyRange::ALL);
-        (sum.keys - sum.live_keys) as u64 * bytes_per_tombstone(view, KeyRange::ALL) > SMALL_DELETION_BYTES
+        let tombstones = (sum.keys - sum.live_keys) as u64;
+        tombstones * bytes_per_tombstone(view, KeyRange::ALL) > SMALL_DELETION_BYTES
     }
 
     /// Returns whether a write of `bytes` passes although the disk is full. There may be no key left to delete instead.
@@ -89,7 +91,8 @@ impl Replica {
             self.connected_since(id)?;
             let report = self.member_connections.report(id);
             // Release 0.1.0 reports only whether its disk is full, and etcd nothing. Members mostly have equal disks.
-            Some(report.disk_room.map_or(if report.is_disk_full { 0 } else { own }, left))
+            let assumed_room = if report.is_disk_full { 0 } else { own };
+            Some(report.disk_room.map_or(assumed_room, left))
         };
         let voters = || view.members.iter().filter(|member| !member.is_learner);
         let mut rooms: Vec<u64> = voters().filter_map(|member| room_of(member.id)).collect();

@@ -74,7 +74,10 @@ impl Node {
         times: &AtomicHistogram,
         earlier: fn(&EarlierCounters) -> &BucketCounts,
     ) -> Option<f64> {
-        times.quantile(0.99, &times.counts().since(earlier(self.health().load.earlier_counters()?)))
+        let counts = times.counts();
+        let health = self.health();
+        let earlier_counts = earlier(health.load.earlier_counters()?);
+        times.quantile(0.99, &counts.since(earlier_counts))
     }
 
     /// Returns the load by prefix. While authentication is enabled, only root gets more than the public prefixes.
@@ -98,11 +101,12 @@ impl Node {
         let now = Instant::now();
         let owners = self.replica.accounts.owners.reports(now);
         let mut found = owners::heavy_reads(&owners, true);
-        if self
+        let may_leak_watchers = self
             .health()
             .problems
             .iter()
-            .any(|problem| problem.is(&POSSIBLE_LEAK) && problem.details().contains(" watchers"))
+            .any(|problem| problem.is(&POSSIBLE_LEAK) && problem.details().contains(" watchers"));
+        if may_leak_watchers
             && let Some(owner) = owners::highest(&owners, |owner| owner.totals.watchers, 1).next()
             && let Some(prefix) = &owner.watched_prefix
         {
@@ -111,8 +115,9 @@ impl Node {
         found.extend(self.full_prefixes(true));
         found.extend(self.watches.describe_slowest(true));
         found.extend(self.replica.accounts.prefixes.reached_limits(now, true));
-        if self.health().problems.iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()))
-            && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
+        let is_store_filling =
+            self.health().problems.iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()));
+        if is_store_filling && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
         {
             found.push(format!("most of the data is below {}", String::from_utf8_lossy(&prefix)));
         }

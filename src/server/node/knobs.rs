@@ -42,17 +42,20 @@ impl Node {
                 let gate = &self.replica.limits().proposals;
                 used += &format!(" of {} admitted now, {} waiting", gate.window().slots, gate.waiting());
             }
-            let (value, Setting { kind, name, key }) = (setting.format(value), setting);
+            let value = setting.format(value);
+            let Setting { kind, name, key } = setting;
             KnobLoad { kind, name, setting: key, help: help.to_owned(), value, used, waited }
         };
         self.knob_uses().into_iter().map(load).collect()
     }
 
-    /// Names the rates behind which work piles up. Writes that wait for a sync only share it, and compactions have a deadline.
+    /// Names the rates behind which work piles up. The rates of `wal` and `apply` do not count: writes that wait for a sync share
+    /// it, and compactions have a deadline.
     pub(crate) fn exhausted_knobs(&self) -> Vec<String> {
         let can_pile_up = |setting: &Setting| !["wal", "apply"].contains(&setting.name.as_str()) && setting.is_rate();
         let text = |KnobUse { reading: Reading { setting, value, .. }, used, waited }| {
-            let is_exhausted = waited >= EXHAUSTED || waited > 0.0 && used >= EXHAUSTED * value as f64;
+            let waits_at_limit = waited > 0.0 && used >= EXHAUSTED * value as f64;
+            let is_exhausted = waited >= EXHAUSTED || waits_at_limit;
             (is_exhausted && can_pile_up(&setting)).then(|| format!("{setting} is {}", setting.format(value)))
         };
         self.knob_uses().into_iter().filter_map(text).collect()

@@ -105,16 +105,19 @@ impl Keys {
                 .await?;
         }
         let mut first_key = None;
-        KeyUse::of_txn(&request, false, &mut |op| {
+        KeyUse::of_txn(&request, load::Branches::Expected, &mut |op| {
             self.replica.count_use(caller, op);
             first_key.get_or_insert(op.key);
         });
         let caller = self.replica.caller_for_key(caller, first_key.unwrap_or_default());
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
+        // Above, the operations of the failure branch were counted only if there is no success branch.
         let is_failure_counted = request.success.is_empty();
         let response = self.replica.propose(&caller, request).await?;
-        if let Some((key, kind)) = if response.succeeded { success_read } else { failure_read } {
-            let uncounted = (!response.succeeded && !is_failure_counted).then_some(kind);
+        let executed_read = if response.succeeded { success_read } else { failure_read };
+        if let Some((key, kind)) = executed_read {
+            let is_counted = response.succeeded || is_failure_counted;
+            let uncounted = (!is_counted).then_some(kind);
             let prefixes = &self.replica.accounts.prefixes;
             prefixes.count_response(caller.runtime_number(), &key, uncounted, response.encoded_len());
         }

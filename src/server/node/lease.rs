@@ -81,7 +81,8 @@ impl Leases {
 
     /// Returns the committed entries that are not applied yet, if renewals cannot be answered without them.
     pub(crate) fn backlog_of_renewals(&self) -> Option<Backlog> {
-        let (applied, commit) = (self.replica.view.load().applied_index, self.replica.raft_status.read().commit);
+        let applied = self.replica.view.load().applied_index;
+        let commit = self.replica.raft_status.read().commit;
         let needs_applier =
             !self.replica.settings.fast_lease_keep_alive || Arc::strong_count(&self.blocked_renewals) > 1;
         (needs_applier && applied < commit).then_some(Backlog { applied, commit })
@@ -128,6 +129,7 @@ impl Leases {
         /// The leader of this term has no predecessor.
         const FIRST_TERM: u64 = 2;
         let raft = status.read();
+        // No former leader is active in the first term, in a cluster of one, or after a transfer of the leadership.
         if raft.term <= FIRST_TERM || raft.is_only_member || raft.is_leadership_transferred {
             return None;
         }
@@ -143,7 +145,8 @@ impl Leases {
             Ok(()) => ids_by_expiry.await.unwrap_or_default(),
             Err(_) => Vec::new(),
         };
-        // Only now, because authentication may have been enabled meanwhile. Before that, every caller was anonymous.
+        // Identify the user only now, because authentication may have been enabled meanwhile.
+        // Before that, every caller was anonymous.
         let user = self.replica.user(caller).await?;
         let view = self.replica.view.load_full();
         view.auth.access(&user, &view.leases).check_lease_list()?;
@@ -220,9 +223,8 @@ impl Leases {
         // is unknown, always ask a quorum. Otherwise a client could stop renewing a lease that a newer leader knows.
         let is_unknown =
             matches!(renewed, Some(RenewalAnswer::Unknown)) && !self.replica.view.load().leases.contains(id);
-        if !matches!(renewed, Some(RenewalAnswer::NotLeader) | None)
-            && !self.confirm_leadership(caller, is_unknown).await?
-        {
+        let is_answer_of_leader = !matches!(renewed, Some(RenewalAnswer::NotLeader) | None);
+        if is_answer_of_leader && !self.confirm_leadership(caller, is_unknown).await? {
             return Ok(RenewalOutcome::Retry);
         }
         let not_found = Err(request::Error::LeaseNotFound.into());
@@ -251,9 +253,11 @@ impl Leases {
     /// Returns whether this member leads, and asks a quorum unless one has confirmed it recently (L-11). If `must_read` is true,
     /// always asks, and also waits until all earlier writes are applied.
     async fn confirm_leadership(&self, caller: &Caller, must_read: bool) -> Result<bool, Error> {
-        let (status, raft) = (&self.replica.raft_status, self.replica.raft_status.read());
+        let status = &self.replica.raft_status;
+        let raft = self.replica.raft_status.read();
         let is_recent = || status.is_leadership_confirmed(Instant::now()) || sim::has(Bug::RenewalWithoutQuorum);
-        if !raft.is_leader || raft.is_only_member || !must_read && is_recent() {
+        let must_ask_quorum = raft.is_leader && !raft.is_only_member && (must_read || !is_recent());
+        if !must_ask_quorum {
             return Ok(raft.is_leader);
         }
         let caller = &caller.ahead_of_clients();
@@ -266,7 +270,8 @@ impl Leases {
         };
         // The round also succeeds if another member has become leader, so check again whether this member leads.
         let now = status.read();
-        is_confirmed.then_some(now.is_leader && now.term == raft.term).ok_or(Error::NotPrimaryLessor)
+        let still_leads = now.is_leader && now.term == raft.term;
+        is_confirmed.then_some(still_leads).ok_or(Error::NotPrimaryLessor)
     }
 
     /// Waits until this member has applied every entry that it knows to be committed.
@@ -354,7 +359,8 @@ impl Leases {
                 (Some(granted_ttl), Some(ms)) => {
                     let keys =
                         if with_keys { view.leases.keys(id).map(Bytes::copy_from_slice).collect() } else { vec![] };
-                    let (header, ttl) = (Some(self.replica.header_of(&view)), ms.div_euclid(1000));
+                    let header = Some(self.replica.header_of(&view));
+                    let ttl = ms.div_euclid(1000);
                     return Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys });
                 }
                 // A new leader might not know all leases until it has applied an entry of its own term.

@@ -77,7 +77,7 @@ impl Membership {
         self.replica.is_stopping.store(true, Relaxed);
         let is_stopping = ClearOnDrop(&self.replica.is_stopping);
         let deadline = Instant::now() + LEAVE_TIMEOUT;
-        // Dead pods go first. Otherwise several members that leave at once could each count on the others.
+        // Remove dead pods first. Otherwise several members that leave at once could each count on the others.
         retry_until(deadline, || self.remove_dead_pods().and_then(|_| self.prepare_to_leave())).await?;
         drain_clients().await;
         retry_until(deadline, || self.remove_self()).await?;

@@ -46,8 +46,20 @@ pub(crate) struct KeyUse<'a> {
 /// Waits for rate limits, or refuses the request.
 type Limited<'a> = BoxFuture<'a, Result<(), Error>>;
 
-/// A prefix with a rate limit, the first key of a request below it, and the bytes that the request writes there.
-type LimitedUse<'a> = (Arc<Prefix>, &'a [u8], usize);
+/// The part of a request below one prefix with a rate limit.
+struct LimitedUse<'a> {
+    prefix: Arc<Prefix>,
+    first_key: &'a [u8],
+    written_bytes: usize,
+}
+
+/// The branches of a transaction that [`KeyUse::of_txn`] visits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Branches {
+    /// The success branch. If it is empty, the failure branch.
+    Expected,
+    Both,
+}
 
 impl<'a> KeyUse<'a> {
     pub(crate) fn range(range: &'a RangeRequest) -> Self {
@@ -68,16 +80,16 @@ impl<'a> KeyUse<'a> {
         Self { key, kind: Count::Deletes, written_bytes: 0, copies_value: false }
     }
 
-    /// Visits the operations of a transaction before it is known which branch runs. Visits the failure branch only if
-    /// `visits_both` is true or the success branch is empty.
-    pub(crate) fn of_txn(txn: &'a TxnRequest, visits_both: bool, visit: &mut dyn FnMut(Self)) {
-        let failure: &[RequestOp] = if visits_both || txn.success.is_empty() { &txn.failure } else { &[] };
+    /// Visits the operations of a transaction before it is known which branch runs.
+    pub(crate) fn of_txn(txn: &'a TxnRequest, branches: Branches, visit: &mut dyn FnMut(Self)) {
+        let visits_failure = branches == Branches::Both || txn.success.is_empty();
+        let failure: &[RequestOp] = if visits_failure { &txn.failure } else { &[] };
         for op in txn.success.iter().chain(failure).filter_map(|op| op.request.as_ref()) {
             match op {
                 Op::RequestRange(range) => visit(Self::range(range)),
                 Op::RequestPut(put) => visit(Self::put(put)),
                 Op::RequestDeleteRange(delete) => visit(Self::delete(&delete.key)),
-                Op::RequestTxn(txn) => Self::of_txn(txn, visits_both, visit),
+                Op::RequestTxn(txn) => Self::of_txn(txn, branches, visit),
             }
         }
     }
@@ -86,7 +98,8 @@ impl<'a> KeyUse<'a> {
 impl Replica {
     /// Returns the caller for a request that waits at gates in the queue of `key`'s prefix.
     pub(crate) fn caller_for_key<'a>(&self, caller: &'a Caller, key: &[u8]) -> Cow<'a, Caller> {
-        let (mut caller, prefix) = (Cow::Borrowed(caller), self.accounts.prefixes.queue_id(key));
+        let mut caller = Cow::Borrowed(caller);
+        let prefix = self.accounts.prefixes.queue_id(key);
         if prefix != 0 {
             caller.to_mut().prefix = prefix;
         }
@@ -134,9 +147,9 @@ impl Replica {
             let key = operation.key;
             let written_bytes = self.written_bytes(operation);
             prefixes.for_each_limited(key, |prefix| {
-                match limited.iter_mut().find(|(known, ..)| Arc::ptr_eq(known, prefix)) {
-                    Some((.., bytes)) => *bytes += written_bytes,
-                    None => limited.push((prefix.clone(), key, written_bytes)),
+                match limited.iter_mut().find(|known| Arc::ptr_eq(&known.prefix, prefix)) {
+                    Some(known) => known.written_bytes += written_bytes,
+                    None => limited.push(LimitedUse { prefix: prefix.clone(), first_key: key, written_bytes }),
                 }
             });
         });
@@ -163,7 +176,11 @@ impl Replica {
 
     /// Like [`Self::take_prefix_budgets`], for a transaction. It counts as one request for each prefix in both branches.
     pub(crate) fn take_txn_budgets<'a>(&'a self, caller: &'a Caller, txn: &'a TxnRequest) -> Option<Limited<'a>> {
-        self.take_prefix_budgets(caller, |visit| KeyUse::of_txn(txn, true, visit), |access| access.check_txn(txn))
+        self.take_prefix_budgets(
+            caller,
+            |visit| KeyUse::of_txn(txn, Branches::Both, visit),
+            |access| access.check_txn(txn),
+        )
     }
 
     fn take_limited(&self, caller: &Caller, owner: &Owner, limited: &[LimitedUse<'_>]) -> Result<Option<Sleep>, Error> {
@@ -171,12 +188,14 @@ impl Replica {
         owner.limits.check(0, now).map_err(|limit| refuse_owner(owner, limit))?;
         let refuse = |prefix: &Prefix, key: &[u8], limit| self.refuse(caller, owner, prefix, key, limit);
         // If one prefix refuses the request, the others keep their budget.
-        for (prefix, key, bytes) in limited {
-            prefix.limits.check(*bytes, now).map_err(|limit| refuse(prefix, key, limit))?;
+        for LimitedUse { prefix, first_key, written_bytes } in limited {
+            prefix.limits.check(*written_bytes, now).map_err(|limit| refuse(prefix, first_key, limit))?;
         }
         let mut wait = Duration::ZERO;
-        for (prefix, key, bytes) in limited {
-            wait = wait.max(prefix.limits.take(*bytes, now).map_err(|limit| refuse(prefix, key, limit))?);
+        for LimitedUse { prefix, first_key, written_bytes } in limited {
+            let prefix_wait =
+                prefix.limits.take(*written_bytes, now).map_err(|limit| refuse(prefix, first_key, limit))?;
+            wait = wait.max(prefix_wait);
         }
         Ok(self.delay(wait))
     }
@@ -211,10 +230,9 @@ impl Replica {
         let view = self.view.load().kv.clone();
         let keys: u64 = reads.iter().map(|read| range::count_visited_keys(&view, read)).sum();
         let bytes = || reads.iter().map(|read| range::estimate_bytes(&view, read)).sum::<usize>();
+        let is_large = keys > ESTIMATED_KEYS_MAX || bytes() >= LARGE_BYTES;
         // Callers must not learn the size of rows that they may not read.
-        if (keys > ESTIMATED_KEYS_MAX || bytes() >= LARGE_BYTES)
-            && self.check_permission(caller, is_allowed).await.is_ok()
-        {
+        if is_large && self.check_permission(caller, is_allowed).await.is_ok() {
             self.admit_large_response(caller, &reads[0].key).await?;
         }
         Ok(())
@@ -222,11 +240,13 @@ impl Replica {
 
     /// Waits until the owner and the prefixes of `key` have the budget for a large response. Fails if this would take too long.
     pub(crate) async fn admit_large_response(&self, caller: &Caller, key: &[u8]) -> Result<(), Error> {
-        let (Some(owner), now) = (caller.limited_owner(), Instant::now()) else { return Ok(()) };
+        let Some(owner) = caller.limited_owner() else { return Ok(()) };
+        let now = Instant::now();
         let mut wait = owner.limits.check_large(now).map_err(|limit| refuse_owner(owner, limit));
         self.accounts.prefixes.for_each_limited(key, |prefix| {
             let check =
                 || prefix.limits.check_large(now).map_err(|limit| self.refuse(caller, owner, prefix, key, limit));
+            // After the first refusal, no further prefix is checked.
             wait = wait.clone().and_then(|wait| Ok(wait.max(check()?)));
         });
         if let Some(delay) = self.delay(wait?) {

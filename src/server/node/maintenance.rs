@@ -113,7 +113,8 @@ impl Maintenance {
 
     pub async fn hash(&self, caller: &Caller, _: HashRequest) -> Result<HashResponse, Error> {
         self.replica.require_root(caller).await?;
-        let (replica, began) = (self.replica.clone(), Instant::now());
+        let replica = self.replica.clone();
+        let began = Instant::now();
         let hashed =
             self.replica.limits.client_hashes.run_blocking(move || hash::hash_all_buckets(&*replica.storage)).await;
         let hash = hashed.map_err(|e| Error::Storage(e.to_string()))??;
@@ -209,7 +210,8 @@ impl Maintenance {
         }
         let replica = self.replica.clone();
         let scan = move || {
-            let (began, view) = (Instant::now(), replica.view.load_full());
+            let began = Instant::now();
+            let view = replica.view.load_full();
             let result = replica.read(view, |view| hash::hash_kv(&view.kv, &*replica.storage, revision));
             if result.is_ok() {
                 replica.metrics.hash_at_revision_times.record(began.elapsed());
@@ -225,7 +227,8 @@ impl Maintenance {
         let replica = self.replica.clone();
         let scan = move || {
             threads::lower_priority();
-            let (view, mut pacer) = (replica.view.load_full(), Pacer::new(SLOW_HASH_PAUSE, SLOW_HASH_PAUSES_MAX));
+            let view = replica.view.load_full();
+            let mut pacer = Pacer::new(SLOW_HASH_PAUSE, SLOW_HASH_PAUSES_MAX);
             let mut pause = || pacer.step(|| replica.view.load().applied_index);
             hash::compute_hash_kv_in_steps(&view.kv, &*replica.storage, revision, &mut pause).map(|hash| (view, hash))
         };

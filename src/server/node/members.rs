@@ -112,7 +112,8 @@ impl Membership {
             self.check_reconfig(|voters| voters.may_remove(id))?;
             // A voter that runs can help to commit its own removal. So the commit does not prove that the others have a quorum.
             let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
-            if is_voter && (id == self.replica.settings.member_id || self.replica.connected_since(id).is_some()) {
+            let is_running = || id == self.replica.settings.member_id || self.replica.connected_since(id).is_some();
+            if is_voter && is_running() {
                 self.check_disks(|voters| voters.have_quorum_without(id)).await?;
             }
             self.replica.change_members(caller, Change::Remove(id)).await
@@ -198,12 +199,13 @@ impl Membership {
         let actd_replica::raft::Inspection { progress, commit, .. } = self.replica.inspect_raft().await?;
         let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
         let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
-        // The disk of the leader may lag.
+        // The leader's own disk may be behind the commit index.
         let own_index = own_index.max(commit.into());
         let learner_index = matched(id).ok_or(Refusal::NotFound)?;
         // A voter must get the error `NotLearner` from the applier, even if it lags.
         let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
-        if !is_voter && learner_index * 10 < own_index * IN_SYNC_TENTHS {
+        let is_behind = learner_index * 10 < own_index * IN_SYNC_TENTHS;
+        if !is_voter && is_behind {
             // A new leader does not know the learner's log until the learner responds. `NotLeader` lets the caller retry.
             let timeout = self.replica.settings.election_timeout;
             let is_new = self.replica.raft_status.leader_since().is_some_and(|since| since.elapsed() < timeout);
@@ -317,7 +319,8 @@ impl Membership {
         // This request changes nothing, and all versions of etcd know it.
         let list_alarms = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
         replica.propose(&Caller::MEMBER, list_alarms).await?;
-        let (index, deadline) = (replica.view.load().applied_index, Instant::now() + SYNC_TIMEOUT);
+        let index = replica.view.load().applied_index;
+        let deadline = Instant::now() + SYNC_TIMEOUT;
         loop {
             let reports = self.current_reports().await;
             let has_synced = |id| match reports.get(&id) {
@@ -377,7 +380,8 @@ where
 
 /// Returns whether a member with this report can store log entries.
 pub(super) fn can_store(report: &MemberReport) -> bool {
-    !report.is_disk_full && !report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()))
+    let is_stuck = report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()));
+    !report.is_disk_full && !is_stuck
 }
 
 /// Returns the error for a learner that would exceed `limit`.

@@ -75,7 +75,7 @@ pub use limits::Limits;
 pub use maintenance::Maintenance;
 pub use members::Membership;
 pub use recipes::Recipes;
-pub use replica::{Replica, Settings};
+pub use replica::{Feature, Replica, Settings};
 use tokio::sync::SetOnce;
 pub use users::Users;
 pub use v2::V2Keys;

@@ -78,7 +78,8 @@ impl Drop for PendingWrite<'_> {
         let Some(answer) = self.answer.take() else { return };
         let Ok(runtime) = Handle::try_current() else { return };
         let accounts = self.replica.accounts.clone();
-        let (notes, caller) = (std::mem::take(&mut self.notes), self.caller.as_member());
+        let notes = std::mem::take(&mut self.notes);
+        let caller = self.caller.as_member();
         let admission = std::mem::take(&mut self.admission);
         // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
         runtime.spawn(async move {
@@ -90,13 +91,16 @@ impl Drop for PendingWrite<'_> {
 }
 
 impl Notes {
+    fn has_revoked_keys(&self) -> bool {
+        self.revokes_keys.as_ref().is_some_and(|flag| flag.load(Relaxed))
+    }
+
     fn record(&self, accounts: &Accounts, caller: &Caller, outcome: &mut Result<Response, Error>) {
         if let Some(event) = &self.event {
             accounts.audit(event, outcome.as_ref().err().map(ToString::to_string));
         }
         if let Ok(response) = outcome
-            && (self.revokes_keys.as_ref().is_some_and(|flag| flag.load(Relaxed))
-                || authors::has_changed_keys(response))
+            && (self.has_revoked_keys() || authors::has_changed_keys(response))
             && let Some(Some(header)) = response.header_mut()
         {
             accounts.add_author(header.revision, caller.owner.clone(), caller.address);

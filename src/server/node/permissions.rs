@@ -39,7 +39,8 @@ impl Replica {
     /// applied the login yet. The token can then be checked after a read round.
     fn token_user(&self, token: &str) -> Result<Option<User>, auth::Error> {
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
-        let (view, tokens) = (self.view.load(), &self.logins.tokens);
+        let view = self.view.load();
+        let tokens = &self.logins.tokens;
         match tokens.user(token, &view.auth, Instant::now(), unix_time().as_secs()) {
             Ok(user) => Ok(Some(user)),
             Err(_) if tokens.may_be_newer(token, view.applied_index) => Ok(None),

@@ -22,7 +22,8 @@ static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 impl Membership {
     /// Removes the dead pods beyond the size. If no quorum is left to do this, returns the details of that problem.
     pub(crate) async fn remove_dead_pods(&self) -> Result<Option<String>, Error> {
-        let (replica, own_id) = (&self.replica, self.replica.settings.member_id);
+        let replica = &self.replica;
+        let own_id = self.replica.settings.member_id;
         let Some(own_name) = &replica.settings.pod_name else { return Ok(None) };
         let number =
             |member: &Member| pod_number(member, own_name, &replica.view.load().members.get(own_id)?.peer_urls);
@@ -37,18 +38,20 @@ impl Membership {
                     break;
                 }
             };
-            // The answer may have taken seconds.
+            // Ask the members again, because the answer of Kubernetes may have taken seconds.
             reports = self.current_reports().await;
             let is_dead = |member: &Member| !reports.contains_key(&member.id);
             let is_beyond_size = |member: &Member| number(member).is_some_and(|number| pod.is_beyond_size(number));
             let dead = others().into_iter().filter(|member| is_dead(member) && is_beyond_size(member));
-            let Some(dead) = dead.min_by_key(|member| member.is_learner).filter(|_| !sim::has(Bug::DeadPodStays))
-            else {
+            let voter_or_else_learner = dead.min_by_key(|member| member.is_learner);
+            let Some(dead) = voter_or_else_learner.filter(|_| !sim::has(Bug::DeadPodStays)) else {
                 break;
             };
             let members = &replica.view.load_full().members;
             let voters = || members.iter().filter(|member| !member.is_learner);
-            if 2 * voters().filter(|member| member.id == own_id || !is_dead(member)).count() <= voters().count() {
+            let running_voters = voters().filter(|member| member.id == own_id || !is_dead(member)).count();
+            let has_quorum = 2 * running_voters > voters().count();
+            if !has_quorum {
                 let size = voters().filter_map(number).max().map_or(0, |last| pod.size_with(last));
                 return Ok((!dead.is_learner)
                     .then(|| format!("{} still votes, and all voters fit into the size {size}", dead.name)));

@@ -87,7 +87,8 @@ impl ProposalWindow {
         if let Some(permit) = if is_urgent { gate.try_enter_ahead_of_queue(bytes) } else { gate.try_enter(bytes) } {
             return Ok(permit);
         }
-        let (began, timeout) = (Instant::now(), Duration::from_micros(self.gate_timeout.value()));
+        let began = Instant::now();
+        let timeout = Duration::from_micros(self.gate_timeout.value());
         // Revocations and administration can end an overload.
         let may_refuse = !caller.is_member && !kind.is_administration() && kind != RequestKind::LeaseRevoke;
         let is_limited = may_refuse && timeout < deadline.saturating_duration_since(began);
@@ -198,8 +199,13 @@ impl Default for Window {
 }
 
 impl Window {
+    /// Whether several owners have sent requests recently.
+    fn is_shared(&self) -> bool {
+        self.shared_samples > 0
+    }
+
     fn bytes(&self) -> usize {
-        let is_fixed = self.shared_samples > 0 && self.delay_max.is_none();
+        let is_fixed = self.is_shared() && self.delay_max.is_none();
         if is_fixed { SHARED_BYTES } else { SHARED_BYTES.max(self.slots * ALONE_BYTES_PER_SLOT) }
     }
 
@@ -208,8 +214,8 @@ impl Window {
     }
 
     fn update_overdue(&mut self, sample: Sample) {
-        self.stalled_samples =
-            if sample.is_full && sample.average_time.is_none() { self.stalled_samples + 1 } else { 0 };
+        let is_stalled = sample.is_full && sample.average_time.is_none();
+        self.stalled_samples = if is_stalled { self.stalled_samples + 1 } else { 0 };
         self.overdue_samples = self.overdue_samples.saturating_sub(1);
         if self.stalled_samples == STALLED_SAMPLES {
             // Only uncommitted proposals can be lost. Their size is estimated from the average of all.
@@ -226,13 +232,13 @@ impl Window {
 
     fn update(&mut self, sample: Sample) {
         self.update_overdue(sample);
-        let (was_shared, old_delay_max) =
-            (self.shared_samples > 0, std::mem::replace(&mut self.delay_max, sample.delay_max));
+        let was_shared = self.is_shared();
+        let old_delay_max = std::mem::replace(&mut self.delay_max, sample.delay_max);
         self.shared_samples =
             if sample.has_several_owners { SHARED_SAMPLES } else { self.shared_samples.saturating_sub(1) };
-        let slots_min =
-            if self.shared_samples > 0 || self.delay_max.is_some() { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
-        if self.shared_samples > 0 && !was_shared || self.delay_max != old_delay_max {
+        let slots_min = if self.is_shared() || self.delay_max.is_some() { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
+        let has_become_shared = self.is_shared() && !was_shared;
+        if has_become_shared || self.delay_max != old_delay_max {
             // The proposals in flight were admitted by the old window, so their times say nothing about the new one.
             self.slots = slots_min;
             return;

@@ -61,11 +61,12 @@ impl Replica {
     /// `term`.
     pub(crate) fn propose_without_waiting(&self, term: u64, request: impl Into<Request>) -> Result<(), Error> {
         let logged = self.logged_request(&root_user(), request.into());
-        let (id, data) = (logged.header.id, Bytes::from(logged.encode(Version::RELEASE_3_5)));
+        let id = logged.header.id;
+        let data = Bytes::from(logged.encode(Version::RELEASE_3_5));
         let permit = self.limits.proposals.try_enter_ahead_of_queue(data.len());
         let permit = permit.ok_or(request::Error::TooManyRequests)?;
-        let (reply, deadline) =
-            (Caller::MEMBER.reply_channel(permit).0, Instant::now() + self.settings.request_timeout);
+        let (reply, _) = Caller::MEMBER.reply_channel(permit);
+        let deadline = Instant::now() + self.settings.request_timeout;
         let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term: Some(term), ticket };
         self.raft.send_unlimited(Input::Propose(proposal)).map_err(|_| request::Error::Stopped)?;
@@ -75,9 +76,11 @@ impl Replica {
     /// Proposes a change of the cluster's limits as `user`, whom the caller has authenticated. It waits for no budget, and is
     /// the first at the gate.
     pub(crate) async fn change_limits(&self, caller: &Caller, user: &str, change: limits::Change) -> Result<(), Error> {
-        let (caller, user) = (&caller.ahead_of_clients(), User::Named { name: user.into(), revision: None });
+        let caller = &caller.ahead_of_clients();
+        let user = User::Named { name: user.into(), revision: None };
         let logged = self.logged_request(&user, change.into());
-        let (id, data) = (logged.header.id, Bytes::from(logged.encode(Version::RELEASE_3_5)));
+        let id = logged.header.id;
+        let data = Bytes::from(logged.encode(Version::RELEASE_3_5));
         let mut write = PendingWrite::new(self, caller, &logged.request);
         self.propose_entry(caller, &mut write, id, data, Some(Box::new(logged)), None).await.map(drop)
     }
@@ -126,10 +129,12 @@ impl Replica {
         let caller = &caller.with_request_span(&request);
         // Requests that this member creates as the leader have all permissions, for example to revoke an expired lease.
         let user = if required_leader_term.is_some() { root_user() } else { self.user(caller).await? };
-        let (kind, began) = (request.kind(), Instant::now());
+        let kind = request.kind();
+        let began = Instant::now();
         let mut write = PendingWrite::new(self, caller, &request);
         let logged = self.logged_request(&user, request);
-        let (id, data) = (logged.header.id, Bytes::from(logged.encode(oldest_release)));
+        let id = logged.header.id;
+        let data = Bytes::from(logged.encode(oldest_release));
         let mut outcome = if data.len() > self.settings.max_request_bytes {
             Err(Error::RequestTooLarge)
         } else {
@@ -218,21 +223,18 @@ impl Replica {
 
     /// Returns an error with the likely reason for the timeout of a proposal (D-17).
     fn explain_timeout(&self, began: Instant) -> Error {
-        let leader_since = self.raft_status.leader_since();
-        if let Some(since) = leader_since.filter(|since| began < *since)
-            && began + 2 * self.settings.election_timeout > since
-        {
+        let is_soon_after_proposal = |time| began < time && time < began + 2 * self.settings.election_timeout;
+        if self.raft_status.leader_since().is_some_and(is_soon_after_proposal) {
             return Error::TimeoutLeaderFailed;
         }
         let leader = self.raft_status.read().leader;
         let is_connected = |id| self.connected_since(id).is_some_and(|since| since <= began);
         let is_connection_lost = if leader == self.settings.member_id {
             let view = self.view.load();
-            let voters = view.members.iter().filter(|member| !member.is_learner);
-            let (all, connected) = voters.fold((0, 0), |(all, connected), member| {
-                (all + 1, connected + usize::from(member.id == leader || is_connected(member.id)))
-            });
-            connected < all / 2 + 1
+            let voters = || view.members.iter().filter(|member| !member.is_learner);
+            let connected = voters().filter(|member| member.id == leader || is_connected(member.id)).count();
+            let quorum = voters().count() / 2 + 1;
+            connected < quorum
         } else {
             leader != 0 && !is_connected(leader)
         };

@@ -85,7 +85,8 @@ impl Replica {
         if self.raft_status.can_skip_read_round(view.applied_term, view.applied_index) {
             return true;
         }
-        let (caller, deadline) = (&Caller::MEMBER, Instant::now() + timeout);
+        let caller = &Caller::MEMBER;
+        let deadline = Instant::now() + timeout;
         let round = async {
             let index = self.read_index(caller, deadline, || ()).await.ok()?;
             Some(self.view.until(|view| view.applied_index >= index).await)

@@ -69,8 +69,16 @@ pub struct Settings {
     pub v2_api: bool,
     /// The flags that should be equal on all members, as this member reports them.
     pub common_flags: String,
-    /// Name and stage (such as `BETA`) of each feature gate, and whether it is enabled.
-    pub features: Vec<(&'static str, &'static str, bool)>,
+    pub features: Vec<Feature>,
+}
+
+/// The state of a feature gate.
+#[derive(Clone, Debug)]
+pub struct Feature {
+    pub name: &'static str,
+    /// For example `BETA`.
+    pub stage: &'static str,
+    pub is_enabled: bool,
 }
 
 /// Only `node` can send to raft. Other modules propose, read and authorize through the methods.
@@ -224,8 +232,8 @@ impl Replica {
         self.limits.proposals.slot_usage().used > 0
     }
 
-    /// Returns the voter that should take over when this leader stops. Unless it is stuck, one with the lowest `rank` is chosen.
-    /// Of these, the one with the least [`Obstacle`], then with the most links, then the one that has been connected longest.
+    /// Returns the voter that should take over when this leader stops. The criteria, in this order: it is not stuck, it has
+    /// the lowest `rank`, the least serious [`Obstacle`], the fewest broken links, and it has been connected longest.
     pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<u64> {
         let view = self.view.load();
         let voters = view.members.iter().filter(|member| !member.is_learner);
@@ -234,7 +242,8 @@ impl Replica {
             let report = self.member_connections.report(id);
             let obstacle = Obstacle::of(report.is_disk_full, &report.problems);
             let broken_links = self.links_of(id).iter().flatten().filter(|link| !link.works()).count();
-            (obstacle == Obstacle::Stuck, rank(id), obstacle, broken_links, connected_since)
+            let is_stuck = obstacle == Obstacle::Stuck;
+            (is_stuck, rank(id), obstacle, broken_links, connected_since)
         });
         best.map(|(id, _)| id)
     }
@@ -245,7 +254,8 @@ impl Replica {
         if id == self.settings.member_id {
             return Some(connections.links());
         }
-        connections.latency(id).clock.and_then(|_| connections.report(id).links)
+        let has_answered_probe = connections.latency(id).clock.is_some();
+        if has_answered_probe { connections.report(id).links } else { None }
     }
 
     /// Returns the members to which the member `id` has a link that works in both directions.

@@ -31,7 +31,7 @@ use aws_lc_rs::rand;
 use super::{Caller, Error, Replica};
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
-/// Any caller can send a name of a megabyte.
+/// User names are truncated in the log, because any caller can send a name of a megabyte.
 const LOGGED_NAME_CHARS_MAX: usize = 100;
 
 /// Defines operations that change users or roles and return only a header.
@@ -106,7 +106,8 @@ impl Users {
         if user.options.is_some_and(|options| options.no_password) {
             return Err(auth::Error::UnusablePassword.into());
         }
-        let (hash, offered_password) = (user.password.clone(), password.to_owned());
+        let hash = user.password.clone();
+        let offered_password = password.to_owned();
         let check = self.on_password_thread(caller, name, move || auth::check_password(&hash, &offered_password));
         let is_correct = self.replica.logins.is_password_correct(&user.password, password, check).await?;
         if is_correct { Ok(()) } else { Err(auth::Error::LoginFailed.into()) }

@@ -113,9 +113,9 @@ impl<'a> WrittenKeys<'a> {
             }
         }
         for op in ops {
-            if let Some(Request::RequestPut(r)) = &op.request
-                && (written.deletes.contains(&r.key) || !written.puts.insert(&r.key))
-            {
+            let Some(Request::RequestPut(r)) = &op.request else { continue };
+            let is_duplicate = written.deletes.contains(&r.key) || !written.puts.insert(&r.key);
+            if is_duplicate {
                 return Err(Invalid::DuplicateKey);
             }
         }

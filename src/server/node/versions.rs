@@ -32,7 +32,8 @@ impl Membership {
         let others = members.iter().filter(|member| member.id != self.replica.settings.member_id);
         let releases = others.map(async |member| {
             let ask = |url| self.replica.peer_client.versions(url, REQUEST_TIMEOUT);
-            select(&ask_member(&member.peer_urls, ask).await.ok()?).parse().ok().map(Version::cluster_version)
+            let versions = ask_member(&member.peer_urls, ask).await.ok()?;
+            select(&versions).parse().ok().map(Version::cluster_version)
         });
         let mut releases = join_all(releases).await;
         releases.insert(0, Some(own_release.cluster_version()));

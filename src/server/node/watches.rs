@@ -10,7 +10,7 @@ use actd_store::watch::{
 
 use super::{Caller, Replica};
 
-/// It is normal that a new or busy watcher is behind for a shorter time.
+/// A watcher is reported when it has been behind for this time. A shorter lag is normal for a new or busy watcher.
 const BEHIND_SECONDS_MIN: u64 = 5;
 
 pub struct Watches {

@@ -136,7 +136,11 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
         v2_api: config.enable_v2,
         profiles: config.enable_pprof || config.log_level == "debug",
         fast_lease_keep_alive: config.feature_gates.enabled("FastLeaseKeepAlive"),
-        features: config.feature_gates.states().map(|(gate, open)| (gate.name, gate.stage.name(), open)).collect(),
+        features: config
+            .feature_gates
+            .states()
+            .map(|(gate, open)| node::Feature { name: gate.name, stage: gate.stage.name(), is_enabled: open })
+            .collect(),
     }
 }
 

@@ -132,7 +132,8 @@ impl Recipes {
                 }
                 for event in events {
                     let kv = event.kv.unwrap_or_default();
-                    if event.kind != 0 || !has_leader {
+                    let is_deletion = event.kind != 0;
+                    if is_deletion || !has_leader {
                         break 'same_leader kv.mod_revision;
                     }
                     self.send_leader(leaders, kv.mod_revision, kv.to_raw()).await;

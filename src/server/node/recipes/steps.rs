@@ -35,7 +35,8 @@ pub(super) struct Candidate {
 pub(super) fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
     let key = key_of(name, lease);
     let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
-    let (own_key, oldest_key) = (RangeRequest::from(&key), oldest_key_request(name));
+    let own_key = RangeRequest::from(&key);
+    let oldest_key = oldest_key_request(name);
     let txn = TxnRequest::when([Compare::is_missing(key)]).then(put).then(own_key.clone()).then(oldest_key.clone());
     txn.or_else(own_key).or_else(oldest_key)
 }
