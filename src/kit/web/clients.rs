@@ -156,10 +156,13 @@ impl Clients {
         self.0.lock_connections().values().filter_map(|state| state.waker.get()).for_each(Waker::wake_by_ref);
         let wait = async {
             // A client may still send requests until it knows that the connection ends.
-            let (began, mut notice, mut idle_checks) = (tokio::time::Instant::now(), DRAIN_NOTICE, 0);
+            let began = tokio::time::Instant::now();
+            let mut notice = DRAIN_NOTICE;
+            let mut idle_checks = 0;
             while idle_checks < 2 && !self.0.lock_connections().is_empty() {
                 if is_writing() {
-                    (notice, idle_checks) = (DRAIN_NOTICE_FOR_WRITERS, 0);
+                    notice = DRAIN_NOTICE_FOR_WRITERS;
+                    idle_checks = 0;
                 } else if began.elapsed() >= notice {
                     idle_checks += 1;
                 }
@@ -183,8 +186,8 @@ impl Clients {
             return None;
         }
         let source = address.map(source_address);
-        let connections_max =
-            self.0.connections_max - if is_local { 0 } else { LOCAL_CONNECTIONS.min(self.0.connections_max / 4) };
+        let reserved = if is_local { 0 } else { LOCAL_CONNECTIONS.min(self.0.connections_max / 4) };
+        let connections_max = self.0.connections_max - reserved;
         loop {
             let mut closed = pin!(self.0.connection_closed.notified());
             closed.as_mut().enable();
@@ -231,10 +234,22 @@ impl Clients {
         }))
     }
 
-    /// The memory that is held for clients, and its limit.
-    pub fn memory(&self) -> (usize, usize) {
-        (self.0.memory_used.load(Relaxed), self.0.memory_max)
+    /// The memory that is held for clients.
+    pub fn memory_used(&self) -> usize {
+        self.0.memory_used.load(Relaxed)
     }
+
+    pub fn memory_max(&self) -> usize {
+        self.0.memory_max
+    }
+}
+
+/// The connection with the lowest value is closed first. The fields are compared in their order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CloseOrder {
+    is_busy: bool,
+    is_within_share: bool,
+    last_received: u64,
 }
 
 /// Makes room for a new connection from `source`. Closes the connections that have been idle for the longest time,
@@ -249,14 +264,18 @@ fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, s
     let share = (connections_max / counts.len()).max(1);
     let has_more_than_share = |state: &State| counts[&state.source] > share;
     let is_idle = |state: &State| state.calls.load(Relaxed) == 0;
-    let mut closable: Vec<_> = connections
-        .values()
-        .filter(|state| is_idle(state) || has_more_than_share(state) && counts[&source] < share)
-        .map(|state| ((!is_idle(state), !has_more_than_share(state), state.last_received.load(Relaxed)), state))
-        .collect();
+    let may_replace_busy = counts[&source] < share;
+    let is_closable = |state: &State| is_idle(state) || (may_replace_busy && has_more_than_share(state));
+    let order = |state: &State| CloseOrder {
+        is_busy: !is_idle(state),
+        is_within_share: !has_more_than_share(state),
+        last_received: state.last_received.load(Relaxed),
+    };
+    let mut closable: Vec<_> =
+        connections.values().filter(|state| is_closable(state)).map(|state| (order(state), state)).collect();
     // Sorting takes long if there are many connections, so close a hundredth of them at once.
     closable.sort_by_key(|(order, _)| *order);
-    let idle_count = closable.iter().filter(|((is_busy, ..), _)| !is_busy).count();
+    let idle_count = closable.iter().filter(|(order, _)| !order.is_busy).count();
     closable.truncate((connections.len() / 100).min(idle_count).max(1));
     closable.iter().for_each(|(_, state)| {
         state.close("all connections are in use; closed those that were idle for the longest time")
@@ -273,6 +292,14 @@ fn close_oldest(connections: &BTreeMap<u64, Arc<State>>) {
     }
 }
 
+/// The memory of all connections of one address. Ordered by `bytes` first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SourceMemory {
+    bytes: usize,
+    /// Number of its connections that hold memory.
+    holders: usize,
+}
+
 impl Shared {
     fn lock_connections(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<State>>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
@@ -286,14 +313,13 @@ impl Shared {
     /// Decides which clients must wait for memory, and closes connections if the limit is reached.
     fn divide_memory(&self) {
         let connections = self.lock_connections();
-        // The memory of each address, and the number of its connections that hold memory.
-        let mut sources: HashMap<Source, (usize, usize)> = HashMap::new();
+        let mut sources: HashMap<Source, SourceMemory> = HashMap::new();
         let open = || connections.values().filter(|state| !state.is_closing.load(Relaxed));
         let mut total = 0;
         for (state, bytes) in open().map(|state| (state, state.memory.load(Relaxed))).filter(|(_, bytes)| *bytes > 0) {
-            let (source_bytes, holders) = sources.entry(state.source).or_default();
-            *source_bytes += bytes;
-            *holders += 1;
+            let source = sources.entry(state.source).or_default();
+            source.bytes += bytes;
+            source.holders += 1;
             total += bytes;
         }
         while total > self.memory_max {
@@ -302,13 +328,13 @@ impl Shared {
             let bytes = largest.memory.load(Relaxed);
             largest.close("clients hold too much memory; closed the connection that holds the most");
             total -= bytes.min(total);
-            sources.entry(largest.source).and_modify(|(left, _)| *left -= bytes.min(*left));
+            sources.entry(largest.source).and_modify(|source| source.bytes -= bytes.min(source.bytes));
         }
         let share = self.shortage_threshold() / sources.len().max(1);
         // `None` if the address of the client has no more than its share.
         let transfer_share = |state: &State| {
-            let (source_bytes, holders) = sources.get(&state.source).copied().unwrap_or_default();
-            (source_bytes > share).then(|| share / holders)
+            let source = sources.get(&state.source).copied().unwrap_or_default();
+            (source.bytes > share).then(|| share / source.holders)
         };
         let has_more_than_share =
             |state: &State| transfer_share(state).is_some_and(|share| state.transfers.load(SeqCst) > share);
@@ -373,9 +399,12 @@ impl State {
 
     fn release(&self, bytes: usize, is_transfer: bool) {
         self.memory.fetch_sub(bytes, Relaxed);
-        // Do not wait until the client has no transfers at all: with many calls at once, that may never happen.
-        if is_transfer && self.transfers.fetch_sub(bytes, SeqCst) - bytes <= self.transfer_share.load(SeqCst) {
-            self.stop_waiting();
+        if is_transfer {
+            let transfers = self.transfers.fetch_sub(bytes, SeqCst) - bytes;
+            // Do not wait until the client has no transfers at all: with many calls at once, that may never happen.
+            if transfers <= self.transfer_share.load(SeqCst) {
+                self.stop_waiting();
+            }
         }
         let shared = &self.clients.0;
         let used = shared.memory_used.fetch_sub(bytes, SeqCst) - bytes;
@@ -483,7 +512,8 @@ impl Client {
         body: B,
     ) -> (impl Body<Data = B::Data, Error = B::Error> + use<B>, Arc<HeldMemory>) {
         let held = Arc::new(self.hold(0));
-        let (held_by_body, mut bytes) = (held.clone(), 0);
+        let held_by_body = held.clone();
+        let mut bytes = 0;
         let body = body.map_frame(move |frame| {
             bytes += frame.data_ref().map_or(0, Buf::remaining);
             held_by_body.resize(bytes);
@@ -511,7 +541,7 @@ impl CallInProgress {
 
 impl Drop for CallInProgress {
     fn drop(&mut self) {
-        self.0.0.calls.fetch_sub(1, Relaxed);
+        self.client().0.calls.fetch_sub(1, Relaxed);
     }
 }
 
@@ -598,7 +628,8 @@ mod tests {
         memory.resize(100_000);
         timeout(Duration::from_secs(10), waiting).await.expect("the client may continue");
         drop(memory);
-        assert_eq!(clients.memory(), (20_000, 1_000_000));
+        assert_eq!(clients.memory_used(), 20_000);
+        assert_eq!(clients.memory_max(), 1_000_000);
     }
 
     #[tokio::test]
@@ -632,7 +663,7 @@ mod tests {
         let newest = open(&clients, ADDRESSES[2]).await.unwrap();
         let _memory = newest.client.hold(100_000);
         assert!(connections.remove(1).await.is_err_and(|e| e.is_cancelled()));
-        assert_eq!(clients.memory().0, 650_000);
+        assert_eq!(clients.memory_used(), 650_000);
         assert!(connections.iter().all(|task| !task.is_finished()));
     }
 

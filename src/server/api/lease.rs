@@ -11,7 +11,8 @@ impl Handler {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<ResponseStream<LeaseKeepAliveResponse>>, Status> {
-        let (handler, caller) = (self.clone(), self.caller(&request));
+        let handler = self.clone();
+        let caller = self.caller(&request);
         let keep_alive = KeepAliveStream { handler, caller, requests: request.into_inner() };
         // Handle one request at a time: the next one is read after the previous response was sent.
         let responses = futures_util::stream::unfold(Some(keep_alive), async |keep_alive| {

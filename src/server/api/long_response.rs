@@ -185,15 +185,18 @@ pub(crate) async fn send_whole<T: Message + Default + 'static, X: Send + 'static
     let (bytes, _) = run_with_permit(list_permit, move || Ok(estimate(&view_to_estimate))).await?;
     caller.count_rows(rows);
     let permit = reserve_whole(replica, caller, bytes).await?;
-    let (replica_clone, list_permit) = (replica.clone(), enter_lists(replica, caller, rows, bytes).await?);
+    let replica_clone = replica.clone();
+    let list_permit = enter_lists(replica, caller, rows, bytes).await?;
     let read = move || {
         let _list_permit = list_permit;
         let checked_auth_revision = view.auth.revision_if_enabled();
-        let (view, (response, extra)) = replica_clone.read(view, read).map_err(to_status)?;
+        let (view, result) = replica_clone.read(view, read).map_err(to_status)?;
+        let (response, extra) = result;
         view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
         Ok((encode_message(&response)?.freeze(), extra))
     };
-    let ((message, extra), permit) = run_with_permit(permit, read).await?;
+    let (encoded, permit) = run_with_permit(permit, read).await?;
+    let (message, extra) = encoded;
     Ok((send_encoded(replica, message, permit), extra))
 }
 
@@ -255,7 +258,8 @@ fn is_slow(sent: usize, elapsed: Duration) -> bool {
 /// Sends a message in slices, as fast as the client reads them. Stops if the client disconnects, or if the client is
 /// slow while other requests wait at `gate`.
 async fn send_slices(message: Bytes, permit: Permit, gate: Gate, slices: mpsc::Sender<Result<Bytes, Status>>) {
-    let (began, mut sent) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut sent = 0;
     for slice in message.chunks(SLICE_BYTES) {
         let slot = loop {
             let slot = match tokio::time::timeout(STALL_TIMEOUT, slices.reserve()).await {
@@ -263,7 +267,9 @@ async fn send_slices(message: Bytes, permit: Permit, gate: Gate, slices: mpsc::S
                 Ok(Err(_)) => return,
                 Err(_) => None,
             };
-            if gate.waiting() > 0 && (slot.is_none() || is_slow(sent, began.elapsed())) {
+            let is_stalled = slot.is_none();
+            let must_cancel = gate.waiting() > 0 && (is_stalled || is_slow(sent, began.elapsed()));
+            if must_cancel {
                 drop((message, permit, slot));
                 let text = "etcdserver: the client read the response too slowly while others waited for memory";
                 let _ = slices.send(Err(Status::unavailable(text))).await;
@@ -287,9 +293,9 @@ async fn enter_lists(replica: &Replica, caller: &Caller, rows: usize, bytes: usi
 
 /// Releases the permit of the gate `lists` when the returned sender is dropped, or after [`SEND_TIME_MAX`].
 fn release_when_sent(list_permit: Permit) -> oneshot::Sender<Infallible> {
-    let (sender, is_sent) = oneshot::channel();
+    let (sender, sender_dropped) = oneshot::channel();
     tokio::spawn(async move {
-        let _ = tokio::time::timeout(SEND_TIME_MAX, is_sent).await;
+        let _ = tokio::time::timeout(SEND_TIME_MAX, sender_dropped).await;
         drop(list_permit);
     });
     sender
@@ -334,6 +340,14 @@ impl ChunkMemory {
     }
 }
 
+/// Some rows of a range, with their permits.
+struct RangePart {
+    rows: RangeResponse,
+    memory: ChunkMemory,
+    /// A permit of the gate `lists`.
+    list_permit: Permit,
+}
+
 /// A range that is being read chunk by chunk.
 struct RangeReader {
     replica: Arc<Replica>,
@@ -358,8 +372,8 @@ impl RangeReader {
             .map_err(to_status)
     }
 
-    /// Reads up to `keys` further rows. Also returns the memory permit for these rows, and a permit of the gate `lists`.
-    async fn next(&mut self, keys: usize) -> Result<(RangeResponse, ChunkMemory, Permit), Status> {
+    /// Reads up to `keys` further rows.
+    async fn next(&mut self, keys: usize) -> Result<RangePart, Status> {
         let list_permit = enter_lists(&self.replica, &self.caller, self.previous_rows, CHUNK_BYTES).await?;
         let replica = self.replica.clone();
         let mut cursor = self.cursor.clone();
@@ -367,13 +381,15 @@ impl RangeReader {
             // Reserve the memory only now, so that a request that waits for a thread holds none.
             let memory = ChunkMemory::reserve(&replica);
             let next = |view: &View| cursor.next_chunk(&view.kv, &**replica.storage(), keys, memory.bytes_max());
-            let (_, part) = replica.read(replica.view().load_full(), next).map_err(to_status)?;
-            Ok((cursor, part, memory))
+            let (_, rows) = replica.read(replica.view().load_full(), next).map_err(to_status)?;
+            Ok((cursor, rows, memory))
         };
-        let ((cursor, part, memory), list_permit) = run_with_permit(list_permit, read).await?;
-        (self.cursor, self.previous_rows) = (cursor, part.kvs.len());
-        self.caller.count_rows(part.kvs.len());
-        Ok((part, memory, list_permit))
+        let (result, list_permit) = run_with_permit(list_permit, read).await?;
+        let (cursor, rows, memory) = result;
+        self.cursor = cursor;
+        self.previous_rows = rows.kvs.len();
+        self.caller.count_rows(rows.kvs.len());
+        Ok(RangePart { rows, memory, list_permit })
     }
 }
 
@@ -387,7 +403,8 @@ pub(crate) async fn send_in_chunks(
 ) -> Result<Response<RangeResponse>, Status> {
     // To compute the length, the first step visits all rows of the response.
     let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys;
-    let rows = usize::try_from(req.limit).ok().filter(|limit| *limit > 0).map_or(keys, |limit| keys.min(limit));
+    let limit = usize::try_from(req.limit).ok().filter(|limit| *limit > 0);
+    let rows = limit.map_or(keys, |limit| keys.min(limit));
     let list_permit = enter_lists(replica, caller, rows, CHUNK_BYTES).await?;
     let checked_auth_revision = view.auth.revision_if_enabled();
     let replica_clone = replica.clone();
@@ -415,16 +432,18 @@ pub(crate) async fn send_in_chunks(
     let length = head.encoded_len() as u64 + row_bytes + tail.len() as u64;
     let mut chunk = message_head(length, head.encoded_len())?;
     head.encode(&mut chunk).expect("the buffer grows");
-    let (caller, previous_rows) = (caller.clone(), first.kvs.len());
+    let caller = caller.clone();
+    let previous_rows = first.kvs.len();
     caller.count_rows(previous_rows);
     let range_reader = RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision, previous_rows };
     let mut message = SplitMessage { range_reader, unsent_row_bytes: row_bytes, tail };
     let first = memory.attach_to(message.append_rows(chunk, first.kvs)?, list_permit);
     let chunks = stream::try_unfold((message, Some(first)), |(mut message, first)| async move {
-        Ok(match first {
-            Some(first) => Some((first, (message, None))),
-            None => message.next().await?.map(|chunk| (chunk, (message, None))),
-        })
+        let chunk = match first {
+            Some(first) => Some(first),
+            None => message.next().await?,
+        };
+        Ok(chunk.map(|chunk| (chunk, (message, None))))
     });
     Ok(response_with_body(RangeResponse::default(), chunks))
 }
@@ -460,8 +479,9 @@ impl SplitMessage {
         if self.range_reader.cursor.is_done() {
             return self.range_reader.check_auth_unchanged().map(|()| None);
         }
-        let (part, memory, list_permit) = self.range_reader.next(usize::MAX).await?;
-        Ok(Some(memory.attach_to(self.append_rows(BytesMut::new(), part.kvs)?, list_permit)))
+        let RangePart { rows, memory, list_permit } = self.range_reader.next(usize::MAX).await?;
+        let chunk = self.append_rows(BytesMut::new(), rows.kvs)?;
+        Ok(Some(memory.attach_to(chunk, list_permit)))
     }
 
     /// Appends rows to `chunk`. After the last row, also appends the fields in `tail`.
@@ -498,7 +518,8 @@ pub(crate) fn send_range_stream(
 ) -> Result<Response<PlaceholderStream<RangeStreamResponse>>, mvcc::Error> {
     let cursor = RangeCursor::new(&view.kv, &**replica.storage(), req)?;
     let header = replica.header_of(view);
-    let (caller, checked_auth_revision) = (caller.clone(), view.auth.revision_if_enabled());
+    let caller = caller.clone();
+    let checked_auth_revision = view.auth.revision_if_enabled();
     let range_reader =
         RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision, previous_rows: 0 };
     let messages =
@@ -506,9 +527,9 @@ pub(crate) fn send_range_stream(
             if range_reader.cursor.is_done() {
                 return range_reader.check_auth_unchanged().map(|()| None);
             }
-            let (part, memory, list_permit) = range_reader.next(keys).await?;
-            let keys = next_part_keys(keys, part.encoded_len(), range_reader.replica.settings().max_request_bytes);
-            let message = encode_message(&part_message(part, &range_reader, header))?;
+            let RangePart { rows, memory, list_permit } = range_reader.next(keys).await?;
+            let keys = next_part_keys(keys, rows.encoded_len(), range_reader.replica.settings().max_request_bytes);
+            let message = encode_message(&part_message(rows, &range_reader, header))?;
             let is_short = message.len() - MESSAGE_HEAD_BYTES <= SHORT_READ.bytes;
             let message = if compress && is_short { compress_message(&message) } else { message };
             Ok(Some((memory.attach_to(message, list_permit), (range_reader, keys))))

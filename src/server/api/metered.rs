@@ -45,9 +45,17 @@ struct MessageCounter {
     missing_bytes: usize,
 }
 
+/// The result of [`MessageCounter::count`] for a piece of a body.
+#[derive(Debug, PartialEq, Eq)]
+struct Counted {
+    /// Number of messages that end in the piece.
+    messages: u64,
+    /// Its size without the heads of the messages.
+    bytes: u64,
+}
+
 impl MessageCounter {
-    /// Returns how many messages end in `data`, and how many bytes `data` has without the heads of the messages.
-    fn count(&mut self, mut data: &[u8]) -> (u64, u64) {
+    fn count(&mut self, mut data: &[u8]) -> Counted {
         let (mut messages, mut bytes) = (0, 0);
         while !data.is_empty() {
             if self.head_bytes < self.head.len() {
@@ -70,7 +78,7 @@ impl MessageCounter {
                 messages += 1;
             }
         }
-        (messages, bytes)
+        Counted { messages, bytes }
     }
 
     /// Returns how many bytes of the current message have arrived, including its head.
@@ -90,7 +98,7 @@ impl MessageCounter {
 
     /// Adds the messages in `data` to the metrics in `traffic`. Returns how many messages end in `data`.
     fn add(&mut self, data: &[u8], traffic: &Traffic) -> u64 {
-        let (messages, bytes) = self.count(data);
+        let Counted { messages, bytes } = self.count(data);
         traffic.add(messages, bytes);
         messages
     }
@@ -142,7 +150,8 @@ impl<'a> PendingCall<'a> {
         Self { call: Some(call), request, budget_wait }
     }
 
-    /// Returns the part of the time since the call began for which the member is to blame.
+    /// Returns the part of `took` that this member has caused: without the upload of the request and the delay by a budget.
+    /// It is zero if no request has arrived, or if the method may wait for any time.
     fn waited(&self, call: &Call, took: Duration) -> Duration {
         let has_request = self.request.messages.load(Relaxed) > 0;
         let excused = self.budget_wait + Duration::from_millis(self.request.upload_millis.load(Relaxed));
@@ -172,11 +181,10 @@ impl<'a> PendingCall<'a> {
         }
         let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
         response.map(|body| {
-            let (message_counter, unsent_data) = (MessageCounter::default(), Bytes::new());
             let body = ResponseBody {
                 body,
-                unsent_data,
-                message_counter,
+                unsent_data: Bytes::new(),
+                message_counter: MessageCounter::default(),
                 call,
                 client,
                 owner,
@@ -274,9 +282,11 @@ impl<B> RequestBody<B> {
         // Count the whole message as soon as its length is known, so that no more messages are received at the same
         // time than there is memory for.
         let announced = self.message_counter.announced_bytes().min(ANNOUNCED_BYTES_MAX);
-        let (bytes, memory) = (self.bytes.max(announced), &self.progress.memory);
+        let bytes = self.bytes.max(announced);
+        let memory = &self.progress.memory;
         // Refuse the message now. If it had to wait for memory, its data would block all other calls of the connection.
-        if bytes > LARGE_MESSAGE_BYTES && memory.bytes() == 0 && memory.client().must_refuse() {
+        let is_new_large_message = bytes > LARGE_MESSAGE_BYTES && memory.bytes() == 0;
+        if is_new_large_message && memory.client().must_refuse() {
             let text = "etcdserver: too many requests: this client already uses more than its share of the memory";
             return Err(Status::resource_exhausted(text));
         }
@@ -309,7 +319,11 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
         }
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         // The timer exists only if the call has had to wait.
-        if let (Poll::Ready(_), Some(_), Some(call)) = (&polled, &this.timer, &this.call) {
+        let has_waited = this.timer.is_some();
+        if has_waited
+            && polled.is_ready()
+            && let Some(call) = &this.call
+        {
             this.progress.upload_millis.store(call.began.elapsed().as_millis() as u64, Relaxed);
         }
         match polled {
@@ -610,9 +624,9 @@ mod tests {
         let mut body = RequestBody::new(body, Some(call), progress.clone(), Duration::from_secs(60));
         assert!(body.frame().await.expect("a frame").is_ok());
         drop(body);
-        assert_eq!(clients.memory().0, 1 << 20);
+        assert_eq!(clients.memory_used(), 1 << 20);
         drop(progress);
-        assert_eq!(clients.memory().0, 0);
+        assert_eq!(clients.memory_used(), 0);
     }
 
     #[tokio::test]
@@ -637,9 +651,15 @@ mod tests {
         for chunk_bytes in 1..data.len() {
             let mut counter = MessageCounter::default();
             let counts = data.chunks(chunk_bytes).map(|chunk| counter.count(chunk));
-            assert_eq!(counts.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1)), (3, 259), "in chunks of {chunk_bytes}");
+            let total =
+                counts.fold((0, 0), |(messages, bytes), counted| (messages + counted.messages, bytes + counted.bytes));
+            assert_eq!(total, (3, 259), "in chunks of {chunk_bytes}");
         }
         let mut counter = MessageCounter::default();
-        assert_eq!(counter.count(&data[..data.len() - 1]), (2, 258), "the last message is incomplete");
+        assert_eq!(
+            counter.count(&data[..data.len() - 1]),
+            Counted { messages: 2, bytes: 258 },
+            "the last message is incomplete"
+        );
     }
 }

@@ -62,7 +62,8 @@ impl Handler {
         let token = replica.view().load().auth.is_enabled().then(token).flatten();
         // Each proxy may add a line of its own. Those before the last one can be forged.
         let forwarded_for = || headers.get_all(headers::FORWARDED_FOR).iter().next_back()?.to_str().ok();
-        replica.owner(&self.owner, token, self.owner.is_trusted_proxy.then(forwarded_for).flatten())
+        let forwarded_for = self.owner.is_trusted_proxy.then(forwarded_for).flatten();
+        replica.owner(&self.owner, token, forwarded_for)
     }
 
     /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.

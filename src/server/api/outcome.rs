@@ -8,11 +8,12 @@ use tonic::Code;
 
 /// A later answer counts as a failure.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
-/// A client that waits for less than a second is too impatient. Its own clock starts before the call arrives here.
+/// A canceled call counts as a timeout only after this time. It is a little less than a second, because the client's timer
+/// starts before the call arrives here.
 const PATIENCE_MIN: Duration = Duration::from_millis(950);
 
-/// The member's errors, by a part of their text. etcd's codes do not tell: `Unknown` and `ResourceExhausted` are also those of a
-/// lost election and of a request that is too large.
+/// The outcome of an error, by a part of its text. The first match counts. The status code is not enough: etcd also uses
+/// `Unknown` for a lost election, and `ResourceExhausted` for a request that is too large.
 const ERRORS: [(&str, Option<Outcome>); 10] = [
     ("more than its share of the memory", None),
     ("etcdserver: too many requests", Some(Outcome::Overload)),

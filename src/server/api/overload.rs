@@ -74,7 +74,8 @@ pub(crate) fn explain(
     response: Response<Body>,
 ) -> Response<Body> {
     let Some(status) = error_of(response.headers()) else { return response };
-    let (node, is_overloaded) = (&handler.node, is_overload_error(&status));
+    let node = &handler.node;
+    let is_overloaded = is_overload_error(&status);
     if status.message().starts_with(TOO_MANY_REQUESTS_ERROR) {
         owner.usage.refused.fetch_add(1, Relaxed);
     }
@@ -89,16 +90,18 @@ pub(crate) fn explain(
         node.replica.audit_denial(&caller, method, status.message());
     }
     // A full store and a missing leader are reported as separate problems, so do not count them as refusals.
-    if is_overloaded && ![NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text)) {
+    let is_separate_problem = [NO_SPACE_ERROR, TIMEOUT_ERROR].iter().any(|text| status.message().starts_with(text));
+    if is_overloaded && !is_separate_problem {
         refusals::count(refusals::Kind::Overload, status.message());
     } else if PERMISSION_ERRORS.contains(&status.message()) {
         refusals::count(refusals::Kind::Denial, status.message());
     }
-    match status.message() {
-        _ if !is_overloaded || !status.details().is_empty() => response,
-        NO_SPACE_ERROR => log_and_add_details(&status, space_details(node)).into_http(),
-        _ => log_and_add_details(&status, overload_details(node)).into_http(),
+    let has_explanation = !status.details().is_empty();
+    if !is_overloaded || has_explanation {
+        return response;
     }
+    let details = if status.message() == NO_SPACE_ERROR { space_details(node) } else { overload_details(node) };
+    log_and_add_details(&status, details).into_http()
 }
 
 /// Adds the reason to the error for a write whose prefix has reached its budget.
@@ -170,7 +173,8 @@ fn log_and_add_details(status: &Status, refusal_details: HashMap<String, String>
         let reason = refusal_details.get("reason");
         let mut gates: Vec<_> = refusal_details.iter().filter(|(name, _)| name.starts_with("gate_")).collect();
         gates.sort();
-        let (error, gates) = (status.message(), (!gates.is_empty()).then(|| format!("{gates:?}")));
+        let error = status.message();
+        let gates = (!gates.is_empty()).then(|| format!("{gates:?}"));
         tracing::warn!(error, reason, gates, suppressed, "a request has failed; `actdctl doctor` may know why");
     }
     add_details(status, "OVERLOADED", refusal_details)

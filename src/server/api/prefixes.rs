@@ -21,7 +21,8 @@ impl LongRead {
     /// Counts a read whose response will be long.
     pub(super) fn start(replica: &Replica, caller: &Caller, read: KeyUse<'_>) -> Self {
         replica.count_read(caller, read, 0);
-        let (accounts, key) = (replica.accounts().clone(), Bytes::copy_from_slice(read.key));
+        let accounts = replica.accounts().clone();
+        let key = Bytes::copy_from_slice(read.key);
         Self { accounts, runtime_number: caller.runtime_number(), key }
     }
 

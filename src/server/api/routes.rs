@@ -128,12 +128,15 @@ impl Routes {
             }
         };
         let Some(pending_call) = pending_call else { return response };
+        let takes_one_request = !is_stream || is_server_stream;
         // If the client has disconnected, `pending_call` is dropped here, so that the call counts as canceled.
-        if (!is_stream || is_server_stream) && progress.is_broken.load(Ordering::Relaxed) {
+        if takes_one_request && progress.is_broken.load(Ordering::Relaxed) {
             return response;
         }
-        let (took, expected) = (began.elapsed(), self.handler.node.replica.settings().slow_request_threshold);
-        if !is_stream && !expected.is_zero() && took > expected {
+        let took = began.elapsed();
+        let expected = self.handler.node.replica.settings().slow_request_threshold;
+        let is_slow = !expected.is_zero() && took > expected;
+        if is_slow && !is_stream {
             let remote = self.handler.caller.address.map(tracing::field::display);
             // Time spent in each stage, such as `gate`, `raft` and `wal`. Reads on a cluster's only member have no
             // stages.
@@ -196,7 +199,8 @@ impl Routes {
         let replica = &self.handler.node.replica;
         // The clients of a standby need a token for their reads.
         let is_login_at_standby = || replica.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
-        if replica.raft_status().read().is_learner && !LEARNER_METHODS.contains(&path) && !is_login_at_standby() {
+        let is_served_by_learner = || LEARNER_METHODS.contains(&path) || is_login_at_standby();
+        if replica.raft_status().read().is_learner && !is_served_by_learner() {
             return Err(status::learner_unsupported());
         }
         let version =

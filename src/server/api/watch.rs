@@ -35,15 +35,18 @@ impl Handler {
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<ResponseStream<WatchResponse>>, Status> {
-        let (node, caller) = (self.node.clone(), self.caller(&request));
+        let node = self.node.clone();
+        let caller = self.caller(&request);
         let (to_hub, responses) = node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
-        let (accounts, runtime_number) = (node.replica.accounts().clone(), caller.runtime_number());
+        let accounts = node.replica.accounts().clone();
+        let runtime_number = caller.runtime_number();
         let responses = responses.inspect(move |response| {
             response.iter().for_each(|response| prefixes::count_events(&accounts, runtime_number, response));
         });
         let mut requests = request.into_inner();
         let (create_requests, spans) = WatcherSpans::for_stream(&caller.span).unzip();
-        let (memory, watchers) = (self.client.hold(0), WatcherCount::default());
+        let memory = self.client.hold(0);
+        let watchers = WatcherCount::default();
         let mut reader = RequestReader { node, caller, to_hub, create_requests, memory, watchers };
         tokio::spawn(async move {
             loop {
@@ -128,7 +131,8 @@ struct WatcherCount {
 
 impl WatcherCount {
     fn set(&mut self, owner: Option<&Owner>, count: usize) {
-        let (new, old) = (count as u64, std::mem::replace(&mut self.count, count as u64));
+        let new = count as u64;
+        let old = std::mem::replace(&mut self.count, new);
         if let Some(owner) = owner.filter(|_| new != old) {
             self.owner.get_or_insert_with(|| owner.clone());
             owner.usage.watchers.fetch_add(new.wrapping_sub(old), Relaxed);
@@ -170,8 +174,8 @@ impl RequestReader {
                 return false;
             }
         };
-        if let (Some(create_requests), Some(RequestUnion::CreateRequest(create))) =
-            (&self.create_requests, &request.request_union)
+        if let Some(create_requests) = &self.create_requests
+            && let Some(RequestUnion::CreateRequest(create)) = &request.request_union
         {
             let _ = create_requests.send(create.clone());
         }

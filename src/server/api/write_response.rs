@@ -43,7 +43,7 @@ impl Handler {
         }
         // Boxed, so that the future of a plain write stays small.
         Box::pin(async move {
-            // The applier refuses such a write. Its caller must not learn the size of the rows.
+            // The applier refuses a write without permission. Its caller must not learn the size of the rows.
             if replica.check_permission(caller, is_allowed).await.is_err() {
                 return Ok(None);
             }
@@ -90,8 +90,9 @@ impl Handler {
             return Some(permit);
         }
         // At the limit, the connection would be closed, and the client would not learn that its write was applied.
-        let (used, limit) = self.client.all().memory();
-        let _held = (used + bytes < limit / 8 * 7).then(|| self.client.hold(bytes))?;
+        let clients = self.client.all();
+        let is_far_from_limit = clients.memory_used() + bytes < clients.memory_max() / 8 * 7;
+        let _held = is_far_from_limit.then(|| self.client.hold(bytes))?;
         long_response::reserve_whole(replica, &caller.ahead_of_clients(), bytes).await.ok()
     }
 }
