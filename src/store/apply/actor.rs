@@ -18,7 +18,8 @@ use actd_kit::actor::{
 
 use super::{
     AnswerBatch, AnswerQueues, ApplySender, CommittedEntries, ConfChanged, Control, Core, InstallSnapshot,
-    PublishedView, View, ViewCell, core::Effects,
+    PublishedView, View, ViewCell,
+    core::{AppliedRequest, Effects},
 };
 use crate::{
     auth::TokenChange,
@@ -169,23 +170,30 @@ pub fn start<M, C>(
 fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) {
     /// Sends the hash to the applier when this value is dropped, even after a panic. Otherwise clients that wait for
     /// the end of a compaction could wait forever.
-    struct HashReport(ApplySender, Option<HashKv>);
+    struct HashReport {
+        applier: ApplySender,
+        hash: Option<HashKv>,
+    }
     impl Drop for HashReport {
         fn drop(&mut self) {
-            self.0.control(Control::Hashed(self.1));
+            self.applier.control(Control::Hashed(self.hash));
         }
     }
-    let report = HashReport(wiring.apply.clone(), None);
+    let report = HashReport { applier: wiring.apply.clone(), hash: None };
     let applied = wiring.applied.clone();
     let share = wiring.clean_up.share.clone();
     let run = move || {
         let mut report = report;
         threads::lower_priority();
-        let (began, mut step_began, mut last_applied) = (Instant::now(), Instant::now(), 0);
+        let began = Instant::now();
+        let mut step_began = Instant::now();
+        let mut last_applied = 0;
         let pause = || {
             if step_began.elapsed() >= HASH_STEP {
                 let index = applied.load(Ordering::Relaxed);
-                if std::mem::replace(&mut last_applied, index) != index && !is_urgent.load(Ordering::Relaxed) {
+                let is_applier_busy = index != last_applied;
+                last_applied = index;
+                if is_applier_busy && !is_urgent.load(Ordering::Relaxed) {
                     share.spend_time(step_began, Instant::now(), limited_part(began.elapsed()));
                     share.sleep();
                 }
@@ -193,7 +201,7 @@ fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) 
             }
         };
         match job.run(pause) {
-            Ok(hash) => report.1 = Some(hash),
+            Ok(hash) => report.hash = Some(hash),
             Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself goes on"),
         }
     };
@@ -225,19 +233,21 @@ pub struct ApplyActor {
     end_signal: Option<StopSignal>,
 }
 
-/// Measures how long each entry takes to apply. Contains the start time of the current entry.
-struct EntryTimer(Instant);
+/// Measures how long each entry takes to apply.
+struct EntryTimer {
+    entry_start: Instant,
+}
 
 impl EntryTimer {
     /// Sets the start time of the next entry. This is the start of the actor's turn, or the end of the previous entry
     /// if that is later.
     fn begin_entry(&mut self, turn_start: Instant) {
-        self.0 = self.0.max(turn_start);
+        self.entry_start = self.entry_start.max(turn_start);
     }
 
     /// Returns how long the current entry took. `now` is the time at which it ended.
     fn end_entry(&mut self, now: Instant) -> Duration {
-        now.saturating_duration_since(std::mem::replace(&mut self.0, now))
+        now.saturating_duration_since(std::mem::replace(&mut self.entry_start, now))
     }
 }
 
@@ -272,7 +282,7 @@ impl ApplyActor {
             is_busy: false,
             store_full_at: None,
             has_resumed: false,
-            entry_timer: EntryTimer(Instant::now()),
+            entry_timer: EntryTimer { entry_start: Instant::now() },
             batch_time: Duration::ZERO,
             end_signal: None,
         }
@@ -438,7 +448,8 @@ impl ApplyActor {
     }
 
     fn report_finished_compaction(&self, took: Duration) {
-        let (view, metrics) = (self.wiring.view.load(), &self.wiring.metrics);
+        let view = self.wiring.view.load();
+        let metrics = &self.wiring.metrics;
         metrics.compaction_times_ms.record(took.as_secs_f64() * 1e3);
         metrics.last_compaction_time.set(unix_time().as_secs() as f64);
         let compact_revision = view.kv.compact_revision;
@@ -461,21 +472,22 @@ impl Actor for ApplyActor {
                 self.commit();
                 self.entry_timer.begin_entry(Instant::now());
             }
-            let (index, bytes) = (entry.index, entry.data.len());
-            let reply = entry.ticket.as_mut().map(|ticket| &mut ticket.reply);
-            let (owner, has_changed_keys) = reply.map_or((None, None), |r| (r.owner.take(), r.has_changed_keys.take()));
-            let revision = self.core.revision();
+            let index = entry.index;
+            let bytes = entry.data.len();
+            let owner = entry.ticket.as_mut().and_then(|ticket| ticket.reply.owner.take());
+            let has_changed_keys = entry.ticket.as_mut().and_then(|ticket| ticket.reply.has_changed_keys.take());
+            let revision_before = self.core.revision();
             let applied = self.core.apply(entry);
             self.wiring.view.revisions.add(self.core.applied_index(), self.core.revision());
             if let Some(has_changed_keys) = has_changed_keys {
-                has_changed_keys.store(self.core.revision() > revision, Ordering::Relaxed);
+                has_changed_keys.store(self.core.revision() > revision_before, Ordering::Relaxed);
             }
             let took = self.entry_timer.end_entry(Instant::now());
             self.batch_time += took;
             if let Some(owner) = owner {
                 owner.usage.add_write(bytes, took);
             }
-            if let Some((kind, succeeded)) = applied {
+            if let Some(AppliedRequest { kind, succeeded }) = applied {
                 self.apply_times.record(kind, succeeded, took);
                 let expected = self.wiring.slow_apply_threshold;
                 if took > expected && !expected.is_zero() {
@@ -521,8 +533,8 @@ impl Actor for ApplyActor {
         }
         if self.core.is_compacting() {
             self.compacting_since.get_or_insert_with(Instant::now);
-            self.is_urgent
-                .fetch_or(!self.defragment_waiters.is_empty() || self.core.is_nearly_full(), Ordering::Relaxed);
+            let needs_space_soon = !self.defragment_waiters.is_empty() || self.core.is_nearly_full();
+            self.is_urgent.fetch_or(needs_space_soon, Ordering::Relaxed);
         }
         if self.clean_up_paused_until.is_some_and(|until| turn.now >= until) {
             self.clean_up_paused_until = None;
@@ -566,7 +578,7 @@ mod tests {
     #[test]
     fn entry_timer_measures_only_the_current_entry() {
         let (start, ms) = (Instant::now(), Duration::from_millis);
-        let mut timer = EntryTimer(start);
+        let mut timer = EntryTimer { entry_start: start };
         let turn = start + ms(10);
         // The actor handles two messages in one turn. The first message has two entries.
         timer.begin_entry(turn);

@@ -7,9 +7,16 @@ use prost::Message;
 
 use crate::storage::{Bucket, Error, Storage, WriteBatch};
 
-/// All active alarms, as pairs of member id and alarm type. Clones share their data.
+/// All active alarms. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Alarms(Arc<BTreeSet<(u64, i32)>>);
+pub struct Alarms(Arc<BTreeSet<Alarm>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Alarm {
+    member: u64,
+    /// An [`AlarmType`], which this release may not know.
+    kind: i32,
+}
 
 fn row_key(member: u64, kind: i32) -> Vec<u8> {
     AlarmMember { member_id: member, alarm: kind }.encode_to_vec()
@@ -20,7 +27,7 @@ impl Alarms {
         let mut alarms = BTreeSet::new();
         storage.scan(Bucket::Alarm, &[], &[], &mut |key, _| {
             if let Ok(member) = AlarmMember::decode(key) {
-                alarms.insert((member.member_id, member.alarm));
+                alarms.insert(Alarm { member: member.member_id, kind: member.alarm });
             }
             true
         })?;
@@ -32,7 +39,7 @@ impl Alarms {
         if kind == AlarmType::None as i32 {
             return Vec::new();
         }
-        if Arc::make_mut(&mut self.0).insert((member, kind)) {
+        if Arc::make_mut(&mut self.0).insert(Alarm { member, kind }) {
             batch.put(Bucket::Alarm, row_key(member, kind), Vec::new());
         }
         vec![AlarmMember { member_id: member, alarm: kind }]
@@ -40,7 +47,7 @@ impl Alarms {
 
     /// Clears an alarm. Returns the alarm if it was active.
     pub(crate) fn deactivate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
-        if !Arc::make_mut(&mut self.0).remove(&(member, kind)) {
+        if !Arc::make_mut(&mut self.0).remove(&Alarm { member, kind }) {
             return Vec::new();
         }
         batch.delete(Bucket::Alarm, row_key(member, kind));
@@ -51,13 +58,13 @@ impl Alarms {
     pub fn list(&self, kind: i32) -> Vec<AlarmMember> {
         self.0
             .iter()
-            .filter(|(_, k)| kind == AlarmType::None as i32 || *k == kind)
-            .map(|&(member_id, alarm)| AlarmMember { member_id, alarm })
+            .filter(|alarm| kind == AlarmType::None as i32 || alarm.kind == kind)
+            .map(|alarm| AlarmMember { member_id: alarm.member, alarm: alarm.kind })
             .collect()
     }
 
     pub fn is_active(&self, kind: AlarmType) -> bool {
-        self.0.iter().any(|(_, k)| *k == kind as i32)
+        self.0.iter().any(|alarm| alarm.kind == kind as i32)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -72,7 +79,7 @@ mod tests {
     #[test]
     fn alarms_are_listed_by_type() {
         let (none, no_space, corrupt) = (AlarmType::None as i32, AlarmType::Nospace as i32, AlarmType::Corrupt as i32);
-        let alarms = Alarms(Arc::new([(1, no_space), (2, corrupt)].into()));
+        let alarms = Alarms(Arc::new([Alarm { member: 1, kind: no_space }, Alarm { member: 2, kind: corrupt }].into()));
         let members = |kind| Vec::from_iter(alarms.list(kind).iter().map(|alarm| alarm.member_id));
         assert_eq!([none, no_space, corrupt].map(members), [vec![1, 2], vec![1], vec![2]]);
     }

@@ -80,6 +80,13 @@ pub struct Effects {
     pub batch: Option<WriteBatch>,
 }
 
+/// Describes a request that was applied, for metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct AppliedRequest {
+    pub kind: RequestKind,
+    pub succeeded: bool,
+}
+
 pub struct Core {
     storage: Arc<dyn Storage>,
     store: Store,
@@ -131,7 +138,8 @@ impl Core {
         auth.initialize(&mut batch);
         let applied_index = read_meta_number(&*storage, APPLIED_INDEX_KEY)?;
         let applied_term = read_meta_number(&*storage, APPLIED_TERM_KEY)?;
-        let (epoch, links) = (storage.get(Bucket::Meta, EPOCH_KEY)?, storage.get(Bucket::Meta, EPOCH_LINKS_KEY)?);
+        let epoch = storage.get(Bucket::Meta, EPOCH_KEY)?;
+        let links = storage.get(Bucket::Meta, EPOCH_LINKS_KEY)?;
         let epochs = Epochs::decode(epoch.as_deref(), links.as_deref(), applied_index);
         Ok(Self {
             storage,
@@ -189,8 +197,8 @@ impl Core {
         &self.members
     }
 
-    /// Applies a committed entry. For metrics, returns the kind of the request and whether it succeeded.
-    pub fn apply(&mut self, entry: CommittedEntry) -> Option<(RequestKind, bool)> {
+    /// Applies a committed entry. Returns `None` if it is empty, is a membership change, or was applied before.
+    pub fn apply(&mut self, entry: CommittedEntry) -> Option<AppliedRequest> {
         // This member's own requests are already decoded, and never nested deeply.
         if entry.ticket.as_ref().is_some_and(|ticket| ticket.request.is_some()) {
             return self.apply_entry(entry);
@@ -198,7 +206,7 @@ impl Core {
         with_enough_stack(&entry.data.clone(), || self.apply_entry(entry))
     }
 
-    fn apply_entry(&mut self, mut entry: CommittedEntry) -> Option<(RequestKind, bool)> {
+    fn apply_entry(&mut self, mut entry: CommittedEntry) -> Option<AppliedRequest> {
         if entry.index <= self.applied_index {
             // After a restart, raft dispatches some entries again that were already applied. They have no effect. But
             // raft waits for a notice after each membership change, so send it a notice in which `change` is `None`.
@@ -218,7 +226,8 @@ impl Core {
         self.applied_index = entry.index;
         sim::machine()
             .inspect(|machine| machine.on_applied(entry.index, entry.term, entry.is_conf_change, &entry.data));
-        let is_new_term = std::mem::replace(&mut self.applied_term, entry.term) < entry.term;
+        let is_new_term = entry.term > self.applied_term;
+        self.applied_term = entry.term;
 
         if entry.is_conf_change {
             self.epochs.add(&entry, is_new_term, &mut self.batch);
@@ -245,9 +254,11 @@ impl Core {
             Request::ClusterMemberAttrSet(_) => self.epochs.add_published_name(&entry, &mut self.batch),
             _ => self.epochs.add(&entry, is_new_term, &mut self.batch),
         }
-        let (kind, is_physical) = (logged.request.kind(), is_physical_compaction(&logged.request));
-        // A caller that has gone never waits again, so no client gets a response whose reads were skipped.
-        let outcome = self.execute(logged, entry.index, caller.as_ref().is_some_and(ReplySender::is_awaited));
+        let kind = logged.request.kind();
+        let is_physical = is_physical_compaction(&logged.request);
+        // A caller that has stopped waiting never waits again, so no client gets a response whose reads were skipped.
+        let has_caller = caller.as_ref().is_some_and(ReplySender::is_awaited);
+        let outcome = self.execute(logged, entry.index, has_caller);
         let succeeded = outcome.is_ok();
         if let Some(reply) = caller {
             if is_physical && matches!(outcome, Ok(_) | Err(Error::Compacted)) {
@@ -258,7 +269,7 @@ impl Core {
                 self.effects.answers.push((reply, outcome));
             }
         }
-        Some((kind, succeeded))
+        Some(AppliedRequest { kind, succeeded })
     }
 
     /// Checks whether a request is allowed, and executes it. `has_caller` means that a caller waits for the response.
@@ -280,7 +291,8 @@ impl Core {
         if mark.is_none() && request.depends_on_settings() {
             self.last_unmarked_index = index;
         }
-        let (auth, batch) = (&mut self.auth, &mut self.batch);
+        let auth = &mut self.auth;
+        let batch = &mut self.batch;
         match request {
             Request::Put(put) => {
                 put.outcome(self.store.put(&put, &mut self.leases, has_caller).map_err(|e| refusal(e, index)))
@@ -557,7 +569,8 @@ impl Core {
         batch.writes.append(&mut self.batch.writes);
         let has_applied = self.applied_index != self.stored_index;
         let has_answers = self.effects.conf_changed.is_some() || !self.effects.answers.is_empty();
-        if !has_applied && batch.is_empty() && !has_answers && !self.has_new_hash {
+        let needs_commit = has_applied || !batch.is_empty() || has_answers || self.has_new_hash;
+        if !needs_commit {
             return Ok(None);
         }
         if sim::has(Bug::AppliedIndexBeforeData) && has_applied {
@@ -571,7 +584,8 @@ impl Core {
             batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
             batch.applied_index = self.applied_index;
             self.epochs.write_state(&mut batch);
-            if std::mem::replace(&mut self.stored_term, self.applied_term) != self.applied_term {
+            if self.stored_term != self.applied_term {
+                self.stored_term = self.applied_term;
                 batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));
             }
         }
@@ -591,7 +605,8 @@ impl Core {
         effects.counts = self.store.take_counts();
         // While clients write, the computation of the hash pauses and can take long. So the callers do not wait for the
         // hash.
-        if !self.store.is_compacting() || has_applied && !self.store.is_cleaning() {
+        let can_answer_without_hash = has_applied && !self.store.is_cleaning();
+        if !self.store.is_compacting() || can_answer_without_hash {
             effects.answers.append(&mut self.compact_waiters);
         }
         Ok(Some(effects))

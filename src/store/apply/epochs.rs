@@ -96,7 +96,8 @@ impl Epochs {
         let link = Link { epoch: hash.max(1), parent: self.last.epoch, parent_index: self.last.index };
         let kept = &self.links[self.links.len().saturating_sub(LINKS_MAX - 1)..];
         self.links = kept.iter().copied().chain([link]).collect();
-        (self.last, self.is_current) = (LogState { index, epoch: link.epoch, hash }, true);
+        self.last = LogState { index, epoch: link.epoch, hash };
+        self.is_current = true;
         let numbers = self.links.iter().flat_map(|link| [link.epoch, link.parent, link.parent_index]);
         batch.put(Bucket::Meta, EPOCH_LINKS_KEY, numbers.flat_map(u64::to_be_bytes).collect::<Bytes>());
     }

@@ -37,7 +37,7 @@ mod rules;
 mod tests;
 mod view;
 
-pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, Core, Settings, read_meta_number};
+pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Core, Settings, read_meta_number};
 
 use actd_kit::actor::{Inbox, Message, Sender, placement::StopSignal};
 pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
@@ -86,8 +86,8 @@ pub enum Control {
     Defragment(tokio::sync::oneshot::Sender<()>),
     /// Tells the applier to switch to the store of this snapshot. The directory of the store is complete.
     Install(InstallSnapshot),
-    /// The result of a [`crate::mvcc::hash::CompactionHashJob`] that the applier has passed to
-    /// [`Wiring::start_hash_job`]. `None` if the job has failed.
+    /// The result of a [`crate::mvcc::hash::CompactionHashJob`] that the applier has started. `None` if the job has
+    /// failed.
     Hashed(Option<HashKv>),
     /// The letters of simple tokens that have expired. The applier frees their memory.
     RemoveTokens(Vec<std::sync::Arc<str>>),

@@ -39,8 +39,9 @@ impl RevisionMarks {
     }
 
     fn revision_at(&self, index: u64) -> Option<u32> {
-        let mut slots = self.slots(index).map(|slot| slot.load(Relaxed));
-        slots.find(|slot| *slot != 0 && (slot >> 32) as u32 == index as u32).map(|slot| slot as u32)
+        let has_index = |slot: &u64| *slot != 0 && (slot >> 32) as u32 == index as u32;
+        let slot = self.slots(index).map(|slot| slot.load(Relaxed)).find(has_index)?;
+        Some(slot as u32)
     }
 
     /// Returns the newest mark of each ring up to the index `applied`, the newest first.

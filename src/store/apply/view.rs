@@ -79,8 +79,13 @@ impl ViewCell {
         let revisions = Arc::<RevisionMarks>::default();
         revisions.add(view.applied_index, view.kv.revision);
         let current = Arc::new(ArcSwap::from_pointee(view));
-        let (v2_changed, limits_changed) = Default::default();
-        Self { current, subscribers: Arc::default(), v2_changed, limits_changed, revisions }
+        Self {
+            current,
+            subscribers: Arc::default(),
+            v2_changed: Arc::default(),
+            limits_changed: Arc::default(),
+            revisions,
+        }
     }
 
     pub fn load(&self) -> arc_swap::Guard<Arc<View>> {
@@ -161,11 +166,12 @@ impl ViewCell {
 
 /// Checks that the new view is not older than the previous one, so that readers never go back to an older state.
 fn assert_not_older(old_view: &View, new_view: &View) {
-    let position = |view: &View| (view.applied_index, view.kv.revision, view.kv.compact_revision);
-    let (old, new) = (position(old_view), position(new_view));
-    assert!(new.0 >= old.0, "the applied index of a new view goes back from {} to {}", old.0, new.0);
-    assert!(new.1 >= old.1, "the revision of a new view goes back from {} to {}", old.1, new.1);
-    assert!(new.2 >= old.2, "the compact revision of a new view goes back from {} to {}", old.2, new.2);
+    fn check<T: Ord + std::fmt::Display>(name: &str, old: T, new: T) {
+        assert!(new >= old, "the {name} of a new view goes back from {old} to {new}");
+    }
+    check("applied index", old_view.applied_index, new_view.applied_index);
+    check("revision", old_view.kv.revision, new_view.kv.revision);
+    check("compact revision", old_view.kv.compact_revision, new_view.kv.compact_revision);
 }
 
 /// A new view, and the changes since the previous view. The applier sends both to the watch hubs.
