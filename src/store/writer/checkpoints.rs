@@ -102,7 +102,8 @@ impl Checkpoints {
             self.has_reported_idle = false;
         }
         self.ticks_since_sync = self.ticks_since_sync.saturating_add(1);
-        self.is_busy = self.has_much_to_sync(position) || self.is_busy && !self.is_idle();
+        let stays_busy = self.is_busy && !self.is_idle();
+        self.is_busy = self.has_much_to_sync(position) || stays_busy;
         if self.is_busy { BUSY_INTERVAL } else { QUIET_INTERVAL }
     }
 
@@ -118,8 +119,9 @@ impl Checkpoints {
         if last.position.applied_index < self.replay_end && position.applied_index >= self.replay_end {
             return true;
         }
-        let is_truncation_forced = self.has_many_bytes(position)
-            || self.has_many_entries(position) && self.snapshot_count < SNAPSHOT_COUNT_DEFAULT;
+        let has_low_snapshot_count = self.snapshot_count < SNAPSHOT_COUNT_DEFAULT;
+        let is_truncation_forced =
+            self.has_many_bytes(position) || self.has_many_entries(position) && has_low_snapshot_count;
         match backlog {
             // The disk has everything, for example after a snapshot. This only has to be recorded.
             Backlog::None => last.position.applied_index < position.applied_index,
@@ -143,8 +145,9 @@ impl Checkpoints {
     /// Whether to sync the applied index after a tick. If so, the caller must do it.
     pub(super) fn take_sync(&mut self, position: Position) -> bool {
         let has_stopped = self.ticks_since_write > 0;
-        let is_due = position.applied_index > self.synced.applied_index
-            && (self.has_much_to_sync(position) || has_stopped || self.ticks_since_sync >= SYNC_TICKS);
+        let has_waited_long = self.ticks_since_sync >= SYNC_TICKS;
+        let has_unsynced_entries = position.applied_index > self.synced.applied_index;
+        let is_due = has_unsynced_entries && (self.has_much_to_sync(position) || has_stopped || has_waited_long);
         if is_due {
             self.on_synced(position);
         }

@@ -181,7 +181,9 @@ impl Core {
     /// Forgets the index of a store that a snapshot has replaced.
     fn check_store(&mut self) {
         let store = Arc::downgrade(&(self.current_store)());
-        if std::mem::replace(&mut self.known_store, store).ptr_eq(&self.known_store) {
+        let is_same_store = store.ptr_eq(&self.known_store);
+        self.known_store = store;
+        if is_same_store {
             return;
         }
         self.index = IndexSchedule::new();
@@ -196,8 +198,9 @@ impl Core {
         let (Some(wait), Some(Step::Checkpoint { progress, .. })) = (&mut self.wait_for_log, &self.step) else {
             return;
         };
+        let needed_index = wait.index.max(progress.applied_index);
         // At a stop, the log writer has written all entries, but raft no longer says so.
-        let is_durable = self.is_stopping || wait.index.max(progress.applied_index) <= (self.wiring.durable_commit)();
+        let is_durable = self.is_stopping || needed_index <= (self.wiring.durable_commit)();
         if is_durable || sim::has(Bug::ManifestBeforeLog) {
             self.wait_for_log = None;
             start(Effect::FinishCheckpoint(*progress), turn);
@@ -217,7 +220,9 @@ impl Core {
         }
         match result {
             Ok(()) => {
-                self.checkpoints.on_written(position, now).into_iter().for_each(&self.wiring.notify_raft);
+                if let Some(notice) = self.checkpoints.on_written(position, now) {
+                    (self.wiring.notify_raft)(notice);
+                }
                 self.index_to_save = then.index.or(self.index_to_save.take());
             }
             Err(e) if self.is_stopping => {
@@ -259,7 +264,8 @@ impl Core {
         let backlog = (self.current_store)().backlog();
         let is_requested = self.after_next_checkpoint.index.is_some() || self.after_next_checkpoint.defragment;
         let is_due = std::mem::take(&mut self.may_checkpoint) && self.checkpoints.is_due(position, backlog, now);
-        if is_requested || !self.is_stopping && (is_due || self.checkpoints.is_urgent(backlog)) {
+        let is_scheduled = !self.is_stopping && (is_due || self.checkpoints.is_urgent(backlog));
+        if is_requested || is_scheduled {
             let then = std::mem::take(&mut self.after_next_checkpoint);
             self.step = Some(Step::Checkpoint { position, progress: view.progress(), then });
             return Some(Effect::BeginCheckpoint);
@@ -272,7 +278,9 @@ impl Core {
             self.step = Some(Step::SyncApplied);
             return Some(Effect::SyncApplied(durable.applied_index));
         }
-        self.checkpoints.take_idle_notice().into_iter().for_each(&self.wiring.notify_raft);
+        if let Some(notice) = self.checkpoints.take_idle_notice() {
+            (self.wiring.notify_raft)(notice);
+        }
         None
     }
 

@@ -63,7 +63,8 @@ impl IndexSchedule {
         let elapsed = now - last.at;
         self.written_bytes += row_bytes.saturating_sub(last.row_bytes);
         self.is_quiet = row_bytes.abs_diff(last.row_bytes) as f64 <= QUIET_BYTES_PER_SECOND * elapsed.as_secs_f64();
-        let earned = (log_bytes - last.log_bytes) as f64 / (LOG_BYTES_PER_INDEX_BYTE * self.file_bytes).max(1) as f64;
+        let log_bytes_per_credit = (LOG_BYTES_PER_INDEX_BYTE * self.file_bytes).max(1);
+        let earned = (log_bytes - last.log_bytes) as f64 / log_bytes_per_credit as f64;
         self.credits = CREDITS_MAX.min(self.credits + earned + elapsed.div_duration_f64(CREDIT_INTERVAL));
     }
 
@@ -78,9 +79,11 @@ impl IndexSchedule {
             Some(saved) if saved.revision >= view.compact_revision => saved.row_bytes >= bytes_min.max(2 * row_bytes),
             _ => row_bytes >= bytes_min,
         };
-        let lacks_many_rows = self.written_bytes.min(row_bytes) >= bytes_min.max(row_bytes / MISSING_PART)
-            && (self.is_quiet || self.written_bytes >= BUSY_WRITTEN_BYTES.min(row_bytes / BUSY_WRITTEN_PART));
-        if !lacks_many_rows {
+        let missing_bytes = self.written_bytes.min(row_bytes);
+        let lacks_many_rows = missing_bytes >= bytes_min.max(row_bytes / MISSING_PART);
+        let is_due_while_busy = self.written_bytes >= BUSY_WRITTEN_BYTES.min(row_bytes / BUSY_WRITTEN_PART);
+        let is_update_due = lacks_many_rows && (self.is_quiet || is_due_while_busy);
+        if !is_update_due {
             if !needs_new_index || self.credits < 1.0 {
                 return false;
             }
