@@ -14,7 +14,11 @@ use actd_store::{
     apply::View,
     auth::Access,
     cluster::Member,
-    mvcc::{KeyRange, index::Index, prefix_sizes::sample_revisions},
+    mvcc::{
+        KeyRange,
+        index::{Index, KeyChange},
+        prefix_sizes::sample_revisions,
+    },
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -149,9 +153,9 @@ fn newest_changes(index: &Index, range: KeyRange<'_>, newest: i64, limit: usize)
         }
         revisions = revisions.saturating_mul(10);
     };
-    let change = |(revision, is_deleted, key): (actd_store::mvcc::Revision, bool, Bytes)| {
+    let change = |KeyChange { revision, is_delete, key }| {
         let is_new = || index.get(&key, revision.main).is_some_and(|meta| meta.created == revision.main);
-        let kind = match is_deleted {
+        let kind = match is_delete {
             true => ChangeKind::Deleted,
             false if is_new() => ChangeKind::Created,
             false => ChangeKind::Changed,

@@ -56,7 +56,8 @@ pub fn measure(index: &Index) -> BTreeMap<Vec<u8>, u64> {
 }
 
 fn bytes_per_hour(sizes: &VecDeque<u64>) -> Option<i64> {
-    let (oldest, newest) = (sizes.front()?.cast_signed(), sizes.back()?.cast_signed());
+    let oldest = sizes.front()?.cast_signed();
+    let newest = sizes.back()?.cast_signed();
     let intervals = sizes.len() as i64 - 1;
     (sizes.len() >= SAMPLES_MIN).then(|| (newest - oldest) * SAMPLES_PER_HOUR as i64 / intervals)
 }

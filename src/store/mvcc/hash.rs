@@ -72,7 +72,8 @@ impl CompactionHashJob {
     pub fn run(self, mut after_row: impl FnMut()) -> Result<HashKv, Error> {
         let mut obsolete_revisions =
             self.index.obsolete_revisions(self.compaction_revision, self.previous_compaction_revision);
-        // The sum of these values does not depend on their order.
+        // The digest of each row in the index is added, and that of each stored row is subtracted. If both have the same
+        // rows, in any order, the difference is 0.
         let digest = |key: &[u8], rev: Revision| xxh3_64_with_seed(key, (rev.main ^ rev.sub.rotate_left(40)) as u64);
         let mut difference = 0_u64;
         self.index.for_each(&mut |key, history| {
@@ -165,8 +166,9 @@ pub fn compute_hash_kv_in_steps(
         }
         bytes += record.len() + 1024;
         while revisions_in_hash.next_if(|revision| *revision < rev).is_some() {}
-        rev.main > compact_revision
-            || revisions_in_hash.peek() == Some(&rev) && !(tombstone && rev.main == compact_revision)
+        let is_selected = revisions_in_hash.peek() == Some(&rev);
+        let is_tombstone_at_compaction = tombstone && rev.main == compact_revision;
+        rev.main > compact_revision || is_selected && !is_tombstone_at_compaction
     })?;
     Ok(HashKv { hash, compact_revision, hash_revision })
 }

@@ -69,6 +69,15 @@ impl Row {
     }
 }
 
+/// A row that a compaction has removed from the key index. Rows are ordered by their revisions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObsoleteRow {
+    pub revision: Revision,
+    pub tombstone: bool,
+    /// Size of the row key and the row value.
+    pub bytes: u32,
+}
+
 /// All stored rows of one key. A history has at least one row.
 #[derive(Clone, Debug)]
 pub struct History(StoredRows);
@@ -116,6 +125,7 @@ impl History {
     pub fn new(row: Row) -> Self {
         let age = row.revision.main.wrapping_sub(row.created).to_le_bytes();
         let bytes = row.bytes.to_le_bytes();
+        // The row is stored inline if it is a put, and each of its numbers fits into the smaller field.
         match (row.tombstone, u32::try_from(row.version), u16::try_from(row.revision.sub), age, bytes) {
             (false, Ok(version), Ok(sub), [age @ .., 0, 0, 0], [bytes @ .., 0]) => {
                 let lease_bytes = row.lease_bytes;
@@ -216,12 +226,11 @@ impl History {
             .map(|row| row.revision)
     }
 
-    /// Removes the rows that a compaction at `compact_revision` makes obsolete. Appends the revision, the tombstone
-    /// flag and the size of each removed row to `removed`, oldest first. If no row would remain, leaves the history
-    /// unchanged and returns false. The caller must then remove the key.
+    /// Removes the rows that a compaction at `compact_revision` makes obsolete. Appends them to `removed`, oldest
+    /// first. If no row would remain, leaves the history unchanged and returns false. The caller must then remove the key.
     ///
     /// This function visits all rows, so call it only if [`Self::has_obsolete_rows`] returns true.
-    pub fn compact(&mut self, compact_revision: i64, removed: &mut Vec<(Revision, bool, u32)>) -> bool {
+    pub fn compact(&mut self, compact_revision: i64, removed: &mut Vec<ObsoleteRow>) -> bool {
         let first_removed = removed.len();
         let mut kept: Vec<Row> = Vec::new();
         let mut is_newest = true;
@@ -229,7 +238,7 @@ impl History {
             if row.revision.main <= compact_revision
                 && is_obsolete(&row, std::mem::take(&mut is_newest), compact_revision)
             {
-                removed.push((row.revision, row.tombstone, row.bytes));
+                removed.push(ObsoleteRow { revision: row.revision, tombstone: row.tombstone, bytes: row.bytes });
             } else {
                 kept.push(row);
             }
@@ -424,7 +433,7 @@ mod tests {
         let mut removed = Vec::new();
         assert!(history.has_obsolete_rows(399));
         assert!(history.compact(400, &mut removed));
-        assert!(removed.iter().map(|(revision, ..)| revision.main).eq(1..400));
+        assert!(removed.iter().map(|row| row.revision.main).eq(1..400));
         assert!(matches!(history.0, StoredRows::One { version: 400, .. }));
         assert!(!history.has_obsolete_rows(400));
     }

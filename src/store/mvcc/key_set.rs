@@ -39,7 +39,8 @@ impl KeySet {
                 break;
             };
             let found_start = found_start.clone();
-            if found_end.is_none() || end.is_some() && *found_end > end {
+            let found_ends_later = found_end.is_none() || end.is_some() && *found_end > end;
+            if found_ends_later {
                 end.clone_from(found_end);
             }
             self.ranges.remove(&found_start);

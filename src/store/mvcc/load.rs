@@ -57,10 +57,11 @@ impl LoadedState {
 
     /// Removes the rows that the clean-up after a compaction has deleted from storage.
     pub(super) fn remove_obsolete_rows(&mut self, compact_revision: i64) {
-        let (mut cursor, mut removed) = (Some(Bytes::new()), Vec::new());
+        let mut cursor = Some(Bytes::new());
+        let mut removed = Vec::new();
         while let Some(start) = cursor {
             cursor = self.index.remove_obsolete_rows(compact_revision, &start, batch_rows(), &mut removed);
-            let size: u64 = removed.drain(..).map(|(.., bytes)| u64::from(bytes) + Sizes::ROW_OVERHEAD).sum();
+            let size: u64 = removed.drain(..).map(|row| u64::from(row.bytes) + Sizes::ROW_OVERHEAD).sum();
             self.sizes.total -= size;
             self.sizes.in_use -= size;
         }

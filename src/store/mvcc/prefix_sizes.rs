@@ -66,10 +66,14 @@ pub fn prefix_summary(index: &Index, prefix: &[u8]) -> Summary {
 
 /// Picks `count` of the stored bytes below `prefix`, evenly spread, and returns the revisions that have written them.
 pub fn sample_revisions(index: &Index, prefix: &[u8], count: u64) -> Vec<i64> {
-    let (first, bytes) = (index.first_byte_from(prefix), prefix_summary(index, prefix).stored_bytes());
-    // With equal distances, the sample could miss one of two clients whose keys alternate.
-    let offset =
-        |part: u64| ((u128::from((part * part).wrapping_mul(0x9e37_79b9_7f4a_7c15)) * u128::from(bytes)) >> 64) as u64;
+    let first = index.first_byte_from(prefix);
+    let bytes = prefix_summary(index, prefix).stored_bytes();
+    // Returns a pseudo-random number below `bytes`. With equal distances, the sample could miss one of two clients whose
+    // keys alternate.
+    let offset = |part: u64| {
+        let hash = (part * part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        ((u128::from(hash) * u128::from(bytes)) >> 64) as u64
+    };
     let parts = if bytes == 0 { 0..0 } else { 0..count };
     index.revisions_at_bytes(parts.map(|part| first + (part * bytes + offset(part)) / count))
 }
@@ -150,7 +154,8 @@ fn common_prefix_len(a: &[u8], b: &[u8], parent_len: usize) -> usize {
 /// Returns `None` if there are more than `parts_max` parts.
 fn split(index: &Index, parent: &[u8], parts_max: usize, part_of: impl Fn(&[u8]) -> Part) -> Option<Vec<PrefixSize>> {
     let end = prefix_end(parent);
-    let (mut parts, mut next_start) = (Vec::new(), parent.to_vec());
+    let mut parts = Vec::new();
+    let mut next_start = parent.to_vec();
     while let Some(key) = index.first_key(KeyRange::new(&next_start, &end)) {
         if parts.len() == parts_max {
             return None;

@@ -43,7 +43,8 @@ pub fn range_with_limits(
 pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
     let range = KeyRange::new(&req.key, &req.range_end);
     let revision = if req.revision > 0 { req.revision.min(view.revision) } else { view.revision };
-    let (mut selected, mut bytes) = (0, 0);
+    let mut selected = 0;
+    let mut bytes = 0;
     if !req.count_only && !range.is_empty() {
         view.index.visit(range, revision, &mut |key, meta| {
             if matches_filters(req, &meta) {
@@ -64,7 +65,8 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
 /// Counts the keys that [`range`] visits.
 pub fn count_visited_keys(view: &View, req: &RangeRequest) -> u64 {
     let range = KeyRange::new(&req.key, &req.range_end);
-    if range.is_single() || req.count_only && req.revision <= 0 {
+    let only_counts_current_keys = req.count_only && req.revision <= 0;
+    if range.is_single() || only_counts_current_keys {
         return 1;
     }
     if req.revision > 0 {
@@ -190,7 +192,9 @@ fn is_scan_faster(wanted: &[WantedRow]) -> bool {
     let (Some(first), Some(last)) = (wanted.first(), wanted.get(SCAN_ROWS_MIN - 1)) else { return false };
     let (first, last) = (first.revision, last.revision);
     let skipped_max = (SCAN_ROWS_MIN * SKIPPED_ROWS_MAX) as i64;
-    last.main - first.main <= skipped_max && (last.main > first.main || last.sub - first.sub <= skipped_max)
+    // The distance counts writes, or rows if all are from the same write.
+    let distance = if last.main > first.main { last.main - first.main } else { last.sub - first.sub };
+    distance <= skipped_max
 }
 
 impl RowReader for StorageRows<'_> {
@@ -223,7 +227,8 @@ impl StorageRows<'_> {
         let mut left = wanted;
         let mut skipped = 0;
         let missing = |row: &WantedRow| missing_row_error(self.storage, self.compact_revision, row.revision);
-        let (from, to) = (first.revision.to_row_key(false), last.revision.to_row_key(true));
+        let from = first.revision.to_row_key(false);
+        let to = last.revision.to_row_key(true);
         self.storage.try_scan(Bucket::Key, &from, &to, |row_key, value| {
             let (Some(next), Some((rev, _))) = (left.first(), Revision::from_row_key(row_key)) else {
                 return Ok(false);
@@ -420,7 +425,7 @@ impl<'a> KeySpaceState<'a> {
             .into_iter()
             .map(|raw| Ok((decode_key_value(&raw)?.value, raw)))
             .collect::<Result<Vec<_>, Error>>()?;
-        rows.sort_by(|a, b| if descending { b.0.cmp(&a.0) } else { a.0.cmp(&b.0) });
+        rows.sort_by(|(a, _), (b, _)| if descending { b.cmp(a) } else { a.cmp(b) });
         rows.truncate(limit);
         rows.into_iter().map(|(_, raw)| if req.keys_only { without_value(&raw) } else { Ok(raw) }).collect()
     }
@@ -603,7 +608,8 @@ impl RangeCursor {
 
     /// Returns the encoded size of the records in all remaining chunks. Uses only the index and reads no rows.
     pub fn encoded_bytes(&self, view: &View) -> u64 {
-        let (mut keys_left, mut bytes) = (self.keys_left, 0);
+        let mut keys_left = self.keys_left;
+        let mut bytes = 0;
         if keys_left > 0 {
             view.index.visit(KeyRange::new(&self.next_key, &self.range_end), self.revision, &mut |key, meta| {
                 let record = if self.keys_only {

@@ -10,6 +10,7 @@ use super::{
     KeyRange, Revision,
     change::Change,
     error::Error,
+    index::KeyChange,
     range::{RowReader, StorageRows, WantedRow, decode_key_value, missing_row_error},
     store::tombstone_record,
     view::View,
@@ -45,7 +46,8 @@ pub(crate) fn has_few_changes(view: &View, range: KeyRange<'_>, first_revision: 
     const CHANGES_PER_SEARCH: usize = 64;
     /// A search in the index visits this many keys in the time that a scan needs for one row.
     const KEYS_PER_ROW: usize = 4;
-    let (in_range, total) = (view.index.summary(range), view.index.summary(KeyRange::ALL));
+    let in_range = view.index.summary(range);
+    let total = view.index.summary(KeyRange::ALL);
     let revisions = usize::try_from(view.revision - first_revision + 1).unwrap_or(0);
     // Assumes that a range with 10 % of all stored rows also has 10 % of the changes since `first_revision`.
     let expected_changes = revisions / (total.rows / in_range.rows.max(1)).max(1);
@@ -131,7 +133,7 @@ pub(crate) fn changes_of_keys(
     let mut step = FIRST_SEARCH_REVISIONS;
     while replay.next <= last_revision && !range.is_empty() {
         let end = last_revision.min(replay.next.saturating_add(step - 1));
-        for (rev, tombstone, key) in view.index.changes(range, replay.next, end) {
+        for KeyChange { revision: rev, is_delete: tombstone, key } in view.index.changes(range, replay.next, end) {
             let is_next_revision = replay.changes.last().is_some_and(|last| last.revision.main < rev.main);
             if is_next_revision && limit.is_reached(replay.changes.len(), bytes) {
                 replay.next = rev.main;

@@ -57,7 +57,8 @@ pub fn write(
     let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), written_bytes: 0, result: Ok(()) };
     blocks.add_numbers([view.revision, cleaned_revision + 1]);
     blocks.end_section();
-    let (mut rows, mut previous_key) = (Vec::<Row>::new(), Vec::new());
+    let mut rows = Vec::<Row>::new();
+    let mut previous_key = Vec::new();
     view.index.for_each(&mut |key, history| {
         rows.extend(history.rows_up_to(i64::MAX));
         let shared = previous_key.iter().zip(key).take_while(|(a, b)| a == b).count();
@@ -92,7 +93,8 @@ pub struct SavedIndex {
 }
 
 pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
-    let (mut state, mut compact_revision) = (LoadedState::new(), None);
+    let mut state = LoadedState::new();
+    let mut compact_revision = None;
     read_section(input, |rest| {
         *rest = rest.strip_prefix(FORMAT).ok_or(io::ErrorKind::InvalidData)?;
         state.newest_revision = read_number(rest)?;
@@ -101,15 +103,19 @@ pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
     })?;
     let compact_revision = compact_revision.ok_or(io::ErrorKind::InvalidData)?;
     let mut index = IndexBuilder::default();
-    let (mut rows, mut key) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut key = Vec::new();
     read_section(input, |rest| {
         key.truncate(read_number(rest)? as usize);
         key.extend_from_slice(read_key(rest)?);
         rows.clear();
         for _ in 0..read_number(rest)? {
             let revision = Revision::new(read_number(rest)?, read_number(rest)?);
-            let (age, version, size_and_mark) = (read_number(rest)?, read_number(rest)?, read_number(rest)?);
-            let (bytes, tombstone) = ((size_and_mark >> 1) as u32, size_and_mark & 1 == 1);
+            let age = read_number(rest)?;
+            let version = read_number(rest)?;
+            let size_and_mark = read_number(rest)?;
+            let bytes = (size_and_mark >> 1) as u32;
+            let tombstone = size_and_mark & 1 == 1;
             let lease_bytes = read_number(rest)? as u8;
             let created = revision.main.wrapping_sub(age);
             state.add_size(bytes);
@@ -145,13 +151,15 @@ fn read_section(input: &mut dyn Read, mut read_item: impl FnMut(&mut &[u8]) -> i
 }
 
 fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
-    let (mut len, mut checksum) = ([0; 8], [0; 8]);
-    input.read_exact(&mut len)?;
-    input.read_exact(&mut checksum)?;
-    let (len, checksum) = (u64::from_le_bytes(len), u64::from_le_bytes(checksum));
+    let mut read_u64 = || {
+        let mut bytes = [0; 8];
+        input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+    };
+    let len = read_u64()?;
+    let checksum = read_u64()?;
     let mut block = Vec::new();
     input.take(len).read_to_end(&mut block)?;
-    if (block.len() as u64, xxh3_64(&block)) != (len, checksum) {
+    if block.len() as u64 != len || xxh3_64(&block) != checksum {
         return Err(io::ErrorKind::InvalidData.into());
     }
     Ok(block)
@@ -201,7 +209,8 @@ impl BlockWriter<'_> {
 
     fn write(&mut self) {
         let block = &self.block;
-        let (len, checksum) = ((block.len() as u64).to_le_bytes(), xxh3_64(block).to_le_bytes());
+        let len = (block.len() as u64).to_le_bytes();
+        let checksum = xxh3_64(block).to_le_bytes();
         let mut write = || [&len[..], &checksum, block].into_iter().try_for_each(|part| self.output.write_all(part));
         if self.result.is_ok() {
             self.result = write();

@@ -21,6 +21,7 @@ use super::{
     error::Error,
     hash::{CompactionHashJob, CompactionHashes, HashKv},
     index::{Index, KeyMeta},
+    key_revisions::ObsoleteRow,
     load::{IndexLoader, LoadedState},
     range::{KeySpaceState, RowReader, WantedRow, decode_key_value, header},
     saved_index::{self, SavedIndex},
@@ -55,6 +56,7 @@ pub struct Store {
     clean_up: Option<CleanUp>,
     /// See [`View::cleaned_revision`].
     cleaned_revision: Option<i64>,
+    /// Rows that are not in the key index anymore, but still in storage.
     obsolete_rows: BTreeSet<ObsoleteRow>,
     hashes: CompactionHashes,
     hash_job: Option<HashJobState>,
@@ -93,10 +95,6 @@ fn obsolete_rows_max() -> usize {
     actd_kit::limit!(30_000, in_tests: 4)
 }
 
-/// A row that is not in the key index anymore, but still in storage: its revision, whether it is a tombstone, and its
-/// size.
-type ObsoleteRow = (Revision, bool, u32);
-
 /// The state of the job that computes the hash of a compaction. There is only one such job at a time. As in etcd, a
 /// compaction that starts while the job exists gets no hash.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -119,7 +117,9 @@ struct PendingRows {
 
 impl PendingRows {
     fn get(&self, rev: Revision) -> Option<&RawKeyValue> {
-        self.rows.binary_search_by_key(&rev, |(r, _)| *r).ok().map(|i| &self.rows[i].1)
+        let position = self.rows.binary_search_by_key(&rev, |(revision, _)| *revision).ok()?;
+        let (_, record) = &self.rows[position];
+        Some(record)
     }
 }
 
@@ -203,10 +203,12 @@ impl Store {
         let finished = read_compaction_revision(&*storage, FINISHED_COMPACT_KEY)?;
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
         let cleaned_revision = finished.unwrap_or(-1);
+        let is_cleaning = scheduled > finished;
         let saved = load_saved_index(&*storage, index, compact_revision, cleaned_revision)?;
-        let may_have_deleted_rows = saved.is_some() && scheduled > finished;
-        // An index that was not used may not match the rows that are written from now on. One that was used could be wrong
-        // in spite of all checks, and must not make each start fail. It stays only if no new one can be saved for a while.
+        let may_have_deleted_rows = saved.is_some() && is_cleaning;
+        // Delete the saved index. If it was rejected, it may not match the rows that are written from now on. If it was
+        // loaded, it could be wrong in spite of all checks, and must not make each start fail. Keep it only during a
+        // clean-up, because no new index can be saved until that ends.
         if !may_have_deleted_rows {
             storage.delete_saved_index();
         }
@@ -229,7 +231,7 @@ impl Store {
         // Tests can simulate a bug here. The resumed clean-up then goes one revision too far and deletes rows that are
         // still needed.
         let simulated_offset = i64::from(sim::has(Bug::ResumedCompactionLosesRows));
-        if scheduled > finished {
+        if is_cleaning {
             sim::count_branch("compaction goes on after a restart");
         }
         Ok(Self {
@@ -238,7 +240,7 @@ impl Store {
             revision,
             compact_revision,
             sizes: loaded.sizes,
-            clean_up: (scheduled > finished).then(|| CleanUp::new(compact_revision + simulated_offset)),
+            clean_up: is_cleaning.then(|| CleanUp::new(compact_revision + simulated_offset)),
             cleaned_revision: obsolete_rows.is_empty().then_some(cleaned_revision),
             obsolete_rows: obsolete_rows.into_iter().collect(),
             hashes: CompactionHashes::default(),
@@ -402,7 +404,7 @@ impl Store {
             return None;
         };
         self.hash_job = Some(HashJobState::Running);
-        let removed_earlier = self.obsolete_rows.iter().map(|(revision, ..)| *revision).collect();
+        let removed_earlier = self.obsolete_rows.iter().map(|row| row.revision).collect();
         Some(CompactionHashJob {
             index: self.index.clone(),
             rows: self.storage.snapshot(),
@@ -457,10 +459,10 @@ impl Store {
             }
         }
         for _ in 0..2 * keys_max.max(1) {
-            let Some((rev, tombstone, row_bytes)) = self.obsolete_rows.pop_first() else { break };
+            let Some(row) = self.obsolete_rows.pop_first() else { break };
             self.counts.cleaned_rows += 1;
-            self.batch.deleted_rows.push((rev.to_row_key(tombstone).into(), row_bytes));
-            let bytes = u64::from(row_bytes) + Sizes::ROW_OVERHEAD;
+            self.batch.deleted_rows.push((row.revision.to_row_key(row.tombstone).into(), row.bytes));
+            let bytes = u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
             assert!(self.sizes.total >= Sizes::EMPTY.total + bytes, "the size must include every row that is deleted");
             self.sizes.total -= bytes;
             self.sizes.in_use -= bytes;
@@ -514,15 +516,17 @@ impl Store {
     ) -> Result<PutResponse, Error> {
         let old = self.index.get(&req.key, i64::MAX);
         let mut prev_kv = None;
-        let (mut value, mut lease) = (req.value.clone(), req.lease);
-        let lookups = u64::from(req.prev_kv || req.ignore_value || req.ignore_lease);
+        let mut value = req.value.clone();
+        let mut lease = req.lease;
+        let needs_old_record = req.ignore_value || req.ignore_lease;
+        let lookups = u64::from(req.prev_kv || needs_old_record);
         self.counts.ranges += lookups;
         self.counts.puts += 1;
         write.operation_count += lookups + 1;
         let returns_prev = req.prev_kv && write.has_caller;
-        if let Some(old) = old.filter(|_| returns_prev || req.ignore_value || req.ignore_lease) {
+        if let Some(old) = old.filter(|_| returns_prev || needs_old_record) {
             let raw = self.rows().row(WantedRow::new(&req.key, old.modified))?;
-            if req.ignore_value || req.ignore_lease {
+            if needs_old_record {
                 let record = decode_key_value(&raw)?;
                 if req.ignore_value {
                     value = record.value;
@@ -664,7 +668,8 @@ fn load_saved_index(
     })?;
     // A compaction above the saved revision may have removed tombstones, so deleted keys would reappear.
     let may_lack_deletions = compact_revision > state.newest_revision;
-    if (!has_newest_rows || may_lack_deletions) && !(may_lack_deletions && sim::has(Bug::OutdatedIndexIsUsed)) {
+    let matches_rows = if may_lack_deletions { sim::has(Bug::OutdatedIndexIsUsed) } else { has_newest_rows };
+    if !matches_rows {
         return Ok(None);
     }
     // A power loss may have undone the end of a clean-up. The index then lacks rows that are left to delete.

@@ -327,10 +327,12 @@ fn compare_is_true(state: &KeySpaceState<'_>, compare: &Compare) -> Result<bool,
     let mut is_true = None;
     state.index.visit(KeyRange::new(&compare.key, &compare.range_end), i64::MAX, &mut |key, meta| {
         let result = match state.admit_key(0) {
-            true => compare_key(state, compare, number, (key, &meta)).map(|ordering| matches_result(compare, ordering)),
+            true => compare_key(state, compare, number, key, &meta).map(|ordering| matches_result(compare, ordering)),
             false => Err(Error::TooLong),
         };
-        matches!(is_true.insert(result), Ok(true))
+        let goes_on = matches!(result, Ok(true));
+        is_true = Some(result);
+        goes_on
     });
     let compares_value = compare.target == CompareTarget::Value as i32;
     is_true.unwrap_or_else(|| Ok(!compares_value && matches_result(compare, 0.cmp(&number))))
@@ -341,7 +343,8 @@ fn compare_key(
     state: &KeySpaceState<'_>,
     compare: &Compare,
     number: i64,
-    (key, meta): (&[u8], &KeyMeta),
+    key: &[u8],
+    meta: &KeyMeta,
 ) -> Result<Ordering, Error> {
     let record = || decode_key_value(&state.rows.row(WantedRow::new(key, meta.modified))?);
     Ok(match CompareTarget::try_from(compare.target) {

@@ -29,12 +29,23 @@ pub(super) const SLOT_BYTES: usize = size_of::<KeySlot>();
 /// A key in two parts, which may be divided anywhere.
 pub(super) type KeyParts<'a> = (&'a [u8], &'a [u8]);
 
+/// Returns the parts of a key that is not divided.
+pub(super) fn whole_key(key: &[u8]) -> KeyParts<'_> {
+    (key, &[])
+}
+
 impl KeyBuffer {
     /// Creates a buffer with `keys`, which must be in ascending order.
     pub(crate) fn new<'a>(keys: impl Iterator<Item = KeyParts<'a>> + Clone) -> Self {
         let Some(first) = keys.clone().next() else { return Self::default() };
-        let (count, total_len, last) =
-            keys.clone().fold((0, 0, first), |(count, len, _), key| (count + 1, len + key.0.len() + key.1.len(), key));
+        let mut count = 0;
+        let mut total_len = 0;
+        let mut last = first;
+        keys.clone().for_each(|(start, rest)| {
+            count += 1;
+            total_len += start.len() + rest.len();
+            last = (start, rest);
+        });
         let bytes_of = |(start, rest): KeyParts<'a>| start.iter().chain(rest);
         let prefix_len = match count {
             1 => total_len,
@@ -46,7 +57,8 @@ impl KeyBuffer {
         bytes.extend_from_slice(&first_rest[..prefix_len - bytes.len()]);
         let mut slots = Vec::with_capacity(count);
         for (start, rest) in keys {
-            let (suffix_start, skipped) = (bytes.len(), prefix_len.min(start.len()));
+            let suffix_start = bytes.len();
+            let skipped = prefix_len.min(start.len());
             bytes.extend_from_slice(&start[skipped..]);
             bytes.extend_from_slice(&rest[prefix_len - skipped..]);
             slots.push(KeySlot { head: head(&bytes[suffix_start..]), end: to_u32(bytes.len()) });
@@ -133,10 +145,11 @@ impl KeyBuffer {
     pub(crate) fn insert(&mut self, i: usize, key: &[u8]) {
         debug_assert_eq!(self.search(key), Err(i), "keys must be in ascending order");
         let Some(suffix) = key.strip_prefix(self.prefix()).filter(|_| self.len() > 0) else {
-            *self = Self::new(self.iter().take(i).chain([(key, &[][..])]).chain(self.iter().skip(i)));
+            *self = Self::new(self.iter().take(i).chain([whole_key(key)]).chain(self.iter().skip(i)));
             return;
         };
-        let (start, old_len) = (self.suffix_start(i), self.bytes.len());
+        let start = self.suffix_start(i);
+        let old_len = self.bytes.len();
         if self.bytes.capacity() - old_len < suffix.len() {
             self.bytes.reserve_exact(suffix.len() * super::spare_elements());
         }

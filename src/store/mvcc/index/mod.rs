@@ -13,10 +13,10 @@ mod tests;
 
 pub use builder::IndexBuilder;
 pub use node::Summary;
-use node::{CompactionSlice, KeySpan, ObsoleteKeySearch, RowChange, SubTree};
+use node::{CompactionSlice, KeyBytes, KeySpan, ObsoleteKeySearch, RowChange, SubTree};
 
 use super::{KeyRange, Revision, view::Sizes};
-use crate::mvcc::key_revisions::{History, Row};
+use crate::mvcc::key_revisions::{History, ObsoleteRow, Row};
 
 /// The state of a key at one revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,14 @@ pub struct KeyMeta {
     pub row_bytes: u32,
     /// Size of the lease field in this row; 0 without a lease.
     pub lease_bytes: u8,
+}
+
+/// A put or delete of a key, as [`Index::changes`] returns it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct KeyChange {
+    pub revision: Revision,
+    pub is_delete: bool,
+    pub key: bytes::Bytes,
 }
 
 #[derive(Clone, Default)]
@@ -55,9 +63,13 @@ impl Index {
         // rows are in lists.
         let listed_rows = if sum.rows > sum.keys { sum.rows } else { 0 };
         const SAMPLES: usize = 64;
-        let samples = (0..SAMPLES).map(|n| self.root.sample_key_bytes(sum.keys * n / SAMPLES));
-        let (stored, full) = samples.fold((0, 0), |sum, sample| (sum.0 + sample.0, sum.1 + sample.1));
-        let key_bytes = (sum.key_bytes as f64 * stored as f64 / full.max(1) as f64) as usize;
+        let mut sampled = KeyBytes::default();
+        for n in 0..SAMPLES {
+            let leaf = self.root.sample_key_bytes(sum.keys * n / SAMPLES);
+            sampled.stored += leaf.stored;
+            sampled.full += leaf.full;
+        }
+        let key_bytes = (sum.key_bytes as f64 * sampled.stored as f64 / sampled.full.max(1) as f64) as usize;
         key_bytes + sum.keys * (keys::SLOT_BYTES + size_of::<History>()) + listed_rows * size_of::<Row>()
     }
 
@@ -107,9 +119,11 @@ impl Index {
 
     /// Returns the main revisions of the rows that contain the bytes at `positions`, which must be in ascending order.
     pub(crate) fn revisions_at_bytes(&self, positions: impl Iterator<Item = u64>) -> Vec<i64> {
-        let (mut positions, mut found) = (positions.peekable(), Vec::new());
+        let mut positions = positions.peekable();
+        let mut found = Vec::new();
         while let Some(key) = positions.peek().and_then(|position| self.key_at_byte(*position)) {
-            let (mut end, found_before) = (self.first_byte_from(&key), found.len());
+            let mut end = self.first_byte_from(&key);
+            let found_before = found.len();
             for row in self.root.find(&key).into_iter().flat_map(|history| history.rows_up_to(i64::MAX)) {
                 end += u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
                 while positions.next_if(|position| *position < end).is_some() {
@@ -142,23 +156,19 @@ impl Index {
     }
 
     /// Returns all changes in `range` with a main revision from `first_revision` to `last_revision`, in ascending
-    /// order. The boolean is true if the change is a delete. Skips sub-trees without a change since `first_revision`.
-    pub fn changes(
-        &self,
-        range: KeyRange<'_>,
-        first_revision: i64,
-        last_revision: i64,
-    ) -> Vec<(Revision, bool, bytes::Bytes)> {
+    /// order. Skips sub-trees without a change since `first_revision`.
+    pub fn changes(&self, range: KeyRange<'_>, first_revision: i64, last_revision: i64) -> Vec<KeyChange> {
         let mut found = Vec::new();
         if range.is_single() {
             let rows = self.root.find(range.key).into_iter().flat_map(|history| history.rows_up_to(last_revision));
             let rows = rows.take_while(|row| row.revision.main >= first_revision);
             let key = bytes::Bytes::copy_from_slice(range.key);
-            found.extend(rows.map(|row| (row.revision, row.tombstone, key.clone())));
+            let change = |row: Row| KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.clone() };
+            found.extend(rows.map(change));
         } else if let Some(span) = span(range) {
             self.root.changes(span, first_revision, last_revision, &mut found);
         }
-        found.sort_unstable_by_key(|(revision, ..)| *revision);
+        found.sort_unstable_by_key(|change| change.revision);
         found
     }
 
@@ -169,7 +179,8 @@ impl Index {
 
     /// Like [`Self::put`], for a record with this lease.
     pub(crate) fn put_with_lease(&mut self, key: &[u8], rev: Revision, row_bytes: u32, lease: i64) -> KeyMeta {
-        meta(self.add_newest_row(key, rev, |newest| Row::put_after(newest, rev, row_bytes).with_lease(lease)).after)
+        let new_row = |newest| Row::put_after(newest, rev, row_bytes).with_lease(lease);
+        meta(self.add_newest_row(key, rev, new_row).after)
     }
 
     /// Adds a tombstone for `key` at revision `rev`. Returns the state of the key before the deletion. If the key does
@@ -189,8 +200,8 @@ impl Index {
     }
 
     /// Removes rows that the compaction at `compact_revision` has made obsolete. Visits up to `keys_max` keys, starting
-    /// at `cursor`; an empty cursor means the first key. Appends the revision, the tombstone flag and the size of each
-    /// removed row to `removed`. Returns the next cursor, or `None` when the clean-up is complete.
+    /// at `cursor`; an empty cursor means the first key. Appends each removed row to `removed`. Returns the next cursor,
+    /// or `None` when the clean-up is complete.
     ///
     /// All rows above `compact_revision` are kept. Of the other rows of a key, the newest one is kept if it is a put. A
     /// tombstone is kept only if its revision is `compact_revision`.
@@ -202,7 +213,7 @@ impl Index {
         compact_revision: i64,
         cursor: &[u8],
         keys_max: usize,
-        removed: &mut Vec<(Revision, bool, u32)>,
+        removed: &mut Vec<ObsoleteRow>,
     ) -> Option<bytes::Bytes> {
         let mut slice = CompactionSlice { compact_revision, visits_left: keys_max.max(1), removed };
         let mut cursor = cursor.to_vec();

@@ -12,10 +12,13 @@ use std::sync::Arc;
 use actd_kit::sim;
 use bytes::Bytes;
 
-use super::keys::{KeyBuffer, common_prefix_len};
+use super::{
+    KeyChange,
+    keys::{KeyBuffer, common_prefix_len, whole_key},
+};
 use crate::mvcc::{
     Revision,
-    key_revisions::{History, Row},
+    key_revisions::{History, ObsoleteRow, Row},
     view::Sizes,
 };
 
@@ -158,8 +161,16 @@ pub(super) struct CompactionSlice<'a> {
     pub compact_revision: i64,
     /// Number of keys that this call may still visit. Each removed row counts like a visited key.
     pub visits_left: usize,
-    /// The removed rows: revision, whether the row is a tombstone, and size.
-    pub removed: &'a mut Vec<(Revision, bool, u32)>,
+    pub removed: &'a mut Vec<ObsoleteRow>,
+}
+
+/// The size of the keys in some leaves.
+#[derive(Default)]
+pub(super) struct KeyBytes {
+    /// With prefix compression.
+    pub stored: usize,
+    /// Without prefix compression.
+    pub full: usize,
 }
 
 impl Default for SubTree {
@@ -174,15 +185,18 @@ impl SubTree {
         Self { node: Arc::new(node), sum }
     }
 
-    /// Finds the leaf with the key at `position`. Returns the size of its keys with and without prefix compression.
-    pub(crate) fn sample_key_bytes(&self, mut position: usize) -> (usize, usize) {
+    /// Finds the leaf with the key at `position`, and returns the size of its keys.
+    pub(crate) fn sample_key_bytes(&self, mut position: usize) -> KeyBytes {
         match &*self.node {
-            Node::Leaf(leaf) => (leaf.keys.stored_bytes(), leaf.keys.byte_len()),
+            Node::Leaf(leaf) => KeyBytes { stored: leaf.keys.stored_bytes(), full: leaf.keys.byte_len() },
             Node::Inner(inner) => {
-                let has_position =
-                    |child: &&SubTree| position.checked_sub(child.sum.keys).map(|rest| position = rest).is_none();
-                let child = inner.children.iter().find(has_position);
-                child.map_or((0, 0), |child| child.sample_key_bytes(position))
+                for child in &inner.children {
+                    if position < child.sum.keys {
+                        return child.sample_key_bytes(position);
+                    }
+                    position -= child.sum.keys;
+                }
+                KeyBytes::default()
             }
         }
     }
@@ -285,7 +299,7 @@ impl SubTree {
         span: KeySpan<'_>,
         first_revision: i64,
         last_revision: i64,
-        found: &mut Vec<(Revision, bool, Bytes)>,
+        found: &mut Vec<KeyChange>,
     ) {
         if self.sum.newest_revision < first_revision {
             return;
@@ -298,7 +312,7 @@ impl SubTree {
                     let rows = leaf.histories[i].rows_up_to(last_revision);
                     for row in rows.take_while(|row| row.revision.main >= first_revision) {
                         let key = key.get_or_insert_with(|| Bytes::from(leaf.keys.get(i)));
-                        found.push((row.revision, row.tombstone, key.clone()));
+                        found.push(KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.clone() });
                     }
                 }
             }
@@ -354,7 +368,7 @@ impl SubTree {
 
     /// Adds a new root above the old one, which was split into two nodes.
     pub(crate) fn add_level(&mut self, split: Split) {
-        let bounds = KeyBuffer::new([(&split.bound[..], &[][..])].into_iter());
+        let bounds = KeyBuffer::new([whole_key(&split.bound)].into_iter());
         let children = vec![std::mem::take(self), split.right];
         *self = Self::new(Node::Inner(Inner { bounds, children }));
     }
@@ -492,7 +506,8 @@ impl Leaf {
     /// new leaf, so that it has room for the next keys.
     fn split_if_full(&mut self, new_key_position: usize) -> Option<Split> {
         let len = self.keys.len();
-        if len <= leaf_keys_max() && (self.keys.byte_len() <= leaf_key_bytes_max() || len == 1) {
+        let has_too_many_bytes = self.keys.byte_len() > leaf_key_bytes_max() && len != 1;
+        if len <= leaf_keys_max() && !has_too_many_bytes {
             return None;
         }
         let weight = |i| size_of::<History>() + 2 * size_of::<u32>() + self.keys.key_len(i);
@@ -628,8 +643,7 @@ impl Inner {
                 left.histories.extend_from_slice(&right.histories);
             }
             (Node::Inner(left), Node::Inner(right)) => {
-                left.bounds =
-                    KeyBuffer::new(left.bounds.iter().chain([(&bound[..], &[][..])]).chain(right.bounds.iter()));
+                left.bounds = KeyBuffer::new(left.bounds.iter().chain([whole_key(&bound)]).chain(right.bounds.iter()));
                 left.children.extend_from_slice(&right.children);
             }
             _ => unreachable!("all leaves have the same depth"),

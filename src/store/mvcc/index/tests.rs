@@ -12,6 +12,10 @@ use super::{
 
 type Key = Vec<u8>;
 
+fn obsolete(revision: Revision, tombstone: bool, bytes: u32) -> ObsoleteRow {
+    ObsoleteRow { revision, tombstone, bytes }
+}
+
 fn rev(main: i64, sub: i64) -> Revision {
     Revision::new(main, sub)
 }
@@ -35,7 +39,7 @@ fn keys_at(index: &Index, range: KeyRange<'_>, revision: i64) -> Vec<String> {
 
 /// Removes all rows that a compaction at `compact_revision` makes obsolete, one key at a time. Returns the removed
 /// rows.
-fn compact(index: &mut Index, compact_revision: i64) -> Vec<(Revision, bool, u32)> {
+fn compact(index: &mut Index, compact_revision: i64) -> Vec<ObsoleteRow> {
     let mut removed = Vec::new();
     let mut cursor = bytes::Bytes::new();
     while let Some(next) = index.remove_obsolete_rows(compact_revision, &cursor, 1, &mut removed) {
@@ -155,22 +159,21 @@ impl IndexModel {
         keys.filter_map(|key| Some((key.clone(), self.get(key, revision)?))).collect()
     }
 
-    fn changes(
-        &self,
-        range: KeyRange<'_>,
-        first_revision: i64,
-        last_revision: i64,
-    ) -> Vec<(Revision, bool, bytes::Bytes)> {
+    fn changes(&self, range: KeyRange<'_>, first_revision: i64, last_revision: i64) -> Vec<KeyChange> {
         let mut all = Vec::new();
         for (key, rows) in self.keys.iter().filter(|(key, _)| range.contains(key)) {
             let rows = rows.iter().filter(|row| (first_revision..=last_revision).contains(&row.revision.main));
-            all.extend(rows.map(|row| (row.revision, row.tombstone, bytes::Bytes::copy_from_slice(key))));
+            all.extend(rows.map(|row| KeyChange {
+                revision: row.revision,
+                is_delete: row.tombstone,
+                key: bytes::Bytes::copy_from_slice(key),
+            }));
         }
         all.sort();
         all
     }
 
-    fn compact(&mut self, compact_revision: i64) -> Vec<(Revision, bool, u32)> {
+    fn compact(&mut self, compact_revision: i64) -> Vec<ObsoleteRow> {
         let mut removed = Vec::new();
         for rows in self.keys.values_mut() {
             let newest = Self::row_at(rows, compact_revision).map(|row| row.revision);
@@ -181,7 +184,7 @@ impl IndexModel {
                     _ => Some(row.revision) == newest,
                 };
                 if !is_kept {
-                    removed.push((row.revision, row.tombstone, row.bytes));
+                    removed.push(obsolete(row.revision, row.tombstone, row.bytes));
                 }
                 is_kept
             });
@@ -233,7 +236,7 @@ struct IndexTest {
     revision: i64,
     /// The compaction whose obsolete rows are being removed: its revision, the cursor, and the rows removed so far.
     #[allow(clippy::type_complexity)]
-    running_compaction: Option<(i64, bytes::Bytes, Vec<(Revision, bool, u32)>)>,
+    running_compaction: Option<(i64, bytes::Bytes, Vec<ObsoleteRow>)>,
 }
 
 impl IndexTest {
@@ -490,7 +493,12 @@ fn compaction_keeps_rows_that_are_readable_at_its_revision() {
     let before = index.clone();
     assert_eq!(
         compact(&mut index, 6),
-        [(rev(2, 0), false, 10), (rev(3, 0), false, 10), (rev(4, 0), false, 10), (rev(5, 0), true, 18)]
+        [
+            obsolete(rev(2, 0), false, 10),
+            obsolete(rev(3, 0), false, 10),
+            obsolete(rev(4, 0), false, 10),
+            obsolete(rev(5, 0), true, 18)
+        ]
     );
     assert_eq!(
         index.get(b"a", 6),
@@ -510,12 +518,13 @@ fn tombstone_at_the_compact_revision_is_kept_for_watchers() {
     index.delete(b"k", rev(5, 0), 18);
     index.put(b"k", rev(6, 0), 10);
     let removed = compact(&mut index, 5);
-    assert!(removed.iter().map(|(revision, ..)| revision.main).eq(2..5));
+    assert!(removed.iter().map(|row| row.revision.main).eq(2..5));
     let changes = index.changes(KeyRange::ALL, 5, 6);
-    assert_eq!(changes, [(rev(5, 0), true, "k".into()), (rev(6, 0), false, "k".into())]);
+    let change = |revision, is_delete| KeyChange { revision, is_delete, key: "k".into() };
+    assert_eq!(changes, [change(rev(5, 0), true), change(rev(6, 0), false)]);
     assert_eq!(index.get(b"k", 5), None);
     // The next compaction removes the tombstone.
-    assert_eq!(compact(&mut index, 6), [(rev(5, 0), true, 18)]);
+    assert_eq!(compact(&mut index, 6), [obsolete(rev(5, 0), true, 18)]);
 }
 
 // Reference: semantics.md KV-80
