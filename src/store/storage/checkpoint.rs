@@ -67,11 +67,10 @@ impl ManifestPiece {
     fn new(piece: &Arc<Piece>) -> Self {
         let mut dead_rows = Vec::new();
         piece.dead_rows.serialize_into(&mut dead_rows).expect("writing to memory cannot fail");
-        let (first_key, last_key) = (piece.first_key.to_vec(), piece.last_key.to_vec());
         Self {
             number: piece.file.number,
-            first_key,
-            last_key,
+            first_key: piece.first_key.to_vec(),
+            last_key: piece.last_key.to_vec(),
             bytes: piece.bytes,
             dead_rows,
             dead_bytes: piece.dead_bytes,
@@ -176,22 +175,31 @@ impl Manifests {
         piece_bytes: u64,
     ) -> Result<Vec<Arc<Piece>>, Error> {
         let mut pieces = Vec::new();
-        for mut rest in rows.chunk_by(|a, b| shared_prefix(&a.0) == shared_prefix(&b.0)) {
+        for mut rest in rows.chunk_by(|(a, _), (b, _)| shared_prefix(a) == shared_prefix(b)) {
             let total: u64 = rest.iter().map(row_bytes).sum();
-            let target_bytes = total.div_ceil((total / piece_bytes).max(1));
+            let piece_count = (total / piece_bytes).max(1);
+            let target_bytes = total.div_ceil(piece_count);
             while !rest.is_empty() {
                 let mut bytes = 0;
                 let is_last = |row| {
                     bytes += row_bytes(row);
                     bytes >= target_bytes
                 };
-                let rows;
-                (rows, rest) = rest.split_at(rest.iter().position(is_last).map_or(rest.len(), |last| last + 1));
+                let row_count = rest.iter().position(is_last).map_or(rest.len(), |last| last + 1);
+                let rows = &rest[..row_count];
+                rest = &rest[row_count..];
                 let file = self.write(files, Space::Pieces, &mut rows.iter().cloned())?;
                 let file = PieceFile::new(self.last_number, file);
-                let (first_key, last_key) = (rows[0].0.clone(), rows[rows.len() - 1].0.clone());
-                let (dead_rows, dead_bytes) = Default::default();
-                pieces.push(Arc::new(Piece { file, first_key, last_key, bytes, dead_rows, dead_bytes }));
+                let (first_key, _) = &rows[0];
+                let (last_key, _) = &rows[row_count - 1];
+                pieces.push(Arc::new(Piece {
+                    file,
+                    first_key: first_key.clone(),
+                    last_key: last_key.clone(),
+                    bytes,
+                    dead_rows: RoaringTreemap::new(),
+                    dead_bytes: 0,
+                }));
             }
         }
         Ok(pieces)
@@ -203,7 +211,8 @@ impl Manifests {
     fn write_manifest(
         &mut self,
         files: &dyn Files,
-        (old, new): (&Stored, &Stored),
+        old: &Stored,
+        new: &Stored,
         changes: &OrdMap<Key, Option<Bytes>>,
     ) -> Result<(), Error> {
         if let Err(error) = new.check_pieces() {
@@ -215,7 +224,9 @@ impl Manifests {
             self.needed.len() > PARTIAL_MANIFESTS_MAX || outdated_bytes > OUTDATED_BYTES_MAX.max(new.other_bytes / 4);
         // The margin keeps a large manifest from using up the reserve of the disk.
         let has_room = || check_room(files, new.other_bytes + (16 * new.other_bytes).min(256 << 20)).is_ok();
-        let is_complete = self.is_uncertain || self.needed.is_empty() || is_worthwhile && has_room();
+        // A partial manifest needs a previous one that is known to be on disk.
+        let must_be_complete = self.is_uncertain || self.needed.is_empty();
+        let is_complete = must_be_complete || is_worthwhile && has_room();
         if is_complete {
             let other_bytes: u64 = new.others.iter().map(|(key, value)| other_row_bytes(key, value)).sum();
             assert_eq!(other_bytes, new.other_bytes, "refusing to write a manifest: the sum of its rows is wrong");
@@ -252,7 +263,8 @@ fn required_room(bytes: u64) -> u64 {
 
 /// Fails if the disk has no room for this many bytes of rows.
 pub(super) fn check_room(files: &dyn Files, bytes: u64) -> Result<(), Error> {
-    let (needed, free) = (required_room(bytes), files.free_bytes());
+    let needed = required_room(bytes);
+    let free = files.free_bytes();
     match needed <= free {
         true => Ok(()),
         false => Err(Error::Refused(format!("No space left on the disk: {needed} bytes are needed, {free} are free"))),
@@ -295,7 +307,8 @@ impl<F: Files> PieceStorage<F> {
     /// Writes the changes that [`Self::begin_checkpoint`] has fixed. After an error, they stay in memory for the next call.
     pub fn finish_checkpoint(&self) -> Result<(), Error> {
         let mut manifests = self.manifests()?;
-        let (changes, old) = (self.state.load().writing.clone(), self.stored());
+        let changes = self.state.load().writing.clone();
+        let old = self.stored();
         if changes.memory_bytes == 0 {
             return Ok(());
         }
@@ -313,7 +326,7 @@ impl<F: Files> PieceStorage<F> {
         new.pieces.extend(manifests.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&old))?);
         new.bytes += rows.iter().map(row_bytes).sum::<u64>();
         changes.others.iter().for_each(|(key, value)| new.set_other(key, value.as_ref()));
-        manifests.write_manifest(&*self.files, (&old, &new), &changes.others)?;
+        manifests.write_manifest(&*self.files, &old, &new, &changes.others)?;
         self.files.cache(rows);
         let stored = Arc::new(new);
         self.state.rcu(|state| State { writing: Arc::default(), stored: stored.clone(), ..State::clone(state) });
@@ -322,9 +335,10 @@ impl<F: Files> PieceStorage<F> {
 
     /// Makes `pieces` the pieces of the store.
     pub(super) fn replace_pieces(&self, manifests: &mut Manifests, pieces: Vec<Arc<Piece>>) -> Result<(), Error> {
-        let (old, bytes) = (self.stored(), pieces.iter().map(|piece| piece.bytes).sum());
+        let old = self.stored();
+        let bytes = pieces.iter().map(|piece| piece.bytes).sum();
         let new = Arc::new(Stored { pieces, others: old.others.clone(), bytes, ..*old });
-        manifests.write_manifest(&*self.files, (&old, &new), &OrdMap::new())?;
+        manifests.write_manifest(&*self.files, &old, &new, &OrdMap::new())?;
         self.state.rcu(|state| State { stored: new.clone(), ..State::clone(state) });
         Ok(())
     }
@@ -335,7 +349,7 @@ impl<F: Files> PieceStorage<F> {
         if manifests.is_uncertain {
             self.replace_pieces(manifests, self.stored().pieces.clone())?;
         }
-        // IMPORTANT: close these files before the engine drops them. Afterwards, whoever closes one last would delete it.
+        // IMPORTANT: close these files before the engine drops them. Afterwards, closing the last handle deletes a file.
         let replaced_before = manifests.replaced.len();
         manifests.replaced.retain(|file| Arc::strong_count(file) > 1);
         manifests.has_unused_files |= manifests.replaced.len() < replaced_before;

@@ -108,7 +108,8 @@ impl FjallStorage {
     pub fn create(dir: &Path, options: &Options) -> Result<Self, Error> {
         fs::create_dir_all(dir.join("rows")).map_err(|e| access_error(dir, e))?;
         drop(open_engine(&dir.join("rows"), options)?);
-        let (format, mut id) = (dir.join("format"), [0; 16]);
+        let format = dir.join("format");
+        let mut id = [0; 16];
         let mut write = || {
             aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("no random numbers"))?;
             let mut file = File::create_new(&format)?;
@@ -215,7 +216,8 @@ impl FjallFiles {
         let text = format!("cannot write to {}: {error}", keyspace.path().display());
         // Read the disk first, so that a list that the worker writes meanwhile is known in memory.
         let on_disk = check::read_current(keyspace.path());
-        if !on_disk.is_ok_and(|(number, _)| number <= keyspace.tree.current_version().id()) {
+        let can_retry = on_disk.is_ok_and(|list| list.number <= keyspace.tree.current_version().id());
+        if !can_retry {
             self.final_error.store(Some(Arc::new(text.clone())));
         }
         Err(Error::Fatal(text))
@@ -251,7 +253,7 @@ impl Files for FjallFiles {
         }
         // After a failed write, the engine's lists in memory and on disk may differ. A file stays if one of them names it.
         let mut listed: BTreeSet<_> = self.tables(space).values().flat_map(Tables::paths).collect();
-        listed.extend(check::list_tables(keyspace.path())?.into_iter().map(|(path, _)| path));
+        listed.extend(check::list_tables(keyspace.path())?.into_iter().map(|table| table.path));
         let dir = keyspace.path().join("tables");
         let files = fs::read_dir(&dir).map_err(|e| access_error(&dir, e))?.flatten();
         let mut unused: Vec<_> = files.map(|file| file.path()).filter(|path| !listed.contains(path)).collect();
@@ -285,7 +287,8 @@ impl Files for FjallFiles {
         let mut wanted = written.max(index);
         while written < wanted {
             self.write_applied(wanted)?;
-            written = std::mem::replace(&mut wanted, self.applied.load(SeqCst));
+            written = wanted;
+            wanted = self.applied.load(SeqCst);
         }
         Ok(())
     }
@@ -322,7 +325,8 @@ impl Files for FjallFiles {
 
 /// Opens the saved key index of the store in `dir`, unless another store has written it.
 pub(super) fn open_saved_index(dir: &Path) -> Option<File> {
-    let (id, mut file) = (check_format(dir).ok()?, File::open(dir.join(INDEX_FILE)).ok()?);
+    let id = check_format(dir).ok()?;
+    let mut file = File::open(dir.join(INDEX_FILE)).ok()?;
     let mut found = vec![0; id.len()];
     if file.read_exact(&mut found).is_err() || found != id.as_bytes() {
         tracing::warn!("ignoring {}: it does not belong to this store", dir.join(INDEX_FILE).display());
@@ -339,7 +343,8 @@ pub(super) fn read_applied(dir: &Path) -> u64 {
 }
 
 fn encode_applied(index: u64) -> [u8; 16] {
-    (u128::from(crc32c::crc32c(&index.to_le_bytes())) << 64 | u128::from(index)).to_le_bytes()
+    let checksum = crc32c::crc32c(&index.to_le_bytes());
+    (u128::from(checksum) << 64 | u128::from(index)).to_le_bytes()
 }
 
 fn open_engine(rows_dir: &Path, options: &Options) -> Result<(Database, [Keyspace; 2]), Error> {

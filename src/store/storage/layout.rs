@@ -124,7 +124,8 @@ impl StoreDir {
         };
         let dir = self.path(&name);
         if !exists(&dir)? {
-            if name != FIRST_STORE || !exists(&self.incomplete_dir(FIRST_STORE))? {
+            let is_first_start = name == FIRST_STORE && exists(&self.incomplete_dir(FIRST_STORE))?;
+            if !is_first_start {
                 return Err(Error::Refused(format!(
                     "{} names the store {}, which does not exist. Restore it, or add this member to its cluster again \
                      with an empty data directory",
@@ -147,7 +148,9 @@ impl StoreDir {
         // Of several stores, the member has last used the one to which it has applied the newest entry.
         let applied = |name: &String| read_applied(&self.path(name));
         let last_used = self.list_complete_stores()?.into_iter().max_by_key(applied);
-        if !exists(&self.root.join(PROGRESS_FILE))? && last_used.as_ref().is_none_or(|name| applied(name) == 0) {
+        let has_progress_file = exists(&self.root.join(PROGRESS_FILE))?;
+        let has_used_store = has_progress_file || last_used.as_ref().is_some_and(|name| applied(name) > 0);
+        if !has_used_store {
             return Ok(());
         }
         let current = self.root.join(CURRENT_FILE);
@@ -169,7 +172,8 @@ impl StoreDir {
 
     /// Opens the saved key index of the current store. The store itself need not be open.
     pub fn open_saved_index(&self) -> Option<File> {
-        open_saved_index(&self.path(&self.current_name().ok()??))
+        let name = self.current_name().ok().flatten()?;
+        open_saved_index(&self.path(&name))
     }
 
     /// Returns the name of the current store, or `None` before the first start of the member.

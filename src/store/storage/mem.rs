@@ -25,7 +25,9 @@ pub struct MemFiles(Mutex<Content>);
 
 /// The rows of a file. Clones share them.
 #[derive(Clone)]
-struct File(Arc<[(Key, Bytes)]>);
+struct File {
+    rows: Arc<[(Key, Bytes)]>,
+}
 
 #[derive(Default)]
 struct Content {
@@ -119,15 +121,19 @@ impl MemFiles {
 
 impl RowFile for File {
     fn keys(&self) -> RangeInclusive<&[u8]> {
-        &self.0[0].0..=&self.0[self.0.len() - 1].0
+        let (first_key, _) = &self.rows[0];
+        let (last_key, _) = &self.rows[self.rows.len() - 1];
+        &first_key[..]..=&last_key[..]
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        Ok(self.0.binary_search_by_key(&key, |(key, _)| key).ok().map(|at| self.0[at].1.clone()))
+        let Ok(position) = self.rows.binary_search_by_key(&key, |(key, _)| key) else { return Ok(None) };
+        let (_, value) = &self.rows[position];
+        Ok(Some(value.clone()))
     }
 
     fn scan(&self, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {
-        self.0.iter().filter(|(key, _)| **key >= *from).all(|(key, row)| visit(key, row.clone()));
+        self.rows.iter().filter(|(key, _)| **key >= *from).all(|(key, row)| visit(key, row.clone()));
         Ok(())
     }
 }
@@ -135,7 +141,7 @@ impl RowFile for File {
 impl Files for MemFiles {
     fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error> {
         let mut content = self.lock();
-        let file = File(rows.collect());
+        let file = File { rows: rows.collect() };
         let result = content.faults.count_write();
         if result.is_ok() || number.is_multiple_of(2) {
             content.files.insert((space, number), file.clone());
@@ -154,7 +160,7 @@ impl Files for MemFiles {
         content.faults.count_write()?;
         content.files.retain(|(own_space, number), file| {
             let is_kept = *own_space != space || numbers.contains(number);
-            assert!(is_kept || Arc::strong_count(&file.0) == 1, "a file must not be dropped while it has readers");
+            assert!(is_kept || Arc::strong_count(&file.rows) == 1, "a file must not be dropped while it has readers");
             is_kept
         });
         Ok(Vec::new())
@@ -165,7 +171,7 @@ impl Files for MemFiles {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.lock().files.values().flat_map(|file| file.0.iter()).map(super::state::row_bytes).sum()
+        self.lock().files.values().flat_map(|file| file.rows.iter()).map(super::state::row_bytes).sum()
     }
 
     fn free_bytes(&self) -> u64 {

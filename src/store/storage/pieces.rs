@@ -122,7 +122,10 @@ impl<F: Files> PieceStorage<F> {
 
     /// Fills `Bucket::Key` of a new store, with little memory. `fill` passes the rows in ascending order to its argument.
     pub fn load_key_rows<T, E: From<Error>>(&self, fill: impl FnOnce(RowWriter<'_>) -> Result<T, E>) -> Result<T, E> {
-        let (mut stored, mut rows, mut bytes) = (Stored::default(), Vec::new(), 0);
+        let mut stored = Stored::default();
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        // Writes the rows, and returns the size for the next piece.
         let mut write = |rows: &mut Vec<_>| -> Result<u64, Error> {
             let pieces = self.manifests()?.write_pieces(&*self.files, &std::mem::take(rows), u64::MAX)?;
             stored.bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
@@ -136,7 +139,8 @@ impl<F: Files> PieceStorage<F> {
             bytes += row_bytes(&row);
             rows.push(row);
             if bytes >= piece_bytes {
-                (piece_bytes, bytes) = (write(&mut rows)?, 0);
+                piece_bytes = write(&mut rows)?;
+                bytes = 0;
             }
             Ok(())
         })?;
@@ -170,7 +174,8 @@ impl<F: Files> Storage for PieceStorage<F> {
 
     fn commit(&self, batch: WriteBatch) -> Result<(), Error> {
         let first_key = batch.writes.iter().filter(|(bucket, ..)| *bucket == Bucket::Key).map(|(_, key, _)| key).min();
-        if first_key.is_some_and(|key| self.state.load().last_old_key().is_some_and(|last| **key <= **last)) {
+        let is_too_old = |key: &Bytes| self.state.load().last_old_key().is_some_and(|last| **key <= **last);
+        if first_key.is_some_and(is_too_old) {
             return Err(Error::Fatal("a new row is not newer than the rows on disk".into()));
         }
         if batch.applied_index > 0 {
@@ -187,7 +192,8 @@ impl<F: Files> Storage for PieceStorage<F> {
 
     fn backlog(&self) -> Backlog {
         let state = self.state.load();
-        let (new, piece_bytes) = (&state.new, self.options.piece_bytes_for(&state.stored));
+        let new = &state.new;
+        let piece_bytes = self.options.piece_bytes_for(&state.stored);
         let memory_max = self.options.memory_bytes.max(4 * piece_bytes);
         match new.memory_bytes + state.writing.memory_bytes {
             0 => Backlog::None,

@@ -153,7 +153,8 @@ fn read_live_rows(piece: &Piece, rows: &mut Vec<(Key, Bytes)>, after_row: &mut i
         true
     })?;
     if bytes != piece.bytes {
-        let (number, expected) = (piece.file.number, piece.bytes);
+        let number = piece.file.number;
+        let expected = piece.bytes;
         return Err(Error::Damaged(format!(
             "piece {number} of the store has {bytes} bytes instead of {expected}. {REMEDY}"
         )));
@@ -216,10 +217,11 @@ impl<F: Files> PieceStorage<F> {
     }
 
     fn select(&self, manifests: &Manifests, stored: &Stored, threshold: Threshold) -> Option<Range<usize>> {
-        // The readers of replaced pieces probably use all older pieces, too.
-        let used_by_readers = manifests.replaced.iter().map(|file| file.number).max();
-        let used_by_readers = used_by_readers.filter(|_| self.files.free_bytes() < FREE_BYTES_BESIDE_READERS);
-        let is_allowed = |file: &PieceFile| Some(file.number) > used_by_readers && !file.is_unreadable.load(Relaxed);
+        // The readers of replaced pieces probably use all older pieces, too. Skip these if disk space is short.
+        let newest_with_readers = manifests.replaced.iter().map(|file| file.number).max();
+        let skipped_up_to = newest_with_readers.filter(|_| self.files.free_bytes() < FREE_BYTES_BESIDE_READERS);
+        let is_skipped = |file: &PieceFile| skipped_up_to.is_some_and(|last| file.number <= last);
+        let is_allowed = |file: &PieceFile| !is_skipped(file) && !file.is_unreadable.load(Relaxed);
         let select = || select(&stored.pieces, self.options.piece_bytes_for(stored), threshold, is_allowed);
         // Unreadable pieces are tried again when all other work is done.
         select().or_else(|| {

@@ -138,6 +138,7 @@ impl Piece {
 impl Changes {
     /// Estimates the disk space that a checkpoint of these changes needs.
     pub(super) fn disk_bytes(&self) -> u64 {
+        // A deleted row counts as two bytes on disk, because it only becomes a number in `Piece::dead_rows`.
         self.memory_bytes - self.deleted.len() as u64 * (CHANGE_OVERHEAD_BYTES - 2)
     }
 
@@ -239,7 +240,8 @@ impl State {
         for piece in pieces.take_while(|piece| is_before_end(&piece.first_key)) {
             let mut goes_on = true;
             piece.file.rows.scan(from, &mut |key, value| {
-                goes_on = is_before_end(key) && (piece.is_dead(key) || self.is_deleted(key) || visit(key, value));
+                let is_skipped = || piece.is_dead(key) || self.is_deleted(key);
+                goes_on = is_before_end(key) && (is_skipped() || visit(key, value));
                 goes_on
             })?;
             if !goes_on {

@@ -37,7 +37,8 @@ impl Write for PacedWriter<'_, '_> {
         let commits = self.commits.load(Relaxed);
         if self.unsynced_bytes >= SYNC_BYTES && commits != self.commits_at_sync {
             self.file.sync()?;
-            (self.unsynced_bytes, self.commits_at_sync) = (0, commits);
+            self.unsynced_bytes = 0;
+            self.commits_at_sync = commits;
         }
         self.pacer.step(|| commits);
         self.file.write(bytes).inspect(|written| self.unsynced_bytes += written)

@@ -90,7 +90,8 @@ impl Tables {
 
     fn read_error(&self, table: &Table, error: lsm_tree::Error) -> Error {
         let is_disk_error = matches!(&error, lsm_tree::Error::Io(e) if e.raw_os_error().is_some());
-        let (path, error) = (table.path.display(), ::fjall::Error::from(error));
+        let path = table.path.display();
+        let error = ::fjall::Error::from(error);
         let mut text = format!("cannot read {path}: {error}. If the disk works: {REMEDY}");
         if is_disk_error {
             return Error::Fatal(text);
@@ -124,7 +125,10 @@ impl RowFile for Tables {
         let Some(table) = self.tables_from(&engine_key).first() else { return Ok(None) };
         // A table hides its rows from lower sequence numbers. The hash is for filters, and our tables have none.
         let found = table.get(&engine_key, SeqNo::MAX, 0).map_err(|e| self.read_error(table, e))?;
-        Ok(found.map(|row| to_bytes(row.value)).inspect(|value| self.reads.cache(key, value.clone())))
+        let Some(row) = found else { return Ok(None) };
+        let value = to_bytes(row.value);
+        self.reads.cache(key, value.clone());
+        Ok(Some(value))
     }
 
     fn scan(&self, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {

@@ -39,7 +39,7 @@ fn the_format_of_the_files_is_unchanged() {
     let in_memory: BTreeSet<_> = store.files.tables(Space::Pieces).values().flat_map(Tables::paths).collect();
     drop(store);
     let listed = check::list_tables(tables.parent().unwrap()).unwrap();
-    assert_eq!(BTreeSet::from_iter(listed.into_iter().map(|(path, _)| path)), in_memory);
+    assert_eq!(BTreeSet::from_iter(listed.into_iter().map(|table| table.path)), in_memory);
     assert_eq!(BTreeSet::from_iter(list(&tables).into_iter().map(|(path, _)| path)), in_memory);
     assert_eq!((in_memory.len(), check::find_damaged_table(&dir.path().join("rows"))), (4, None));
     let keyspaces = list(&dir.path().join("rows/keyspaces")).into_iter().map(|(path, _)| path);
