@@ -55,7 +55,7 @@ pub enum Change {
     Repeat(Table),
 }
 
-/// Stands in the place of an author.
+/// The value of [`Table::changed_by`] after a trial has expired.
 pub const END_OF_TRIAL: &str = "the end of --for";
 
 impl Table {
@@ -74,8 +74,13 @@ impl Table {
     /// A lasting value also ends the trial of its setting.
     pub fn set(&mut self, records: &[Record]) {
         for new in records {
-            self.records.retain(|old| old.setting != new.setting || new.trial_ms.is_some() && old.trial_ms.is_none());
-            self.records.extend((new.value.is_some() || new.trial_ms.is_some()).then(|| new.clone()));
+            let is_trial = new.trial_ms.is_some();
+            // A trial replaces only an earlier trial, so that the lasting value returns when it ends.
+            let is_kept = |old: &Record| old.setting != new.setting || is_trial && old.trial_ms.is_none();
+            self.records.retain(is_kept);
+            if is_trial || new.value.is_some() {
+                self.records.push(new.clone());
+            }
             self.changed_by.clone_from(&new.by);
         }
     }

@@ -88,7 +88,10 @@ fn read_varint(rest: &mut Bytes) -> Option<u64> {
 
 /// Decodes a message. `name` is the full name of its type, which must not contain transactions.
 pub(crate) fn decode<M: Message + Default>(name: &str, data: &Bytes) -> Result<M, Error> {
-    M::decode(data.clone()).or_else(|_| Ok(M::decode(repair(&text::descriptor(name), fields(data)?)?)?))
+    M::decode(data.clone()).or_else(|_| {
+        let repaired = repair(&text::descriptor(name), fields(data)?)?;
+        Ok(M::decode(repaired)?)
+    })
 }
 
 /// Encodes those `fields` of a message that have an effect, in a form that prost accepts. They must not contain

@@ -91,7 +91,8 @@ impl RequestDurations {
 
     pub fn record(&self, kind: RequestKind, success: bool, duration: Duration) {
         let new = || {
-            let (kind, success) = (format!("{kind:?}"), success.to_string());
+            let kind = format!("{kind:?}");
+            let success = success.to_string();
             let labels = [(self.kind_label, &*kind), ("success", &success)];
             self.family.with(&labels.into_iter().chain(self.fixed_label).collect::<Vec<_>>())
         };

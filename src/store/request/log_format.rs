@@ -159,7 +159,7 @@ impl LoggedRequest {
         }
         let is_regular = InternalRaftRequest::decode(data.clone()).is_ok()
             || protobuf::has_only_known_fields(&text::descriptor(ENTRY_TYPE), data, 2 * deep_txn::USUAL_DEPTH_MAX);
-        is_regular.then(|| Self::decode_current(data).ok())?
+        if is_regular { Self::decode_current(data).ok() } else { None }
     }
 
     fn decode_current(data: &Bytes) -> Result<Self, Error> {
@@ -184,7 +184,7 @@ fn is_v2_request(mut data: Bytes) -> bool {
         match decode_key(&mut data)? {
             (ID_FIELD, wire_type) => {
                 skip_field(wire_type, ID_FIELD, &mut data, DecodeContext::default())?;
-                Ok(decode_key(&mut data)?.0)
+                decode_key(&mut data).map(|(field, _)| field)
             }
             (field, _) => Ok(field),
         }
@@ -246,8 +246,10 @@ fn decode_rejected_by_prost(data: &Bytes, number: u32) -> Result<(RequestHeader,
 pub fn request_id(mut data: Bytes) -> u64 {
     let mut find_id = || -> Result<u64, DecodeError> {
         while data.has_remaining() {
-            let ((field, wire_type), context) = (decode_key(&mut data)?, DecodeContext::default());
-            let (mut id, mut header) = (0, RequestHeader::default());
+            let (field, wire_type) = decode_key(&mut data)?;
+            let context = DecodeContext::default();
+            let mut id = 0;
+            let mut header = RequestHeader::default();
             match field {
                 ID_FIELD => encoding::uint64::merge(wire_type, &mut id, &mut data, context)?,
                 HEADER_FIELD => message::merge(wire_type, &mut header, &mut data, context)?,

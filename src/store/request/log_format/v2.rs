@@ -68,7 +68,8 @@ pub(crate) fn decode(data: &Bytes) -> Result<LoggedRequest, Error> {
 
 /// Converts a v2 request to the request in the current format that has the same effect.
 fn current_form(request: v2::Request) -> Result<Request, Error> {
-    let (method, path) = (request.method.as_str(), request.path.as_str());
+    let method = request.method.as_str();
+    let path = request.path.as_str();
     let is_write = ["PUT", "POST", "DELETE"].contains(&method);
     let is_for_keys =
         path.strip_prefix(v2::CLIENT_KEYS_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -78,7 +79,9 @@ fn current_form(request: v2::Request) -> Result<Request, Error> {
     // Two kinds of requests must have no effect, so they are decoded as a read. One is QGET, which releases before 3.5
     // write into the log for each request to their `/health` endpoint. The other is a write to data that only etcd's v2
     // API has, for example its user accounts.
-    if method == "QGET" || is_write && path.starts_with('/') && (method != "PUT" || !path.starts_with("/0/")) {
+    let is_cluster_update = method == "PUT" && path.starts_with("/0/");
+    let is_ignored_write = is_write && path.starts_with('/') && !is_cluster_update;
+    if method == "QGET" || is_ignored_write {
         return Ok(Request::Range(Box::default()));
     }
     if method != "PUT" || !path.starts_with('/') {
