@@ -126,7 +126,8 @@ fn split_command_path(root: &'static Command, args: &[OsString]) -> (Vec<&'stati
         others.extend(args.next().cloned());
         let name = arg.trim_start_matches('-');
         let is_short = !arg.starts_with("--");
-        let has_value = arg.contains('=') || is_short && name.len() > 1;
+        let is_short_with_value = is_short && name.len() > 1; // as in `-wjson`
+        let has_value = arg.contains('=') || is_short_with_value;
         let is_named = |flag: &Arg| match is_short {
             true => flag.get_short().is_some_and(|c| name == c.to_string()),
             false => flags::name(flag) == name,

@@ -108,8 +108,8 @@ impl MemberEndpoints {
         let replica = &self.node.replica;
         let is_member = |secret: &HeaderValue| replica.member_connections().is_secret_of_member(secret.as_bytes());
         // Before this member has caught up, it may not know that authentication is enabled.
-        self.node.has_joined.initialized() && !replica.view().load().auth.is_enabled()
-            || headers.get(header::AUTHORIZATION).is_some_and(is_member)
+        let needs_no_login = self.node.has_joined.initialized() && !replica.view().load().auth.is_enabled();
+        needs_no_login || headers.get(header::AUTHORIZATION).is_some_and(is_member)
     }
 
     /// Fails if clients must log in, because a new member gets all data. This member may lag, so it asks a quorum.

@@ -141,7 +141,7 @@ impl Actor for Monitor {
 
     fn on_control(&mut self, Control::Stop(_stopped): Control, turn: &mut Turn<Self>) -> Flow {
         self.record_changes(false, turn);
-        self.incidents.mark_alive(unix_ms(turn), true);
+        self.incidents.mark_stopped(unix_ms(turn));
         self.publish_incidents();
         Flow::Stop
     }
@@ -302,7 +302,7 @@ impl Monitor {
     fn save_incidents(&mut self, turn: &mut Turn<Self>) {
         if self.incidents.has_news && self.incidents_file == FileState::Idle {
             (self.incidents.has_news, self.incidents_file) = (false, FileState::Writing);
-            self.incidents.mark_alive(unix_ms(turn), false);
+            self.incidents.mark_alive(unix_ms(turn));
             turn.run(Effect::SaveIncidents(self.incidents.log().clone()), LONG_TIMEOUT, Message::IncidentsSaved(false));
         }
         self.publish_incidents();
@@ -370,16 +370,20 @@ impl Monitor {
     fn protect_disks(&mut self, disks: Vec<DiskObservation>) {
         let was_full = self.health.is_disk_full;
         let is_full = self.is_store_overflowing || disks.iter().any(|disk| disk.is_full(was_full));
-        self.update(|health| (health.disks, health.is_disk_full) = (disks, is_full));
+        self.update(|health| {
+            health.disks = disks;
+            health.is_disk_full = is_full;
+        });
         // Entries that are not applied yet will need more of the space that is free now.
         let is_applying = self.wiring.view.load().applied_index < self.wiring.raft_status.read().commit;
-        let bytes = match (was_full, is_full) {
+        // `None` lifts the limit.
+        let entry_bytes_max = match (was_full, is_full) {
             (false, false) => return,
             (true, false) => None,
             (_, true) if is_applying || self.others_have_space => Some(0),
             (_, true) => self.health.disks.iter().map(DiskObservation::room_for_entries).min(),
         };
-        self.wiring.raft.control(raft::Control::LimitEntries(bytes));
+        self.wiring.raft.control(raft::Control::LimitEntries(entry_bytes_max));
     }
 
     /// Adds a point to the history. The next point does not wait for the file: while the disk hangs, the history is most
@@ -394,7 +398,7 @@ impl Monitor {
         }
         match self.incidents_file {
             FileState::Idle => {
-                self.incidents.mark_alive(unix_ms(turn), false);
+                self.incidents.mark_alive(unix_ms(turn));
                 turn.run(Effect::MarkAlive(self.incidents.log().clone()), SHORT_TIMEOUT, Message::NoResult);
             }
             FileState::Failed => self.incidents_file = FileState::Idle,

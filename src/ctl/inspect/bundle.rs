@@ -97,8 +97,9 @@ async fn bundle(call: Call) -> Result<(), Exit> {
         return Err(Exit::failed(format!("no member answers\n{}", missing_lines.trim_end())));
     }
     let witnesses = |story: &&Story| story.members.iter().filter(|member| member.error.is_none()).count();
-    files
-        .extend(stories.iter().max_by_key(witnesses).map(|story| ("incidents.txt".to_owned(), incidents::tell(story))));
+    if let Some(story) = stories.iter().max_by_key(witnesses) {
+        files.push(("incidents.txt".to_owned(), incidents::tell(story)));
+    }
     files.push(("README.txt".to_owned(), readme(now, &missing_lines)));
     files.sort();
 

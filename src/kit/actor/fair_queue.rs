@@ -28,6 +28,12 @@ pub struct Source {
 }
 
 impl Source {
+    fn is_client(self) -> bool {
+        self.owner != 0
+    }
+}
+
+impl Source {
     /// The member itself.
     pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, prefix: 0, connection: 0 };
 
@@ -145,15 +151,14 @@ impl<T> FairQueue<T> {
     pub(crate) fn is_full_for(&self, source: Source, max: usize) -> bool {
         let owner = self.owners.get(&source.owner).filter(|owner| owner.len > 0);
         let share = max / (self.order.len() + usize::from(owner.is_none()));
-        let is_client = source.owner != 0;
         let has_filled_share = || owner.map_or(share == 0, |owner| owner.has_filled(share, source.prefix));
-        is_client && self.len >= max && has_filled_share()
+        source.is_client() && self.len >= max && has_filled_share()
     }
 
     /// Adds a request. `cost` is any measure of its work, the same for all requests.
     pub(crate) fn push(&mut self, source: Source, cost: u64, request: T) {
         self.len += 1;
-        if source.owner == 0 {
+        if !source.is_client() {
             return self.own.push_back(request);
         }
         let start = self.used_share;

@@ -139,6 +139,10 @@ impl Object {
         self.from_second < second && second <= self.to_second
     }
 
+    fn has_epoch(&self) -> bool {
+        self.to.epoch != 0
+    }
+
     /// Returns whether the object contains no changes, and only confirms seconds.
     fn is_idle(&self) -> bool {
         self.from_index == self.to.index
@@ -280,39 +284,50 @@ impl Series {
         let mut branches = Vec::new();
         let mut is_assigned = vec![false; objects.len()];
         while let Some(last) = is_assigned.iter().rposition(|is_assigned| !is_assigned) {
-            // Objects without an epoch belong to each branch.
-            let end = (0..=last).rev().find(|i| !is_assigned[*i] && objects[*i].to.epoch != 0).unwrap_or(last);
+            // The newest object that is left ends a branch. Objects without an epoch belong to each branch, so they end none.
+            let end = (0..=last).rev().find(|i| !is_assigned[*i] && objects[*i].has_epoch()).unwrap_or(last);
             let Position { epoch, index, .. } = objects[end].to;
             let lineage = ancestry.lineage(epoch, index);
-            // If only the copy gets writes, the original still uploads empty objects in its old epoch. Those that are
-            // later than the next epoch form their own branch. One clock may be wrong, so they must be later by the
-            // clocks of both the member and the target.
-            let mut own = Vec::new();
-            let mut visited_epoch = epoch;
-            // The earliest time of the objects that were visited so far, and of those in later epochs.
-            let mut earliest_time = u64::MAX;
-            let mut next_epoch_began_at = u64::MAX;
-            for (i, object) in objects.iter().enumerate().rev().filter(|(_, object)| !lineage.excludes(object.to)) {
-                if object.to.epoch != visited_epoch {
-                    visited_epoch = object.to.epoch;
-                    next_epoch_began_at = earliest_time;
-                }
-                earliest_time = earliest_time.min(object.to_second.max(object.stored_at) + CLOCK_TOLERANCE_SECONDS);
-                let is_of_older_epoch = ![0, epoch].contains(&object.to.epoch);
-                let is_after_its_epoch = object.to_second.min(object.stored_at) > next_epoch_began_at;
-                let is_of_original = object.is_idle() && is_of_older_epoch && is_after_its_epoch;
-                if !is_of_original {
-                    is_assigned[i] = true;
-                    own.push(*object);
-                }
-            }
-            let (bases, changes) = own.into_iter().rev().partition(|object| object.is_base);
+            let positions = Self::positions_of_branch(objects, epoch, &lineage);
+            positions.iter().for_each(|position| is_assigned[*position] = true);
+            let own = positions.into_iter().map(|position| objects[position]);
+            let (bases, changes) = own.rev().partition(|object| object.is_base);
             branches.push(Self { id: objects[0].series, bases, changes, branch: Some(epoch), lineage });
         }
         if let [only] = &mut branches[..] {
             only.branch = None;
         }
         branches
+    }
+
+    /// Returns the positions of the objects of the branch that ends in `last_epoch`, the newest first.
+    ///
+    /// Suppose that a copy of a disk gets writes, and so begins a new epoch, while the original stays idle. The original then goes
+    /// on uploading idle objects, which fit the copy's ancestors but are not part of its history. Only their time shows this: they
+    /// were written after the new epoch had begun.
+    fn positions_of_branch(objects: &[Object], last_epoch: u64, lineage: &Lineage) -> Vec<usize> {
+        let mut positions = Vec::new();
+        let mut visited_epoch = last_epoch;
+        // The time by which one of the visited objects had certainly been written.
+        let mut first_written_by = u64::MAX;
+        // The same for the epochs after `visited_epoch`.
+        let mut next_epoch_began_by = u64::MAX;
+        for (position, object) in objects.iter().enumerate().rev().filter(|(_, object)| !lineage.excludes(object.to)) {
+            if object.to.epoch != visited_epoch {
+                visited_epoch = object.to.epoch;
+                next_epoch_began_by = first_written_by;
+            }
+            // The clock of the member or that of the target may be wrong, so each comparison must hold for both.
+            let earlier_clock = object.to_second.min(object.stored_at);
+            let later_clock = object.to_second.max(object.stored_at);
+            first_written_by = first_written_by.min(later_clock + CLOCK_TOLERANCE_SECONDS);
+            let is_of_older_epoch = object.has_epoch() && object.to.epoch != last_epoch;
+            let is_from_idle_original = object.is_idle() && is_of_older_epoch && earlier_clock > next_epoch_began_by;
+            if !is_from_idle_original {
+                positions.push(position);
+            }
+        }
+        positions
     }
 
     /// Builds a series from changes that are known to belong to one history.

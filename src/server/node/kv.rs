@@ -111,15 +111,15 @@ impl Keys {
         });
         let caller = self.replica.caller_for_key(caller, first_key.unwrap_or_default());
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
-        // Above, the operations of the failure branch were counted only if there is no success branch.
-        let is_failure_counted = request.success.is_empty();
+        let has_counted_success_branch = !request.success.is_empty();
         let response = self.replica.propose(&caller, request).await?;
         let executed_read = if response.succeeded { success_read } else { failure_read };
         if let Some((key, kind)) = executed_read {
-            let is_counted = response.succeeded || is_failure_counted;
-            let uncounted = (!is_counted).then_some(kind);
+            // If the other branch was counted above, count this read now. Otherwise only its bytes are left to count.
+            let has_counted_other_branch = has_counted_success_branch && !response.succeeded;
+            let read_to_count = has_counted_other_branch.then_some(kind);
             let prefixes = &self.replica.accounts.prefixes;
-            prefixes.count_response(caller.runtime_number(), &key, uncounted, response.encoded_len());
+            prefixes.count_response(caller.runtime_number(), &key, read_to_count, response.encoded_len());
         }
         Ok(response)
     }

@@ -46,14 +46,15 @@ pub(crate) fn start_renewer() -> mpsc::Sender<Renewal> {
             tokio::select! {
                 request = queue.recv() => {
                     let Some(Renewal { client, token, id, reply }) = request else { return };
-                    let replies = pending_replies.entry((id, token.clone())).or_default();
+                    let id_and_token = (id, token);
+                    let replies = pending_replies.entry(id_and_token.clone()).or_default();
                     replies.push(reply);
                     if replies.len() == 1 {
-                        running_renewals.spawn(async move { ((id, token), renew_lease(&client, id).await) });
+                        running_renewals.spawn(async move { (id_and_token, renew_lease(&client, id).await) });
                     }
                 }
-                Some(Ok((lease, renewed))) = running_renewals.join_next() => {
-                    for reply in pending_replies.remove(&lease).unwrap_or_default() {
+                Some(Ok((id_and_token, renewed))) = running_renewals.join_next() => {
+                    for reply in pending_replies.remove(&id_and_token).unwrap_or_default() {
                         let _ = reply.send(renewed.clone());
                     }
                 }

@@ -18,8 +18,8 @@ pub struct Member {
     pub id: u64,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// Whether this learner has joined as a standby. So a leader can tell a dead standby from the learner of an operator.
-    /// False for a standby that an operator has added, and in a store that comes from etcd.
+    /// Whether this learner has added itself as a standby. So a leader can tell a dead standby from the learner of an operator.
+    /// It is not set by `member add`, even if that learner then starts with `--standby`, nor in a store that comes from etcd.
     pub is_standby: bool,
     /// The name of the member. A member that was added to a running cluster has no name until it has started and
     /// published its name. Initial members have their name from the beginning.

@@ -159,10 +159,17 @@ impl Recorder {
         &self.log
     }
 
-    /// Notes that the process still runs, or that it stops now.
-    pub(crate) fn mark_alive(&mut self, now_ms: u64, is_stopped: bool) {
+    /// Notes that the process still runs.
+    pub(crate) fn mark_alive(&mut self, now_ms: u64) {
         let header = &mut Arc::make_mut(&mut self.log).header;
-        (header.alive_ms, header.is_stopped) = (now_ms, is_stopped);
+        header.alive_ms = now_ms;
+        header.is_stopped = false;
+    }
+
+    /// Notes that the process stops now.
+    pub(crate) fn mark_stopped(&mut self, now_ms: u64) {
+        self.mark_alive(now_ms);
+        Arc::make_mut(&mut self.log).header.is_stopped = true;
     }
 
     fn add(&mut self, record: Record) {

@@ -100,7 +100,7 @@ impl Cluster {
             recorder.on_deletion_located(revision, &prefix);
         }
         if self.second.is_multiple_of(10) {
-            recorder.mark_alive(now_ms, false);
+            recorder.mark_alive(now_ms);
         }
     }
 
@@ -240,7 +240,7 @@ fn a_clean_stop_is_no_crash_and_an_unseen_end_is_no_end() {
     cluster.problems = vec![(1, &kinds::DISK_SLOW, "")];
     cluster.pass(5);
     let now_ms = cluster.time_of(1);
-    cluster.recorders[0].mark_alive(now_ms, true);
+    cluster.recorders[0].mark_stopped(now_ms);
     (cluster.problems, cluster.gone) = (Vec::new(), vec![1]);
     cluster.pass(5);
     cluster.restart(1);
@@ -393,7 +393,7 @@ fn a_damaged_file_loses_only_the_damaged_line() {
     let (file, log) = IncidentsFile::open(path.clone());
     assert_eq!((log, std::fs::read_dir(dir.path()).unwrap().count()), (Log::default(), 0));
     assert!(file.save(cluster.recorders[0].log()));
-    cluster.recorders[0].mark_alive(u64::MAX, false);
+    cluster.recorders[0].mark_alive(u64::MAX);
     file.mark_alive(cluster.recorders[0].log());
     assert_eq!(IncidentsFile::open(path.clone()).1.encode(), cluster.recorders[0].log().encode());
     std::fs::write(&path, "something else").unwrap();
@@ -408,7 +408,11 @@ fn a_clean_stop_or_a_long_run_ends_a_row_of_crashes() {
     let runs = [(5, false), (5, false), (5, false), (3_600, false), (5, false), (5, true), (5, false)];
     let counts = runs.map(|(seconds, is_stopped)| {
         now_ms += 1_000 * seconds;
-        recorder.mark_alive(now_ms, is_stopped);
+        if is_stopped {
+            recorder.mark_stopped(now_ms)
+        } else {
+            recorder.mark_alive(now_ms)
+        }
         recorder = Recorder::new(Log::clone(recorder.log()), 1, "a", now_ms);
         recorder.log().crashes_in_a_row()
     });

@@ -425,6 +425,7 @@ impl Detector {
                 }
             }
         }
+        // Without CPU time, syncs and checkpoints take long on any disk. So the disk is not blamed then.
         if self.slowness.may_be_throttled() {
             found.retain(|(kind, _)| ![kinds::DISK_SLOW.id, kinds::STORE_SLOW.id].contains(&kind.id));
         } else if self.slowness.lacks_cores() {

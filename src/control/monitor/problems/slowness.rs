@@ -36,8 +36,8 @@ const SLOW_PERIODS: usize = 3;
 const PERIODS: usize = 5;
 /// The applier has no time for more work if it works for this part of the time.
 const BUSY: f64 = 0.7;
-/// A resource that is missing for this part of the time slows requests down.
-const MISSING: f64 = 0.3;
+/// Waiting for a resource, such as a core, slows requests down if it takes more than this share of the time.
+const WAIT_SHARE_MAX: f64 = 0.3;
 /// It is unusual that so many leases expire in one second.
 pub(super) const MANY_LEASES: f64 = 1_000.0;
 
@@ -205,7 +205,7 @@ impl Slowness {
         let slow_count = periods.iter().filter(|is_slow| **is_slow).count();
         let is_lasting = slow_count >= SLOW_PERIODS && periods.last() == Some(&true);
         // A throttled member observes rarely, and finishes no request in many periods. So one slow period is enough.
-        let is_throttled = self.cpu_waits().throttled > MISSING;
+        let is_throttled = self.cpu_waits().throttled > WAIT_SHARE_MAX;
         periods.iter().position(|is_slow| *is_slow).filter(|_| is_lasting || is_throttled)
     }
 
@@ -224,12 +224,12 @@ impl Slowness {
     /// Whether this member is throttled, or this is not known yet. Throttling makes syncs seem long on any disk.
     pub(super) fn may_be_throttled(&self) -> bool {
         let has_just_begun_to_measure = self.cpu_samples().count() == 1 && self.samples.len() > 1;
-        self.cpu_waits().throttled > MISSING || has_just_begun_to_measure
+        self.cpu_waits().throttled > WAIT_SHARE_MAX || has_just_begun_to_measure
     }
 
     /// Whether threads wait for a core. A checkpoint needs much CPU time, so it then takes long on any disk.
     pub(super) fn lacks_cores(&self) -> bool {
-        self.cpu_waits().for_core > MISSING
+        self.cpu_waits().for_core > WAIT_SHARE_MAX
     }
 
     /// Returns how many leases have expired between the last two observations.
@@ -422,7 +422,7 @@ impl Evidence<'_> {
 
     fn applier(&self) -> Option<Finding> {
         let expired = self.rate(|counters| counters.expired_leases);
-        if self.rate(|counters| counters.store_wait) > MISSING {
+        if self.rate(|counters| counters.store_wait) > WAIT_SHARE_MAX {
             let text = format!("the disk of {} does not store new data fast enough", self.name());
             Some(Finding::new(Cause::Store, text, "Use a faster disk for the data directory, or write less."))
         } else if !self.is_applier_busy() {
@@ -443,7 +443,9 @@ impl Evidence<'_> {
         let mut others = Vec::from_iter(voters.clone().filter(|member| member.id != *own_id && member.is_connected));
         let delay = |member: &MemberObservation| sync_seconds(member) + round_trip_seconds(member);
         others.sort_by(|a, b| delay(a).total_cmp(&delay(b)));
-        let last_of_quorum = (voters.count() / 2).checked_sub(1).and_then(|position| others.get(position));
+        let quorum = voters.count() / 2 + 1;
+        let others_in_quorum = quorum - 1;
+        let last_of_quorum = others.get(..others_in_quorum).and_then(<[_]>::last);
         others.iter().find(|member| member.id == *leader).or(last_of_quorum).copied()
     }
 
@@ -453,28 +455,30 @@ impl Evidence<'_> {
         let name = &needed.name;
         let sync = sync_seconds(needed);
         let round_trip = round_trip_seconds(needed);
+        let explains_wait = |delay: f64| delay > time / 4.0;
         if sync > round_trip {
             // Only that member knows whether its disk is slow, or whether it gets no CPU time.
-            let is_disk_slow = sync > time / 4.0 && needed.reports(&DISK_SLOW);
+            let is_disk_slow = explains_wait(sync) && needed.reports(&DISK_SLOW);
             let text = format!("{} waits for {name}, where a sync of the log takes {}", self.name(), millis(sync));
             return is_disk_slow.then(|| Finding::new(Cause::Member, text, format!("Check the disk of {name}.")));
         }
         let text = format!("a round trip between {} and {name} takes {}", self.name(), millis(round_trip));
         let advice = "Check the network between these members, and whether both get enough CPU time.";
-        // Without a free core, this member cannot measure others.
-        (round_trip > time / 4.0 && self.cpu.for_core < MISSING).then(|| Finding::new(Cause::Network, text, advice))
+        // While this member waits for a core, all round trips seem long.
+        let has_free_core = self.cpu.for_core < WAIT_SHARE_MAX;
+        (explains_wait(round_trip) && has_free_core).then(|| Finding::new(Cause::Network, text, advice))
     }
 
     fn throttling(&self) -> Option<Finding> {
         let advice = "Raise or remove the CPU limit of its container or service.";
         let text = format!("{} is throttled by a CPU limit", self.name());
-        (self.cpu.throttled > MISSING).then(|| Finding::new(Cause::Throttling, text, advice))
+        (self.cpu.throttled > WAIT_SHARE_MAX).then(|| Finding::new(Cause::Throttling, text, advice))
     }
 
     fn lack_of_cores(&self) -> Option<Finding> {
         let text = format!("{} waits for a free core for {:.0} % of the time", self.name(), 100.0 * self.cpu.for_core);
         let advice = "Find out what keeps the cores of its machine busy, or give it more cores.";
-        (self.cpu.for_core > MISSING).then(|| Finding::new(Cause::Cores, text, advice))
+        (self.cpu.for_core > WAIT_SHARE_MAX).then(|| Finding::new(Cause::Cores, text, advice))
     }
 }
 

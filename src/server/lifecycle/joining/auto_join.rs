@@ -364,7 +364,8 @@ async fn join_running(
                 }
                 false => {
                     "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
-                     member that has never run needs --initial-cluster-state=new instead, or after a restore the same restore"
+                     member that has never run needs --initial-cluster-state=new instead. If the cluster was \
+                     restored, restore this member from the same snapshot"
                 }
             };
             let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");
