@@ -514,13 +514,15 @@ impl Detector {
             self.synced_at = now.uptime;
             self.slow_observations = if average > SYNC_TIME_MAX { self.slow_observations + 1 } else { 0 };
         }
+        // A checkpoint also needs CPU time.
+        let does_store_hang = now.store_sync_time > STORE_SYNC_TIME_MAX && !self.slowness.may_be_throttled();
         let is_log_slow =
             self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - self.synced_at <= SYNC_AGE_MAX;
         let name = now.name_of(now.own_id);
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s")));
-        } else if now.store_sync_time > STORE_SYNC_TIME_MAX {
+        } else if does_store_hang {
             let seconds = now.store_sync_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
         } else if is_log_slow {

@@ -310,6 +310,22 @@ fn refused_requests_of_the_last_minute() {
 }
 
 #[test]
+fn a_checkpoint_that_a_cpu_limit_delays_is_no_hanging_disk() {
+    let blames_disk = |throttled: f64| {
+        let (mut detector, mut now, mut found) = (Detector::default(), healthy(), Vec::new());
+        for second in 0..15 {
+            now.uptime = Duration::from_secs(second);
+            now.store_sync_time = now.uptime;
+            let throttled = throttled * second as f64;
+            now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled, for_core: 0.0 });
+            found = detector.update(&now);
+        }
+        ids(&found).contains(&"disk_hangs")
+    };
+    assert_eq!([0.0, 0.9].map(blames_disk), [true, false]);
+}
+
+#[test]
 fn other_problems() {
     check(&["writes_paused", "actor_paused"], |now| now.paused_actors = vec!["compactor".into(), "apply".into()]);
     let slow_writes = |has_slow_syncs: bool, is_paused: bool, throttled: f64| {
