@@ -9,6 +9,9 @@ use super::Observation;
 use crate::accounts::owners::{Report, highest};
 
 const GROWTH_TIME_MIN: Duration = Duration::from_secs(120);
+/// Members notice the growth of the leases at slightly different times. The leader waits so much longer before it reports them
+/// without an owner, so that the member that knows the owner is first.
+const UNKNOWN_OWNER_DELAY: Duration = Duration::from_secs(5);
 /// The growth has ended if the number reaches no new peak for this time.
 const PAUSE_MAX: Duration = Duration::from_secs(45);
 /// At least this part of the number must be new.
@@ -77,7 +80,8 @@ impl Leaks {
             // A client uses one member, or all voters in turn.
             let voters = now.members.iter().filter(|member| !member.is_learner).count();
             let owner = self.leases.owner(leases, 1).or_else(|| self.leases.owner(leases, voters));
-            if owner.is_some() || now.leader == now.own_id {
+            let has_waited = now.uptime - self.leases.began_at >= GROWTH_TIME_MIN + UNKNOWN_OWNER_DELAY;
+            if owner.is_some() || (now.leader == now.own_id && has_waited) {
                 texts.push(format!("the cluster has {} leases, {growth}{}", leases.total, mostly("of", owner)));
             }
         }
@@ -158,7 +162,7 @@ mod tests {
     #[test]
     fn a_number_must_be_large_and_have_grown_for_minutes() {
         let text = first_text(|second| 30 * second, &[]).unwrap();
-        assert_eq!(text, "the cluster has 3600 leases, 3600 more than 2 minutes ago");
+        assert_eq!(text, "the cluster has 3750 leases, 3750 more than 2 minutes ago");
         assert_eq!(first_text(|second| second, &[]), None, "small");
         assert_eq!(first_text(|second| 1_000 * second.min(90), &[]), None, "clients start");
         assert_eq!(first_text(|second| 50_000 + 5 * second, &[]), None, "hardly grows");

@@ -134,6 +134,7 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     if found.has(&[&TOO_FEW_PODS]) {
         found.remove(&[&NO_QUORUM]);
     }
+    merge_lease_leaks(found);
     links::merge(members, found);
     add_silent_voters(members, found);
     symptoms::add(members, found);
@@ -141,6 +142,18 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
         2 => found.add_own("all", &TWO_VOTERS, ""),
         voters if voters > 2 && voters.is_multiple_of(2) => found.add_own("all", &EVEN_VOTERS, ""),
         _ => {}
+    }
+}
+
+/// The leader reports leaked leases even if only another member knows their client. That member's report is then enough.
+fn merge_lease_leaks(found: &mut Findings) {
+    let is_about_leases = |problem: &Problem| problem.is(&POSSIBLE_LEAK) && problem.details().contains(" leases, ");
+    let names_client = |problem: &Problem| problem.details().contains("mostly of ");
+    let has_other_leaks = |problem: &Problem| problem.details().contains("; ");
+    if found.all.iter().any(|Finding { problem, .. }| is_about_leases(problem) && names_client(problem)) {
+        found.all.retain(|Finding { problem, .. }| {
+            !is_about_leases(problem) || names_client(problem) || has_other_leaks(problem)
+        });
     }
 }
 

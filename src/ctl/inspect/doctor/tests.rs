@@ -253,3 +253,12 @@ fn a_voter_that_does_not_report_its_readiness_must_be_reached() {
     assert_eq!(visit_with(&members, |_| ()).exit_code(), 0);
     assert_eq!(visit_with(&members, |visits| visits[2].answer = Err("no route".to_owned())).exit_code(), WARNINGS);
 }
+
+#[test]
+fn leaked_leases_are_one_finding_with_their_client() {
+    let mut members = cluster();
+    report(&mut members[0], &POSSIBLE_LEAK, "the cluster has 2977 leases, 2977 more than 2 minutes ago");
+    assert!(only_finding(&members).contains("2977 leases"));
+    report(&mut members[1], &POSSIBLE_LEAK, "the cluster has 2990 leases, 2990 more than 2 minutes ago, mostly of bob");
+    assert!(only_finding(&members).contains("mostly of bob"));
+}
