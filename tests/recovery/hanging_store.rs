@@ -24,6 +24,12 @@ fn is_engine_locked(keyspace: &Path) -> bool {
     keyspace.join(format!("v{}", current + 1)).exists() && read_current() == current
 }
 
+fn are_all_threads_traced(server: &Server) -> bool {
+    let threads = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("list the threads").flatten();
+    let mut states = threads.filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok());
+    states.all(|state| !state.contains("TracerPid:\t0\n"))
+}
+
 async fn send_requests(client: &mut Client) {
     assert_eq!(client.record("key1").await.expect("the key exists").value, "old");
     let create = WatchCreateRequest { key: "key2".into(), prev_kv: true, ..Default::default() };
@@ -52,14 +58,15 @@ fn requests_go_on_while_the_engine_is_locked() {
     server.restart();
     let keyspace = server.data_dir().join("member/store/0/rows/keyspaces/1");
     let _hang = SlowSyncs::of_file(&common::tool("strace"), &server, Some(&keyspace), 600_000_000);
+    // A checkpoint syncs the directory before and after it writes `current`. strace must be in time for the first of these syncs.
+    common::eventually("strace", || are_all_threads_traced(&server));
     runtime().block_on(async {
         let mut client = Client::connect(&server).await;
-        // strace needs a moment to attach.
         eventually_async(async || {
             client.set("key0", "new").await;
             client.maintenance.defragment(DefragmentRequest {}).await.expect("a checkpoint is requested");
-            let is_traced = server.metric("actd_actor_doing_seconds{actor=\"store_writer\"}") > Some(1.0);
-            (is_traced && is_engine_locked(&keyspace)).then_some(()).ok_or("a checkpoint hangs")
+            let is_waiting = server.metric("actd_actor_doing_seconds{actor=\"store_writer\"}") > Some(1.0);
+            (is_waiting && is_engine_locked(&keyspace)).then_some(()).ok_or("a checkpoint hangs")
         })
         .await;
         tokio::time::timeout(Duration::from_secs(30), send_requests(&mut client)).await.expect("no request waits");
