@@ -294,6 +294,9 @@ impl World {
             match event {
                 Event::Entry { index, term, is_conf_change, data } => {
                     let Clients { checker, leases, .. } = &mut *clients();
+                    if !is_conf_change {
+                        leases.on_applied(machine, term, &data);
+                    }
                     let learners_max = own.flags.get("max-learners").map_or(1, |text| text.parse().unwrap());
                     if let Some(logged) =
                         checker.check_entry(machine, (index, term), is_conf_change, data, learners_max)

@@ -110,6 +110,17 @@ impl Leases {
         }
     }
 
+    /// A time to live begins when the leader applies the grant. The followers may have done so earlier.
+    pub fn on_applied(&mut self, machine: usize, term: u64, data: &Bytes) {
+        let is_leader = self.leaders.get(&machine).is_some_and(|leader| leader.term == term);
+        if is_leader
+            && let Ok(LoggedRequest { request: Request::LeaseGrant(grant), .. }) = LoggedRequest::decode(data)
+            && let Some(lease) = self.leases.get_mut(&grant.id)
+        {
+            lease.renewed_before = lease.renewed_before.max(now());
+        }
+    }
+
     /// A call that began at `began_at` has returned this time to live.
     pub fn promise(&mut self, id: i64, began_at: Duration, ttl: i64) {
         let until = began_at + secs(ttl as u64) - self.error_of(secs(ttl as u64));
