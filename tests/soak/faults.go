@@ -93,7 +93,8 @@ func (f *faults) breakLink() {
 	_, leader := f.waitUntilWhole()
 	followers := slices.DeleteFunc(voters, func(m *member) bool { return m == leader })
 	defer cutLink(leader, followers[f.random.Intn(len(followers))])()
-	time.Sleep(15 * time.Second)
+	// This leaves time to connect again before the follower would be replaced.
+	time.Sleep(13 * time.Second)
 }
 
 func (f *faults) kill() {
