@@ -45,6 +45,8 @@ const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
 const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The disk does not respond if one sync of the store takes longer than this.
 pub(super) const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
+/// The same under a CPU limit, which delays checkpoints on any disk.
+const THROTTLED_STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(60);
 /// The disk of the store is slow if one sync takes this long.
 const STORE_SYNC_TIME_SLOW: Duration = Duration::from_secs(2);
 /// A member is behind if it lacks log entries that are older than this.
@@ -514,15 +516,15 @@ impl Detector {
             self.synced_at = now.uptime;
             self.slow_observations = if average > SYNC_TIME_MAX { self.slow_observations + 1 } else { 0 };
         }
-        // A checkpoint also needs CPU time.
-        let does_store_hang = now.store_sync_time > STORE_SYNC_TIME_MAX && !self.slowness.may_be_throttled();
+        let store_sync_time_max =
+            if self.slowness.may_be_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
         let is_log_slow =
             self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - self.synced_at <= SYNC_AGE_MAX;
         let name = now.name_of(now.own_id);
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s")));
-        } else if does_store_hang {
+        } else if now.store_sync_time > store_sync_time_max {
             let seconds = now.store_sync_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
         } else if is_log_slow {

@@ -310,10 +310,10 @@ fn refused_requests_of_the_last_minute() {
 }
 
 #[test]
-fn a_checkpoint_that_a_cpu_limit_delays_is_no_hanging_disk() {
-    let blames_disk = |throttled: f64| {
+fn under_a_cpu_limit_a_checkpoint_may_take_longer_before_the_disk_is_blamed() {
+    let blames_disk = |throttled: f64, seconds: u64| {
         let (mut detector, mut now, mut found) = (Detector::default(), healthy(), Vec::new());
-        for second in 0..15 {
+        for second in 0..seconds {
             now.uptime = Duration::from_secs(second);
             now.store_sync_time = now.uptime;
             let throttled = throttled * second as f64;
@@ -322,7 +322,9 @@ fn a_checkpoint_that_a_cpu_limit_delays_is_no_hanging_disk() {
         }
         ids(&found).contains(&"disk_hangs")
     };
-    assert_eq!([0.0, 0.9].map(blames_disk), [true, false]);
+    assert!(blames_disk(0.0, 15));
+    assert!(!blames_disk(0.9, 55));
+    assert!(blames_disk(0.9, 65));
 }
 
 #[test]
