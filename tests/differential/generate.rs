@@ -80,12 +80,12 @@ pub struct Generator {
     revoked_leases: Vec<i64>,
     active_alarms: Vec<AlarmRequest>,
     requests_until_disarm: u32,
-    /// True if the reference is etcd 3.4. Then the requests of `known::EXCLUDED_WITH_3_4` are not sent.
-    reference_is_3_4: bool,
+    /// True if the reference is etcd 3.4 or 3.5. Then the requests of `known::EXCLUDED_WITH_OLD` are not sent.
+    reference_is_old: bool,
 }
 
 impl Generator {
-    pub fn new(seed: u64, stream_count: usize, uses_server_lease_ids: bool, reference_is_3_4: bool) -> Self {
+    pub fn new(seed: u64, stream_count: usize, uses_server_lease_ids: bool, reference_is_old: bool) -> Self {
         Self {
             rng: StdRng::seed_from_u64(seed),
             queue: VecDeque::new(),
@@ -97,7 +97,7 @@ impl Generator {
             revoked_leases: vec![77], // an id that was never granted
             active_alarms: Vec::new(),
             requests_until_disarm: 0,
-            reference_is_3_4,
+            reference_is_old,
         }
     }
 
@@ -130,7 +130,7 @@ impl Generator {
             586..796 => {
                 // With etcd 3.4, no nested transactions are sent while an alarm is active, because etcd 3.4 would
                 // accept the puts in them in spite of the alarm.
-                let is_flat = self.reference_is_3_4 && !self.active_alarms.is_empty();
+                let is_flat = self.reference_is_old && !self.active_alarms.is_empty();
                 Step::Call(Request::Txn(self.random_txn(if is_flat { NESTING_MAX } else { 0 })))
             }
             796..811 => self.random_compaction(),
@@ -288,7 +288,7 @@ impl Generator {
             range.sort_order = self.one_of(&[0, 1, 1, 2, 2]);
             range.sort_target = self.rng.random_range(0..5);
         }
-        if self.reference_is_3_4 {
+        if self.reference_is_old {
             // etcd 3.4 does not check sort options, so no invalid ones are sent.
         } else if self.rng.random_bool(0.02) {
             range.sort_order = self.one_of(&[3, -1, i32::MAX]);
@@ -532,14 +532,14 @@ impl Generator {
     fn random_alarm(&mut self) -> AlarmRequest {
         let action = self.one_of(&[0, 0, 0, 1, 1, 1, 2, 2]);
         // etcd 3.4 would store an alarm of type NONE, so the request activates NOSPACE instead.
-        let none_or_nospace = i32::from(self.reference_is_3_4 && action == 1);
+        let none_or_nospace = i32::from(self.reference_is_old && action == 1);
         AlarmRequest {
             action,
             member_id: self.one_of(&[0, OWN_MEMBER, OWN_MEMBER, 77]),
             alarm: match self.active_alarms.first() {
                 // With etcd 3.4, only alarms of one type are active at a time, because etcd 3.4 would apply the latest
                 // alarm instead of the strongest one.
-                Some(active) if self.reference_is_3_4 && action == 1 => active.alarm,
+                Some(active) if self.reference_is_old && action == 1 => active.alarm,
                 _ => self.one_of(&[none_or_nospace, none_or_nospace, 1, 1, 2, 2]),
             },
         }
@@ -562,9 +562,9 @@ impl Generator {
             18 => self.one_of(&[-1, i64::MIN]),
             _ => 1,
         };
-        // For etcd 3.4, avoids the start revisions that `known::EXCLUDED_WITH_3_4` mentions.
+        // For etcd 3.4, avoids the start revisions that `known::EXCLUDED_WITH_OLD` mentions.
         let start_revision = match start_revision {
-            start if !self.reference_is_3_4 => start,
+            start if !self.reference_is_old => start,
             start if start == self.compact_revision && start > 0 => start + 1,
             start => start.max(0),
         };

@@ -14,9 +14,10 @@ use crate::differential::{
 /// The reference servers for which an entry applies.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum When {
-    /// The reference is etcd 3.4, and the server under test is newer.
-    ReferenceIs34,
-    /// The reference is newer than etcd 3.4.
+    /// The reference is etcd 3.4 or 3.5, and the server under test is newer. The reasons describe 3.4; only some of them
+    /// still apply to 3.5.
+    ReferenceIsOld,
+    /// The reference is newer than etcd 3.5.
     ReferenceIsNewer,
     Always,
 }
@@ -47,9 +48,9 @@ pub const EXCLUDED: &[ExcludedRequest] = &[ExcludedRequest {
     },
 }];
 
-/// Reasons why the generator avoids some requests if the reference is etcd 3.4: etcd would crash, or the states of the
+/// Reasons why the generator avoids some requests if the reference is old: etcd would crash, or the states of the
 /// servers would differ afterwards.
-pub const EXCLUDED_WITH_3_4: &[&str] = &[
+pub const EXCLUDED_WITH_OLD: &[&str] = &[
     // Reference: semantics.md KV-23, W-7, KV-80, M-12, M-11, M-7
     "3.4 does not check sort options, and crashes on an unknown one",
     "3.4 starts a watch with a negative start revision at the current revision",
@@ -59,8 +60,8 @@ pub const EXCLUDED_WITH_3_4: &[&str] = &[
     "3.4 stores an alarm of type NONE, and crashes if its member is 0",
 ];
 
-/// Results that cannot occur if the reference is etcd 3.4.
-pub const IMPOSSIBLE_WITH_3_4: &[&str] = &[
+/// Results that cannot occur if the reference is old.
+pub const IMPOSSIBLE_WITH_OLD: &[&str] = &[
     "ok/RangeStream",
     "error/RangeStream does not support custom sort orders",
     "error/RangeStream does not support revision filters",
@@ -72,7 +73,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         // Reference: semantics.md KV-29
         reason: "RangeStream is new in etcd 3.7",
-        when: When::ReferenceIs34,
+        when: When::ReferenceIsOld,
         remove: |request, reference, subject| {
             if matches!(request, Request::RangeStream(_)) && error_code(reference) == Some(Code::Unimplemented) {
                 *reference = subject.clone();
@@ -111,7 +112,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         // Reference: semantics.md G-5
         reason: "alarm responses of etcd 3.4 have no header",
-        when: When::ReferenceIs34,
+        when: When::ReferenceIsOld,
         remove: |_, reference, subject| {
             if let (Ok(Answer::Alarm(a)), Ok(Answer::Alarm(b))) = (reference, subject) {
                 a.header = b.header;
@@ -121,7 +122,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         // Reference: semantics.md M-27, M-29, M-30
         reason: "etcd 3.4 has no hash_revision, does not store hashes of compactions, and includes tombstones at the compacted revision",
-        when: When::ReferenceIs34,
+        when: When::ReferenceIsOld,
         remove: |_, reference, subject| {
             if let (Ok(Answer::HashKv(a)), Ok(Answer::HashKv(b))) = (reference, subject) {
                 a.hash_revision = b.hash_revision;
@@ -134,7 +135,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         // Reference: semantics.md M-26, M-30
         reason: "etcd 3.4 cannot hash the compacted revision, and does not store hashes of compactions",
-        when: When::ReferenceIs34,
+        when: When::ReferenceIsOld,
         remove: |request, reference, subject| {
             if matches!(request, Request::HashKv(_))
                 && error_code(reference) == Some(Code::OutOfRange)
@@ -147,7 +148,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         // Reference: semantics.md KV-58
         reason: "if several operations of a transaction fail, etcd 3.4 reports puts before ranges, and 3.7 reports the first one",
-        when: When::ReferenceIs34,
+        when: When::ReferenceIsOld,
         remove: |request, reference, subject| {
             if matches!(request, Request::Txn(_)) && has_failed_check(reference) && has_failed_check(subject) {
                 *reference = subject.clone();

@@ -30,7 +30,7 @@ use answer::{Answer, Failure, Identity, Reply};
 use common::{Client, Server};
 use generate::{Generator, MAX_REQUEST_BYTES, OWN_MEMBER, Request, Step};
 use histogram::Histogram;
-use known::{EXCLUDED, EXCLUDED_WITH_3_4, IMPOSSIBLE_WITH_3_4, KNOWN_DIFFERENCES, When};
+use known::{EXCLUDED, EXCLUDED_WITH_OLD, IMPOSSIBLE_WITH_OLD, KNOWN_DIFFERENCES, When};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
@@ -60,23 +60,23 @@ fn random_requests_get_the_same_responses_as_from_etcd() {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create the runtime");
     let mut histogram = Histogram::default();
-    let mut reference_is_3_4 = false;
+    let mut reference_is_old = false;
     let mut remaining_requests = total;
     let mut seed = first_seed;
     let start_time = Instant::now();
     while remaining_requests > 0 {
         let requests = remaining_requests.min(REQUESTS_PER_SESSION);
-        reference_is_3_4 = runtime.block_on(run_session(&reference, &subject, seed, requests, &mut histogram));
+        reference_is_old = runtime.block_on(run_session(&reference, &subject, seed, requests, &mut histogram));
         remaining_requests -= requests;
         seed += 1;
     }
     println!("{}", histogram.render());
     EXCLUDED.iter().for_each(|excluded| println!("not sent: {}", excluded.reason));
-    if reference_is_3_4 {
-        EXCLUDED_WITH_3_4.iter().for_each(|reason| println!("not sent: {reason}"));
+    if reference_is_old {
+        EXCLUDED_WITH_OLD.iter().for_each(|reason| println!("not sent: {reason}"));
     }
     println!("{total} requests, seeds {first_seed}..{seed}, {:.1} s", start_time.elapsed().as_secs_f64());
-    let impossible = if reference_is_3_4 { IMPOSSIBLE_WITH_3_4 } else { &[] };
+    let impossible = if reference_is_old { IMPOSSIBLE_WITH_OLD } else { &[] };
     histogram.check(if total >= FULL_REQUESTS { OCCURRENCES_MIN } else { 1 }, impossible);
 }
 
@@ -90,7 +90,7 @@ struct Side {
     member_id: u64,
 }
 
-/// Runs one session with new servers. Returns true if the reference is etcd 3.4 and the subject is newer.
+/// Runs one session with new servers. Returns true if the reference is etcd 3.4 or 3.5 and the subject is newer.
 async fn run_session(reference: &Path, subject: &Path, seed: u64, requests: u64, histogram: &mut Histogram) -> bool {
     // Reference: semantics.md L-4
     println!("session with seed {seed}: {requests} requests");
@@ -100,11 +100,12 @@ async fn run_session(reference: &Path, subject: &Path, seed: u64, requests: u64,
     let flags = ["--unsafe-no-fsync", &limit, "--heartbeat-interval=300", "--election-timeout=3000"];
     let mut sides = [Side::start(reference, &flags).await, Side::start(subject, &flags).await];
     let [reference_version, subject_version] = sides.each_ref().map(|side| side.server.version());
-    let reference_is_3_4 = reference_version.starts_with("3.4.") && !subject_version.starts_with("3.4.");
+    let is_old = |version: &str| version.starts_with("3.4.") || version.starts_with("3.5.");
+    let reference_is_old = is_old(&reference_version) && !is_old(&subject_version);
     let mut session = Session {
         identities: [sides[0].read_identity().await, sides[1].read_identity().await],
-        generator: Generator::new(seed, WATCH_STREAMS, seed.is_multiple_of(2), reference_is_3_4),
-        reference_is_3_4,
+        generator: Generator::new(seed, WATCH_STREAMS, seed.is_multiple_of(2), reference_is_old),
+        reference_is_old,
         differences: Vec::new(),
     };
 
@@ -186,13 +187,13 @@ async fn run_session(reference: &Path, subject: &Path, seed: u64, requests: u64,
     }
     session.sync(&mut observer, &mut streams, histogram).await;
     session.fail_on_differences(seed, sent_requests);
-    reference_is_3_4
+    reference_is_old
 }
 
 struct Session {
     identities: [Identity; 2],
     generator: Generator,
-    reference_is_3_4: bool,
+    reference_is_old: bool,
     differences: Vec<String>,
 }
 
@@ -212,7 +213,7 @@ impl Session {
 
         histogram.count_reply(&request, &reference, self.generator.revision);
         self.generator.on_reply(&request, &reference);
-        let release = if self.reference_is_3_4 { When::ReferenceIs34 } else { When::ReferenceIsNewer };
+        let release = if self.reference_is_old { When::ReferenceIsOld } else { When::ReferenceIsNewer };
         for known in KNOWN_DIFFERENCES.iter().filter(|known| [When::Always, release].contains(&known.when)) {
             if reference == subject {
                 break;

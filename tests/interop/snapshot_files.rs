@@ -150,6 +150,8 @@ fn run_tool(program: &Path, args: &[&str]) -> String {
 #[ignore = "needs etcd"]
 async fn etcd_can_restore_a_snapshot_of_actd() {
     let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
+    // etcd 3.4 has no `etcdutl`. Its `etcdctl` leaves the old members in the database, where etcd 3.7 would find them.
+    let etcdutl = common::find_tool("etcdutl").unwrap_or_else(|| etcdctl.clone());
     let server = Server::start(&actd_program(), &[]);
     let mut client = Client::connect(&server).await;
     let newest_revision = write_history(&mut client).await;
@@ -158,7 +160,7 @@ async fn etcd_can_restore_a_snapshot_of_actd() {
     let snapshot = server.dir().join("snapshot.db");
     let snapshot = snapshot.to_str().expect("the text is UTF-8");
     run_tool(&etcdctl, &["--endpoints", &server.endpoint(), "snapshot", "save", snapshot]);
-    let status = run_tool(&etcdctl, &["snapshot", "status", snapshot, "-w", "json"]);
+    let status = run_tool(&etcdutl, &["snapshot", "status", snapshot, "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON of the status");
     assert_eq!(status["revision"], newest_revision);
     // After the database, the snapshot contains a checksum of 32 bytes.
@@ -172,7 +174,7 @@ async fn etcd_can_restore_a_snapshot_of_actd() {
     let data_dir = restored.data_dir();
     let (cluster, data_dir) = (format!("m0={peer}"), data_dir.to_str().expect("the text is UTF-8"));
     let member_flags = ["--name", "m0", "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer];
-    run_tool(&etcdctl, &[&["snapshot", "restore", snapshot, "--data-dir", data_dir][..], &member_flags].concat());
+    run_tool(&etcdutl, &[&["snapshot", "restore", snapshot, "--data-dir", data_dir][..], &member_flags].concat());
     restored.restart();
     let mut client = Client::connect(&restored).await;
     assert_eq!(read_content(&mut client, newest_revision).await, content);
