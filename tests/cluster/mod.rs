@@ -23,6 +23,7 @@ mod mixed_clusters;
 mod problems;
 pub(crate) mod relay;
 mod repair;
+mod secure_recovery;
 mod site;
 mod snapshots;
 mod sockets;

@@ -1,5 +1,4 @@
 //! Clusters that repair themselves: standbys, members that return, `actdctl recover`, and restarts under load.
-//! `tests/packages/disasters.rs` has further cases, from the page for operators.
 
 use std::{
     io::Write,
