@@ -57,6 +57,7 @@ make_images() {
     [[ -z ${ETCD_BIN:-} ]] || image etcd localhost/etcd:3.7.1-0 "$ETCD_BIN:/usr/local/bin/etcd"
     for flavour in '' -shell; do
         image "actd$flavour" "localhost/etcd:$tag$flavour" --base "$dist/actd-$ACTD_VERSION-image$flavour-amd64.tar" --libraries-of "$programs/actd"
+        [[ -z ${OLDER_DIST:-} ]] || cp "$OLDER_DIST/actd-$OLDER_VERSION-image$flavour-amd64.tar" "$LAB/images/actd-older$flavour.tar"
     done
 }
 

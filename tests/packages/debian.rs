@@ -7,10 +7,13 @@ use std::{
     os::unix::{fs::PermissionsExt, net::UnixDatagram},
     path::{Path, PathBuf},
     process::{Child, Command},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    thread,
     time::Duration,
 };
 
-use common::{eventually, free_ports};
+use actd_client::{Client, pb::etcdserverpb::RangeRequest};
+use common::{calls::block_on, eventually, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::packages::release::{self, ARCH, VERSION};
@@ -101,7 +104,7 @@ impl Service {
         run(Command::new(common::actdctl()).arg("--endpoints").arg(&self.endpoint).args(args))
     }
 
-    fn stop(mut self) {
+    fn stop(&mut self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).expect("signal the server");
         eventually("the server does not stop", || self.process.try_wait().expect("wait for the server").is_some());
     }
@@ -114,15 +117,19 @@ impl Drop for Service {
     }
 }
 
-/// Adds settings to the file of a system, so that its server uses free ports.
-fn set_ports(root: &Path) {
+/// Adds settings to the file of a system, so that its server uses free ports. Returns its peer URL.
+fn set_ports(root: &Path) -> String {
     let [client, peer] = free_ports();
     let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+    add_settings(root, &format!("ETCD_LISTEN_CLIENT_URLS={client}\nETCD_ADVERTISE_CLIENT_URLS={client}\n"));
+    add_settings(root, &format!("ETCD_LISTEN_PEER_URLS={peer}\nETCD_INITIAL_ADVERTISE_PEER_URLS={peer}\n"));
+    peer
+}
+
+fn add_settings(root: &Path, lines: &str) {
     let file = root.join("etc/default/etcd");
-    let mut settings = fs::read_to_string(&file).expect("read the settings");
-    settings += &format!("ETCD_LISTEN_CLIENT_URLS={client}\nETCD_ADVERTISE_CLIENT_URLS={client}\n");
-    settings += &format!("ETCD_LISTEN_PEER_URLS={peer}\nETCD_INITIAL_ADVERTISE_PEER_URLS={peer}\n");
-    fs::write(file, settings).expect("write the settings");
+    let settings = fs::read_to_string(&file).expect("read the settings");
+    fs::write(file, settings + lines).expect("write the settings");
 }
 
 #[test]
@@ -207,16 +214,11 @@ fn service_starts_as_its_unit_says() {
     run(Command::new(&systemd).args(["security", "--offline=true", "--threshold=20"]).arg(unit));
 
     set_ports(&root);
-    let file = root.join("etc/default/etcd");
-    let settings = fs::read_to_string(&file).expect("read the settings");
-    fs::write(
-        file,
-        format!("{settings}ETCD_DATA_DIR={}/data\nDAEMON_ARGS='--log-level=warn --max-wals=3'\n", root.display()),
-    )
-    .expect("write the settings");
+    add_settings(&root, &format!("ETCD_DATA_DIR={}/data\n", root.display()));
+    add_settings(&root, "DAEMON_ARGS='--log-level=warn --max-wals=3'\n");
     let mut enter = Command::new("sh");
     enter.arg("-c");
-    let service = Service::start(&root, enter, root.to_str().expect("UTF-8"));
+    let mut service = Service::start(&root, enter, root.to_str().expect("UTF-8"));
     service.ctl(&["put", "greeting", "hello"]);
     assert!(service.ctl(&["member", "list"]).contains(", host, "), "the member has the name of the host");
     service.stop();
@@ -269,7 +271,7 @@ fn installs_upgrades_and_purges(root: &Path, package: &Path, newer: &Path) {
     install(root, package);
     assert_eq!(calls("restart"), 1);
     set_ports(root);
-    let service = Service::start_in(root);
+    let mut service = Service::start_in(root);
     service.ctl(&["put", "greeting", "hello"]);
     service.stop();
 
@@ -278,7 +280,7 @@ fn installs_upgrades_and_purges(root: &Path, package: &Path, newer: &Path) {
     run_in(root, "dpkg --remove actd; test ! -e /usr/bin/etcd");
     assert_eq!(calls("stop"), 1);
     install(root, package);
-    let service = Service::start_in(root);
+    let mut service = Service::start_in(root);
     assert_eq!(service.ctl(&["get", "greeting"]), "greeting\nhello\n");
     service.stop();
 
@@ -293,7 +295,7 @@ fn replaces_etcd(root: &Path, package: &Path) {
     run_in(root, "apt-get install -qq etcd-server etcd-client");
     set_ports(root);
     let settings = fs::read(root.join("etc/default/etcd")).expect("read the settings");
-    let service = Service::start_in(root);
+    let mut service = Service::start_in(root);
     service.ctl(&["put", "greeting", "hello"]);
     service.stop();
 
@@ -310,8 +312,102 @@ fn replaces_etcd(root: &Path, package: &Path) {
     // The package of etcd would now delete the data.
     run_in(root, "dpkg --purge etcd-server");
     assert!(fs::read(root.join("etc/default/etcd")).expect("read the settings") == settings, "other settings");
-    let service = Service::start_in(root);
+    let mut service = Service::start_in(root);
     assert_eq!(service.ctl(&["get", "greeting"]), "greeting\nhello\n");
     assert!(service.ctl(&["version"]).contains("actdctl"));
     service.stop();
+}
+
+/// `OLDER_DIST` names the directory with the files of the older release, and `OLDER_VERSION` its version.
+#[test]
+#[ignore = "only for .ci/check-release"]
+fn older_release_is_upgraded_and_rolled_back_under_load() {
+    let older_version = std::env::var("OLDER_VERSION").expect("OLDER_VERSION is set");
+    let older_dir = PathBuf::from(std::env::var_os("OLDER_DIST").expect("OLDER_DIST is set"));
+    let older = older_dir.join(format!("actd_{older_version}-1_{ARCH}.deb"));
+    let newer = release::dir().expect("ACTD_DIST is set").join(format!("actd_{VERSION}-1_{ARCH}.deb"));
+
+    let dir = tempfile::tempdir().expect("create a directory");
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("the mode can be set");
+    let roots = ["m0", "m1", "m2"].map(|name| dir.path().join(name));
+    let mut services = start_cluster(&roots, &older);
+    let endpoints = Vec::from_iter(services.iter().map(|service| service.endpoint.clone()));
+    let load = Load::default();
+    let acknowledged = thread::scope(|scope| {
+        let writer = scope.spawn(|| block_on(load.write(&endpoints)));
+        let operator = scope.spawn(|| {
+            for (package, version) in [(&newer, VERSION), (&older, older_version.as_str())] {
+                for (root, service) in roots.iter().zip(&mut services) {
+                    install(root, package);
+                    // There is no systemd that would restart the service.
+                    service.stop();
+                    *service = Service::start_in(root);
+                    assert!(run_in(root, "etcd --version").contains(&format!("actd {version},")));
+                    load.wait_for_writes();
+                }
+            }
+        });
+        let operated = operator.join();
+        load.must_stop.store(true, Relaxed);
+        operated.expect("all members are upgraded and rolled back");
+        writer.join().expect("the client does not panic")
+    });
+
+    println!("{} writes were acknowledged, and {} failed", acknowledged.len(), load.failed.load(Relaxed));
+    for service in &services {
+        let client = Client::new([&service.endpoint]).expect("the endpoint is valid");
+        let stored = block_on(client.list(RangeRequest::prefix("key/"))).expect("the member serves");
+        let is_stored = |key: &&String| stored.binary_search_by(|record| record.key[..].cmp(key.as_bytes())).is_ok();
+        assert_eq!(acknowledged.iter().find(|key| !is_stored(key)), None, "{} has lost a write", service.endpoint);
+    }
+}
+
+/// Creates a new Debian system in each of `roots`, installs `package`, and starts the servers as one cluster.
+fn start_cluster(roots: &[PathBuf; 3], package: &Path) -> [Service; 3] {
+    run(Command::new("debootstrap").args(["--variant=minbase", "--include=adduser", "bookworm"]).arg(&roots[0]));
+    roots[1..].iter().for_each(|root| _ = run(Command::new("cp").arg("-a").args([&roots[0], root])));
+    let mut members = Vec::new();
+    for (i, root) in roots.iter().enumerate() {
+        install(root, package);
+        members.push(format!("m{i}={}", set_ports(root)));
+    }
+    for (i, root) in roots.iter().enumerate() {
+        add_settings(root, &format!("ETCD_NAME=m{i}\nETCD_INITIAL_CLUSTER={}\n", members.join(",")));
+    }
+    // No member is ready before a quorum has started.
+    thread::scope(|scope| {
+        let starts = roots.each_ref().map(|root| scope.spawn(|| Service::start_in(root)));
+        starts.map(|start| start.join().expect("the member starts"))
+    })
+}
+
+/// A client that knows all members, and writes one new key after another.
+#[derive(Default)]
+struct Load {
+    must_stop: AtomicBool,
+    succeeded: AtomicUsize,
+    failed: AtomicUsize,
+}
+
+impl Load {
+    /// Returns the keys of the acknowledged writes.
+    async fn write(&self, endpoints: &[String]) -> Vec<String> {
+        let client = Client::new(endpoints).expect("the endpoints are valid").with_timeout(Some(TIMEOUT));
+        let mut acknowledged = Vec::new();
+        for number in (0..).take_while(|_| !self.must_stop.load(Relaxed)) {
+            let key = format!("key/{number}");
+            if client.put(&key, "").await.is_ok() {
+                acknowledged.push(key);
+                self.succeeded.fetch_add(1, Relaxed);
+            } else {
+                self.failed.fetch_add(1, Relaxed);
+            }
+        }
+        acknowledged
+    }
+
+    fn wait_for_writes(&self) {
+        let before = self.succeeded.load(Relaxed);
+        eventually("no writes succeed", || self.succeeded.load(Relaxed) > before + 500);
+    }
 }
