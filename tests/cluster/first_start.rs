@@ -433,6 +433,36 @@ fn a_recovery_completes_although_the_survivor_is_killed() {
 /// A named pipe stands for a file system that hangs.
 #[test]
 #[ignore = "slow"]
+fn a_request_of_an_interrupted_recovery_is_not_carried_out_at_the_next_start() {
+    run(|| async {
+        let mut site = Site::start(3, 3, &[]).await;
+        site.write(0, 1).await;
+        let member_id = site.id_of(0).await;
+        site.cut_off(&[0]);
+        site.write(1, 1).await;
+        let last_index = common::http_get(site.members[0].client_port, "/cluster").map(|page| {
+            let status: actd_client::admin::ClusterStatus = serde_json::from_str(&page).expect("JSON");
+            status.members.iter().find(|member| member.is_self).expect("the member lists itself").last_index
+        });
+        site.members[0].kill();
+        let unix_secs = std::time::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
+        let request = serde_json::json!({
+            "format": 1, "member_id": member_id, "last_index": last_index, "standbys": [], "unix_secs": unix_secs
+        });
+        let file = site.members[0].data_dir().join("member/recover.json");
+        std::fs::write(&file, request.to_string()).expect("write the request");
+
+        site.members[0].start();
+        eventually_async(async || (!file.exists()).then_some(()).ok_or("the request is still there")).await;
+        assert!(!site.members[0].log().contains("starting again as the only member"));
+        site.network.heal();
+        site.wait_for_members(0, "m0 m1 m2").await;
+        assert_eq!(site.check().await, [0, 1, 2]);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_read_of_the_recovery_request_that_hangs_does_not_hold_up_the_stop() {
     use rustix::fs::{CWD, Mode, OFlags};
     run(|| async {

@@ -661,7 +661,7 @@ impl World {
             member_id: replica.settings().member_id,
             last_index: replica.raft_status().read().last_index,
             standbys: view.members.iter().filter(|member| replica.is_standby(member)).map(|member| member.id).collect(),
-            unix_secs: START_SECOND + now().as_secs(),
+            unix_secs: (START_SECOND + now().as_secs()).saturating_add_signed(self.machines[survivor].clock.error_secs),
         };
         note(format!("recover at m{survivor}: {request:?}"));
         let path = self.machines[survivor].disk.dir.join("member").join(Recovery::FILE);

@@ -2,6 +2,9 @@
 //!
 //! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The running
 //! member accepts the request by renaming the file, and starts again. `lifecycle::start::data` then changes the log.
+//!
+//! An interrupted command leaves its request behind, and the other members may have returned since. So a start deletes a
+//! request that was not accepted, and a running member ignores an old one.
 
 use std::{fs, io, path::Path};
 
@@ -12,6 +15,8 @@ use super::json_file;
 
 /// Name of the request's file after this member has accepted it.
 const ACCEPTED_FILE: &str = "recover.accepted.json";
+/// The command waits only some seconds. It runs on the member's machine, so both have the same clock.
+const REQUEST_AGE_MAX_SECS: u64 = 30;
 
 /// Returns the request in `json` if it was made for this member and this state of its log.
 fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
@@ -21,9 +26,22 @@ fn parse(json: &[u8], member_id: u64, last_index: u64) -> Option<Recovery> {
     })
 }
 
-/// Returns whether `dir` contains a valid request.
-pub fn is_requested(dir: &Path, member_id: u64, last_index: u64) -> bool {
-    fs::read(dir.join(Recovery::FILE)).is_ok_and(|json| parse(&json, member_id, last_index).is_some())
+/// Returns whether `dir` contains a valid request. `unix_secs` is the current time.
+pub fn is_requested(dir: &Path, member_id: u64, last_index: u64, unix_secs: u64) -> bool {
+    let request = fs::read(dir.join(Recovery::FILE)).ok().and_then(|json| parse(&json, member_id, last_index));
+    request.is_some_and(|request| request.unix_secs.abs_diff(unix_secs) <= REQUEST_AGE_MAX_SECS)
+}
+
+/// Deletes a request that the previous process has not accepted.
+pub fn delete_unaccepted(member_dir: &Path) -> anyhow::Result<()> {
+    let path = member_dir.join(Recovery::FILE);
+    if path.exists() {
+        tracing::warn!(
+            "deleted a request of `actdctl recover` from before this start; run the command again if needed"
+        );
+        json_file::delete(&path)?;
+    }
+    Ok(())
 }
 
 /// Accepts the request that [`is_requested`] has found.
@@ -61,8 +79,9 @@ mod tests {
         for (last_index, expected) in [(9, Some(request.clone())), (10, None)] {
             fs::write(member_dir.join(Recovery::FILE), serde_json::to_vec(&request).unwrap()).unwrap();
             assert_eq!(super::accepted(member_dir, 1, 9).unwrap(), None, "the running member has not accepted it");
-            let found = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| is_requested(member_dir, id, index));
+            let found = [(2, 9), (1, 10), (1, 9)].map(|(id, index)| is_requested(member_dir, id, index, 30));
             assert_eq!(found, [false, false, true]);
+            assert!(!is_requested(member_dir, 1, 9, 31), "the request is too old");
             accept(member_dir).unwrap();
             assert_eq!(super::accepted(member_dir, 1, last_index).unwrap(), expected);
             delete_accepted(member_dir).unwrap();

@@ -353,7 +353,7 @@ pub struct Recovery {
     pub format: u32,
     pub member_id: u64,
     /// The end of the member's log that the operator has seen. Every new leader appends an entry, so the request is void
-    /// as soon as the cluster has a quorum again.
+    /// as soon as this member hears from a quorum again.
     pub last_index: u64,
     /// The learners that are standbys.
     pub standbys: Vec<u64>,

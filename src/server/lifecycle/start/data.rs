@@ -265,6 +265,7 @@ fn write(
         *identity = identity.recovered(random(), index, term);
         identity_file::write(&config.member_path(), identity)
     };
+    recovery_file::delete_unaccepted(&config.member_path())?;
     if let Some(request) = recovery_file::accepted(&config.member_path(), member_id, log.last_index())? {
         // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
         recovered_log.hard_state.commit = Some(log.last_index());

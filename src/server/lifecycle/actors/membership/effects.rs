@@ -10,7 +10,7 @@ use actd_client::pb::membershippb::DowngradeInfoSetRequest;
 use actd_config::Config;
 use actd_control::membership::{Core, Effect, Failure, Message, identity_file, recovery_file};
 use actd_kit::{
-    actor::{Environment, Worker, jobs},
+    actor::{Environment, Worker, jobs, timers::unix_time},
     logs::PerCauseLogLimiter,
 };
 use actd_replica::peer::client::ask_all;
@@ -121,7 +121,7 @@ impl Effects {
     async fn accept_recovery_request(&self, last_index: u64) -> io::Result<bool> {
         let (dir, member_id) = (self.config.member_path(), self.node.replica.settings().member_id);
         // This thread must only read, because a stopping member does not wait for it.
-        let read = move || recovery_file::is_requested(&dir, member_id, last_index);
+        let read = move || recovery_file::is_requested(&dir, member_id, last_index, unix_time().as_secs());
         if !jobs::run_on_thread("recovery-check", read).await? {
             return Ok(false);
         }
