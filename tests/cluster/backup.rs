@@ -83,7 +83,13 @@ fn recover_says_that_the_backup_has_newer_data_than_the_survivor() {
         site.write(0, 5).await;
         site.members[0].terminate().await;
         site.members[1].terminate().await;
-        let printed = eventually_async(async || site.actdctl(2, &["recover"], "")).await;
-        assert!(printed.contains("THE BACKUP HAS NEWER DATA") && printed.contains(&url), "{printed}");
+        for has_restarted in [false, true] {
+            if has_restarted {
+                site.members[2].kill();
+                site.members[2].start();
+            }
+            let printed = eventually_async(async || site.actdctl(2, &["recover"], "")).await;
+            assert!(printed.contains("THE BACKUP HAS NEWER DATA") && printed.contains(&url), "{printed}");
+        }
     });
 }

@@ -126,3 +126,14 @@ fn a_survivor_that_has_crashed_keeps_what_it_has_synced_and_warns_of_the_loss() 
     assert_eq!(cluster.run_as_root(0, "get a z"), "synced\n1\n");
     cluster.run_as_root(0, "put new 3");
 }
+
+#[test]
+fn the_owner_of_the_data_directory_cannot_make_the_tool_overwrite_another_file() {
+    let mut cluster = SecureCluster::start();
+    cluster.members[1..].iter_mut().for_each(Server::kill);
+    let victim = cluster.members[0].dir().join("victim");
+    std::fs::write(&victim, "secret").expect("write a file");
+    std::os::unix::fs::symlink(&victim, cluster.members[0].data_dir().join("member/recover.json")).expect("a link");
+    cluster.recover();
+    assert_eq!(std::fs::read_to_string(victim).expect("read the file"), "secret");
+}

@@ -15,7 +15,7 @@ use actd_cli::{
     exit::write,
     http::{get, parse_json},
 };
-use actd_client::admin::{keys::RevisionAt, limits::format_bytes};
+use actd_client::admin::{MemberStatus, keys::RevisionAt, limits::format_bytes};
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -257,10 +257,9 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     Err(error)
 }
 
-/// Returns a line that says whether the backup has newer data than the member at `endpoint`, which has `revision`. The line
-/// is empty if it has not, or if there is no backup.
-pub(crate) async fn describe_newer_data(call: &Call, target: &connect::Target, revision: i64) -> String {
-    let Ok(answer) = ask_member(call, target, 0).await else { return String::new() };
+/// Returns a line that says whether the backup has newer data than `member`, which has given `answer`. The line is empty if
+/// it has not, or if there is no backup.
+pub(crate) async fn describe_newer_data(answer: RevisionAt, member: &MemberStatus) -> String {
     let url = answer.backup_url.clone();
     if url.is_empty() {
         return String::new();
@@ -279,13 +278,20 @@ pub(crate) async fn describe_newer_data(call: &Call, target: &connect::Target, r
     std::thread::spawn(move || result_tx.send(list()));
     let reason = match tokio::time::timeout(LIST_TIMEOUT, result).await {
         Ok(Ok(Ok(ends))) => {
-            let newest = ends.iter().map(|end| end.to.revision).max().filter(|newest| *newest > revision);
-            return newest.map_or_else(String::new, |newest| {
-                format!(
-                    "THE BACKUP HAS NEWER DATA: revision {newest}. To keep these writes, do not recover, but run `actdctl \
-                     restore --from={url}`.\n"
-                )
-            });
+            let newest = ends.iter().map(|end| end.to).max_by_key(|end| end.revision);
+            let Some(newest) = newest.filter(|newest| newest.revision > member.revision) else { return String::new() };
+            let (name, revision) = (&member.name, newest.revision);
+            // After a restart, a member does not know whether the end of its log is committed.
+            if newest.index <= member.last_index {
+                return format!(
+                    "The backup at {url} has revision {revision}, which {name} has not applied. The end of its log has \
+                     either these writes or others; check the revision after the recovery.\n"
+                );
+            }
+            return format!(
+                "THE BACKUP HAS NEWER DATA: revision {revision}. To keep these writes, do not recover, but run `actdctl \
+                 restore --from={url}`.\n"
+            );
         }
         Ok(Ok(Err(e))) => e.to_string(),
         _ => "no response".to_owned(),

@@ -2,8 +2,8 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    io::{self, BufRead},
+    fs::{self, File},
+    io::{self, BufRead, Write},
     os::unix::fs::PermissionsExt,
     path::Path,
     time::Duration,
@@ -17,7 +17,10 @@ use actd_cli::{
     names::{parse_printable, printable},
 };
 use actd_client::{
-    admin::{ClusterStatus, MemberStatus, problems::NO_QUORUM},
+    admin::{
+        ClusterStatus, MemberStatus,
+        problems::{DISK_HANGS, NO_QUORUM},
+    },
     pb::etcdserverpb::{MemberListRequest, StatusRequest},
 };
 use actd_kit::actor::timers::unix_time;
@@ -26,7 +29,10 @@ use clap::Args;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{backup::describe_newer_data, connect::Call};
+use crate::{
+    backup::{ask_member, describe_newer_data},
+    connect::Call,
+};
 
 pub(crate) static RECOVER: Command = Command::new(
     "recover",
@@ -113,6 +119,17 @@ impl Remains {
             ));
         }
         Ok(())
+    }
+
+    /// Fails while a disk hangs. Its member may have applied more than its log says, so the newest data is unknown.
+    fn check_disks(&self) -> Result<(), Exit> {
+        let hangs = |member: &&MemberStatus| member.problems.iter().any(|problem| problem.is(&DISK_HANGS));
+        let Some(MemberStatus { name, .. }) = self.members.iter().find(hangs) else { return Ok(()) };
+        Err(Exit::failed(format!(
+            "the disk of {name} hangs, so it may have acknowledged writes only in memory, and a restart would lose them; \
+             repair the disk while {name} runs, and run this command again. If you cannot, save these writes with `actdctl \
+             snapshot save` at {name} and restore the snapshot, or stop {name} to give them up"
+        )))
     }
 
     /// Returns the member with the newest log.
@@ -235,12 +252,25 @@ impl Survey {
     }
 
     async fn ask(&self, endpoint: &str) -> Option<Vec<MemberStatus>> {
-        let target = Target { user: None, ..self.target.at(endpoint) };
+        let target = self.target.at(endpoint);
         match get(Some(ASK_TIMEOUT), &target, None, "/cluster").await {
             Ok(body) => parse_printable::<ClusterStatus>(&body).ok().map(|status| status.members),
             Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.ask_etcd(target).await,
             Err(_) => None,
         }
+    }
+
+    /// Returns a line that says whether the backup has newer data than `successor`. Any member can name the backup.
+    async fn compare_with_backup(&self, successor: &MemberStatus) -> String {
+        if runs_etcd(successor) {
+            return String::new();
+        }
+        for endpoint in successor.client_urls.iter().chain(&self.target.endpoints) {
+            if let Ok(Ok(answer)) = timeout(ASK_TIMEOUT, ask_member(&self.call, &self.target.at(endpoint), 0)).await {
+                return describe_newer_data(answer, successor).await;
+            }
+        }
+        "No member has said whether there is a continuous backup. If there is one, it may have newer data.\n".to_owned()
     }
 
     async fn ask_etcd(&self, target: Target) -> Option<Vec<MemberStatus>> {
@@ -271,14 +301,17 @@ impl Survey {
     }
 }
 
-async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
+async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     let data_dir = flags.data_dir;
+    // A login would need a quorum.
+    call.flags.user.clear();
     let survey = Survey { target: call.target().await?, call };
     // Report unreadable TLS files now. The survey would treat this error like a member that does not answer.
     survey.target.tls()?;
     let remains = survey.settled_remains().await?;
     write(remains.list())?;
     remains.check_quorum_is_lost()?;
+    remains.check_disks()?;
     let successor = remains.successor().ok_or_else(|| Exit::failed("no member of the newest list answers"))?;
     let (name, lost) = (&successor.name, remains.lost_voters());
     let warning = format!(
@@ -286,10 +319,8 @@ async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
          second cluster.\n",
         lost.join(" or ")
     );
-    let endpoint = successor.client_urls.iter().chain(&survey.target.endpoints).next().cloned().unwrap_or_default();
-    let target = survey.target.at(&endpoint);
-    let backup = timeout(3 * ASK_TIMEOUT, describe_newer_data(&survey.call, &target, successor.revision)).await;
-    write(format!("\n{}{}{warning}", remains.loss(successor), backup.unwrap_or_default()))?;
+    let backup = survey.compare_with_backup(successor).await;
+    write(format!("\n{}{backup}{warning}", remains.loss(successor)))?;
     if runs_etcd(successor) {
         return Err(Exit::failed(format!(
             "{name} runs etcd, which this command cannot recover; stop it, and start it once with --force-new-cluster"
@@ -304,13 +335,18 @@ async fn recover(call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     // The operator may have taken long to answer.
     let now = survey.remains().await?;
     now.check_quorum_is_lost()?;
+    now.check_disks()?;
     let position = |member: &MemberStatus| (member.id.clone(), member.last_index);
     if now.lost_voters() != lost || now.successor().map(position) != Some(position(successor)) {
         return Err(Exit::failed("the cluster has changed meanwhile; run this command again"));
     }
     send_request(Path::new(&data_dir), &remains, successor).await?;
     wait_until_recovered(&survey, successor).await?;
-    let mut text = format!(
+    let mut text = String::new();
+    if !successor.peer_urls.iter().any(|url| url.starts_with("https:")) {
+        text += "Without peer certificates, members cannot join by themselves if clients must log in. Then use `actdctl member add`.\n";
+    }
+    text += &format!(
         "{name} is now the only voter, and accepts writes. Members that return, and new ones with --standby, become voters \
          until there are {} again.\n",
         remains.voters().count()
@@ -348,18 +384,12 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
     };
     let path = data_dir.join("member").join(Recovery::FILE);
     let json = serde_json::to_vec(&recovery).expect("numbers always encode");
-    // The member may run as another user.
-    let written =
-        fs::write(&path, json).and_then(|()| match fs::set_permissions(&path, PermissionsExt::from_mode(0o644)) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            changed => changed,
-        });
-    written.map_err(|e| Exit::failed(format!("cannot write {}: {e}", path.display())))?;
+    write_request(&path, &json).map_err(|e| Exit::failed(format!("cannot write {}: {e}", path.display())))?;
     let deadline = Instant::now() + ACCEPT_TIMEOUT;
     while path.exists() {
         if Instant::now() > deadline && fs::remove_file(&path).is_ok() {
             return Err(Exit::failed(format!(
-                "nothing was changed, because {} has not taken the request; check that {} is its data directory, that its disk works, and that it runs the release of this program",
+                "nothing was changed, because {} has not taken the request; try again, and check that {} is its data directory, that its disk works, and that it runs the release of this program",
                 successor.name,
                 data_dir.display()
             )));
@@ -367,6 +397,17 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+/// The directory may belong to another user. So this follows no link that is there, and makes the file readable for all.
+fn write_request(path: &Path, json: &[u8]) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+        _ => {}
+    }
+    let mut file = File::create_new(path)?;
+    file.set_permissions(PermissionsExt::from_mode(0o644))?;
+    file.write_all(json)
 }
 
 async fn wait_until_recovered(survey: &Survey, successor: &MemberStatus) -> Result<(), Exit> {
@@ -431,6 +472,15 @@ mod tests {
         let mut etcd = answer(&THREE, "a", 0, 13);
         etcd[0].release.clear();
         assert_eq!(Remains::of(&[etcd, answer(&THREE, "s", 3, 12)]).unwrap().successor().unwrap().name, "a");
+    }
+
+    #[test]
+    fn nothing_is_recovered_while_a_disk_hangs() {
+        let mut ahead = answer(&THREE, "a", 2, 9);
+        let remains = |ahead: &[MemberStatus]| Remains::of(&[ahead.to_vec(), answer(&THREE, "s", 2, 10)]).unwrap();
+        assert_eq!(remains(&ahead).check_disks(), Ok(()));
+        ahead[0].problems.push(actd_client::admin::Problem::new(&DISK_HANGS, String::new(), ""));
+        assert!(remains(&ahead).check_disks().unwrap_err().text.starts_with("the disk of a hangs"));
     }
 
     #[test]

@@ -467,6 +467,7 @@ pub(crate) fn is_about_state(path: &str) -> bool {
         "livez",
         "metrics",
         "readyz",
+        "revision",
     ];
     pages.contains(&first_part)
 }
