@@ -13,8 +13,6 @@ use anyhow::Context;
 
 use super::json_file;
 
-/// Name of the request's file after this member has accepted it.
-const ACCEPTED_FILE: &str = "recover.accepted.json";
 /// The command waits only some seconds. It runs on the member's machine, so both have the same clock.
 const REQUEST_AGE_MAX_SECS: u64 = 30;
 
@@ -46,12 +44,12 @@ pub fn delete_unaccepted(member_dir: &Path) -> anyhow::Result<()> {
 
 /// Accepts the request that [`is_requested`] has found.
 pub fn accept(dir: &Path) -> io::Result<()> {
-    fs::rename(dir.join(Recovery::FILE), dir.join(ACCEPTED_FILE))
+    fs::rename(dir.join(Recovery::FILE), dir.join(Recovery::ACCEPTED_FILE))
 }
 
 /// Returns the accepted request. Ignores a request that was made for another state of the log.
 pub fn accepted(member_dir: &Path, member_id: u64, last_index: u64) -> anyhow::Result<Option<Recovery>> {
-    let path = member_dir.join(ACCEPTED_FILE);
+    let path = member_dir.join(Recovery::ACCEPTED_FILE);
     let json = match fs::read(&path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.with_context(|| format!("cannot read {}", path.display()))?,
@@ -64,7 +62,7 @@ pub fn accepted(member_dir: &Path, member_id: u64, last_index: u64) -> anyhow::R
 }
 
 pub fn delete_accepted(member_dir: &Path) -> anyhow::Result<()> {
-    json_file::delete(&member_dir.join(ACCEPTED_FILE))
+    json_file::delete(&member_dir.join(Recovery::ACCEPTED_FILE))
 }
 
 #[cfg(test)]

@@ -280,17 +280,12 @@ pub(crate) async fn describe_newer_data(answer: RevisionAt, member: &MemberStatu
         Ok(Ok(Ok(ends))) => {
             let newest = ends.iter().map(|end| end.to).max_by_key(|end| end.revision);
             let Some(newest) = newest.filter(|newest| newest.revision > member.revision) else { return String::new() };
-            let (name, revision) = (&member.name, newest.revision);
-            // After a restart, a member does not know whether the end of its log is committed.
-            if newest.index <= member.last_index {
-                return format!(
-                    "The backup at {url} has revision {revision}, which {name} has not applied. The end of its log has \
-                     either these writes or others; check the revision after the recovery.\n"
-                );
-            }
+            // The end of the member's log may have these writes, but it may as well have others that were never committed.
+            let has = if newest.index <= member.last_index { "MAY HAVE" } else { "HAS" };
             return format!(
-                "THE BACKUP HAS NEWER DATA: revision {revision}. To keep these writes, do not recover, but run `actdctl \
-                 restore --from={url}`.\n"
+                "THE BACKUP {has} NEWER DATA: revision {}. To keep these writes, do not recover, but run `actdctl restore \
+                 --from={url}`.\n",
+                newest.revision
             );
         }
         Ok(Ok(Err(e))) => e.to_string(),

@@ -19,7 +19,7 @@ use actd_cli::{
 use actd_client::{
     admin::{
         ClusterStatus, MemberStatus,
-        problems::{DISK_HANGS, NO_QUORUM},
+        problems::{DISK_HANGS, NO_QUORUM, WRITES_PAUSED},
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest},
 };
@@ -121,15 +121,21 @@ impl Remains {
         Ok(())
     }
 
-    /// Fails while a disk hangs. Its member may have applied more than its log says, so the newest data is unknown.
+    /// Fails while a member cannot write. It may have applied more than its log says, so the newest data is unknown.
     fn check_disks(&self) -> Result<(), Exit> {
-        let hangs = |member: &&MemberStatus| member.problems.iter().any(|problem| problem.is(&DISK_HANGS));
-        let Some(MemberStatus { name, .. }) = self.members.iter().find(hangs) else { return Ok(()) };
-        Err(Exit::failed(format!(
-            "the disk of {name} hangs, so it may have acknowledged writes only in memory, and a restart would lose them; \
-             repair the disk while {name} runs, and run this command again. If you cannot, save these writes with `actdctl \
-             snapshot save` at {name} and restore the snapshot, or stop {name} to give them up"
-        )))
+        for MemberStatus { name, problems, .. } in &self.members {
+            if let Some(problem) = problems.iter().find(|problem| problem.is(&DISK_HANGS) || problem.is(&WRITES_PAUSED))
+            {
+                return Err(Exit::failed(format!(
+                    "{name} may have acknowledged writes only in memory, and a kill would lose them. {}. Repair this while \
+                     {name} runs, and run this command again. If you cannot, either save these writes with `actdctl snapshot \
+                     save` at {name} and restore the snapshot, or stop {name} to give them up. A login needs a quorum, so use \
+                     a certificate of root.",
+                    problem.text
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the member with the newest log.
@@ -302,6 +308,7 @@ impl Survey {
 }
 
 async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
+    call.given.expect_args(0, "recover has no arguments; it chooses the member with the newest data")?;
     let data_dir = flags.data_dir;
     // A login would need a quorum.
     call.flags.user.clear();
@@ -341,9 +348,9 @@ async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
         return Err(Exit::failed("the cluster has changed meanwhile; run this command again"));
     }
     send_request(Path::new(&data_dir), &remains, successor).await?;
-    wait_until_recovered(&survey, successor).await?;
+    wait_until_recovered(&survey, Path::new(&data_dir), successor).await?;
     let mut text = String::new();
-    if !successor.peer_urls.iter().any(|url| url.starts_with("https:")) {
+    if successor.peer_urls.iter().any(|url| url.starts_with("http:")) {
         text += "Without peer certificates, members cannot join by themselves if clients must log in. Then use `actdctl member add`.\n";
     }
     text += &format!(
@@ -410,12 +417,21 @@ fn write_request(path: &Path, json: &[u8]) -> io::Result<()> {
     file.write_all(json)
 }
 
-async fn wait_until_recovered(survey: &Survey, successor: &MemberStatus) -> Result<(), Exit> {
+async fn wait_until_recovered(survey: &Survey, data_dir: &Path, successor: &MemberStatus) -> Result<(), Exit> {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     while Instant::now() < deadline {
+        // A recovery gives the cluster a new identity before it deletes this file.
+        let is_finished = matches!(data_dir.join("member").join(Recovery::ACCEPTED_FILE).try_exists(), Ok(false));
         for endpoint in successor.client_urls.iter().chain(&survey.target.endpoints) {
             let members = timeout(ASK_TIMEOUT, survey.ask(endpoint)).await.ok().flatten().unwrap_or_default();
-            if members.iter().any(|member| member.id == successor.id && member.is_self && member.role == "leader") {
+            let Some(own) = members.iter().find(|member| member.id == successor.id && member.is_self) else { continue };
+            if is_finished && !own.identity.is_empty() && own.identity == successor.identity {
+                return Err(Exit::failed(format!(
+                    "nothing was changed, because {} has dropped the request; look at its log, and run this command again",
+                    successor.name
+                )));
+            }
+            if own.role == "leader" {
                 return Ok(());
             }
         }
@@ -479,8 +495,14 @@ mod tests {
         let mut ahead = answer(&THREE, "a", 2, 9);
         let remains = |ahead: &[MemberStatus]| Remains::of(&[ahead.to_vec(), answer(&THREE, "s", 2, 10)]).unwrap();
         assert_eq!(remains(&ahead).check_disks(), Ok(()));
-        ahead[0].problems.push(actd_client::admin::Problem::new(&DISK_HANGS, String::new(), ""));
-        assert!(remains(&ahead).check_disks().unwrap_err().text.starts_with("the disk of a hangs"));
+        ahead[0].problems.push(actd_client::admin::problems::Problem::new(&DISK_HANGS, String::new(), ""));
+        assert!(
+            remains(&ahead)
+                .check_disks()
+                .unwrap_err()
+                .text
+                .starts_with("a may have acknowledged writes only in memory")
+        );
     }
 
     #[test]

@@ -363,6 +363,8 @@ pub struct Recovery {
 impl Recovery {
     /// Name of the file in the directory `member` with which `actdctl` passes the request to the member.
     pub const FILE: &str = "recover.json";
+    /// Name of that file from when the member accepts the request until it has carried it out.
+    pub const ACCEPTED_FILE: &str = "recover.accepted.json";
     pub const FORMAT: u32 = 1;
 
     /// Returns the changes that leave this member as the only one. Voters and standbys can then return as standbys, until
