@@ -244,6 +244,7 @@ fn the_only_initial_member_creates_no_second_cluster() {
         start(&mut site, &[0]);
         expect_serving(&mut site, &[0, 1, 2]).await;
 
+        site.actdctl(0, &["member", "leave", "m2"], "").expect_err("m0 would leave, and not m2");
         site.actdctl(0, &["member", "leave"], "").expect("the member leaves");
         site.members[0].wait_until_ended().await;
         start(&mut site, &[0]);

@@ -227,6 +227,8 @@ async fn is_scaled_down() -> Result<bool, Exit> {
 }
 
 async fn leave(call: Call, flags: LeaveFlags) -> Result<(), Exit> {
+    call.given
+        .expect_args(0, "member leave has no arguments; name the member with --endpoints, or use `member remove`")?;
     if flags.kubernetes && !is_scaled_down().await? {
         return write(b"The StatefulSet still has a place for this pod, so its member stays in the cluster.\n");
     }
@@ -238,6 +240,7 @@ async fn leave(call: Call, flags: LeaveFlags) -> Result<(), Exit> {
 }
 
 async fn prune(call: Call) -> Result<(), Exit> {
+    call.given.expect_args(1, "member prune needs one list of all members to keep, separated by commas")?;
     let kept = InitialCluster::parse(&call.given.arg(0));
     let kept = kept.map_err(|e| Exit::bad_args(format!("the list of members is invalid: {e}")))?;
     let is_kept =
