@@ -62,7 +62,7 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
             format!("Exported the intact data of {source_dir} to {target_dir}\n{losses}")
         } else {
             build_data_dir(&source, Path::new(source_dir), Path::new(&incomplete_dir))?;
-            format!("Exported {source_dir} up to log entry {} to {target_dir}\n", source.last_applied)
+            format!("Exported {source_dir} to {target_dir}\n")
         };
         fs::rename(&incomplete_dir, target_dir)?;
         Ok(text)

@@ -140,14 +140,18 @@ fn changed_lines(change: &LimitChange, changed: &BTreeMap<String, ChangedValue>)
 fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<LimitReport>) -> String {
     let (mut reached, mut notes) = (Vec::new(), String::new());
     for (name, own) in &answers.members {
+        let is_same = |limit: &&Limit| limit.kind == change.kind && limit.name == printable(&change.name);
+        let is_set = |limit: &&Limit| change.values.contains_key(&limit.setting);
+        let refusal = own.limits.iter().filter(is_same).filter(is_set).find_map(|limit| limit.error.as_ref());
         if own.ignores_stored {
             notes += &format!("Not in force on {name}: it runs with --ignore-stored-limits.\n");
         } else if own.version < report.version {
             notes += &format!("Not set on {name} yet: it gets the change when it has caught up.\n");
+        } else if let Some(error) = refusal {
+            notes += &format!("{name} refuses a value: {error}\n");
         } else {
             reached.push(name.as_str());
         }
-        let is_same = |limit: &&Limit| limit.kind == change.kind && limit.name == printable(&change.name);
         let overrides = |limit: &&Limit| change.member.is_none() && limit.source == Source::Member && limit.is_in_force;
         for Limit { setting: key, value, .. } in own.limits.iter().filter(is_same).filter(overrides) {
             if report.changed.contains_key(key) {
