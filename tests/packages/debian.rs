@@ -355,8 +355,10 @@ fn older_release_is_upgraded_and_rolled_back_under_load() {
 
     println!("{} writes were acknowledged, and {} failed", acknowledged.len(), load.failed.load(Relaxed));
     for service in &services {
-        let client = Client::new([&service.endpoint]).expect("the endpoint is valid");
-        let stored = block_on(client.list(RangeRequest::prefix("key/"))).expect("the member serves");
+        let stored = block_on(async {
+            let client = Client::new([&service.endpoint]).expect("the endpoint is valid");
+            client.list(RangeRequest::prefix("key/")).await.expect("the member serves")
+        });
         let is_stored = |key: &&String| stored.binary_search_by(|record| record.key[..].cmp(key.as_bytes())).is_ok();
         assert_eq!(acknowledged.iter().find(|key| !is_stored(key)), None, "{} has lost a write", service.endpoint);
     }
