@@ -257,8 +257,7 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     Err(error)
 }
 
-/// Returns a line that says whether the backup has newer data than `member`, which has given `answer`. The line is empty if
-/// it has not, or if there is no backup.
+/// Returns a warning if the backup that `answer` names may have newer data than `member`. Otherwise returns an empty text.
 pub(crate) async fn describe_newer_data(answer: RevisionAt, member: &MemberStatus) -> String {
     let url = answer.backup_url.clone();
     if url.is_empty() {

@@ -406,7 +406,7 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
     Ok(())
 }
 
-/// The directory may belong to another user. So this follows no link that is there, and makes the file readable for all.
+/// Creates a new file that the member can read. Never follows a symbolic link: another user may own the directory.
 fn write_request(path: &Path, json: &[u8]) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),

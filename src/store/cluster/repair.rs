@@ -363,7 +363,7 @@ pub struct Recovery {
 impl Recovery {
     /// Name of the file in the directory `member` with which `actdctl` passes the request to the member.
     pub const FILE: &str = "recover.json";
-    /// Name of that file from when the member accepts the request until it has carried it out.
+    /// The member renames the request to this when it accepts it, and deletes the file after the recovery.
     pub const ACCEPTED_FILE: &str = "recover.accepted.json";
     pub const FORMAT: u32 = 1;
 

@@ -45,7 +45,7 @@ const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
 const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
 /// The disk does not respond if one sync of the store takes longer than this.
 pub(super) const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
-/// The same under a CPU limit, which delays checkpoints on any disk.
+/// Replaces [`STORE_SYNC_TIME_MAX`] under a CPU limit, which delays checkpoints even on a healthy disk.
 const THROTTLED_STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(60);
 /// The disk of the store is slow if one sync takes this long.
 const STORE_SYNC_TIME_SLOW: Duration = Duration::from_secs(2);
