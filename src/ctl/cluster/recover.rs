@@ -406,7 +406,7 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
     Ok(())
 }
 
-/// Creates a new file that the member can read. Never follows a symbolic link: another user may own the directory.
+/// Creates a new file that the member can read. Replaces a symbolic link at `path`, which another user may have made.
 fn write_request(path: &Path, json: &[u8]) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
