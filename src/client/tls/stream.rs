@@ -146,7 +146,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
     }
 }
 
-/// Replaces the messages of common TLS errors with etcd's messages, which monitoring tools may search for.
+/// Replaces the messages of common TLS errors. Most get etcd's message, which monitoring tools may search for.
 pub(crate) fn with_etcd_text(error: io::Error) -> io::Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) else { return error };
     let text = match tls {
@@ -160,6 +160,9 @@ pub(crate) fn with_etcd_text(error: io::Error) -> io::Error {
             "tls: certificate signed by unknown authority".into()
         }
         TlsError::InvalidCertificate(CertificateError::Revoked) => "tls: certificate revoked".into(),
+        TlsError::InvalidCertificate(CertificateError::BadEncoding) => {
+            "tls: the certificate is malformed, or has a negative serial number or a repeated extension".into()
+        }
         e => format!("tls: {e}"),
     };
     io::Error::new(error.kind(), text)

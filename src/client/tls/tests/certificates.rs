@@ -226,6 +226,17 @@ async fn a_changed_revocation_list_applies_to_the_next_connection() {
 }
 
 #[tokio::test]
+async fn the_error_for_a_malformed_certificate_says_what_to_look_for() {
+    let (files, ca) = (Files::new(), ca("ca"));
+    let server = files.signed("server", &ca, &certificate_params("", &["localhost"]));
+    let mut client = certificate_params("client", &[]);
+    client.custom_extensions = vec![rcgen::CustomExtension::from_oid_content(&[1, 2, 3], der(0x05, &[])); 2];
+    let client = files.signed("client", &ca, &client);
+    let (server_error, _) = expect_refusal(handshake_with(&server, &client).await).await;
+    assert!(server_error.contains("a negative serial number or a repeated extension"), "{server_error}");
+}
+
+#[tokio::test]
 async fn an_intermediate_needs_the_permission_to_sign() {
     use BasicConstraints::{Constrained, Unconstrained};
     use KeyUsagePurpose::{DigitalSignature, KeyCertSign};
