@@ -1,10 +1,7 @@
 //! `actdctl recover` in a cluster with certificates for clients and peers, and with logins. The survivor has applied
 //! entries that its own disk has not synced.
 
-use std::{
-    io::Write,
-    process::{Command, Stdio},
-};
+use std::process::Command;
 
 use common::{Server, eventually, tls::Authority};
 
@@ -57,13 +54,7 @@ impl SecureCluster {
         command.arg("--cacert").arg(self.authority.file("ca", "crt"));
         command.arg("--cert").arg(self.authority.file("operator", "crt"));
         command.arg("--key").arg(self.authority.file("operator", "key"));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("actdctl starts");
-        // The command may end without reading its input.
-        let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        let output = child.wait_with_output().expect("actdctl ends");
-        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        if output.status.success() { Ok(printed) } else { Err(printed) }
+        common::run_with_input(&mut command, input)
     }
 
     fn run_as_root(&self, i: usize, args: &str) -> String {

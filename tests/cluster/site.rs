@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeSet,
-    io::Write,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -153,12 +152,7 @@ impl Site {
 
     /// Runs `actdctl` for the member `i` with this input. Returns all that it has printed, as an error if it has failed.
     pub fn actdctl(&self, i: usize, args: &[&str], input: &str) -> Result<String, String> {
-        let mut child = self.actdctl_command(i, args).spawn().expect("actdctl starts");
-        // The command may end without reading its input.
-        let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
-        let output = child.wait_with_output().expect("actdctl ends");
-        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        if output.status.success() { Ok(printed) } else { Err(printed) }
+        common::run_with_input(&mut self.actdctl_command(i, args), input)
     }
 
     /// Writes once more through each member that serves, and then checks that each of them has all acknowledged writes.

@@ -89,6 +89,17 @@ pub fn actdctl() -> &'static Path {
     &PATH
 }
 
+/// Runs a command with this input. Returns all that it has printed, as an error if it has failed.
+pub fn run_with_input(command: &mut Command, input: &str) -> Result<String, String> {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("the command starts");
+    // The command may end without reading its input.
+    let _ = child.stdin.take().expect("a pipe").write_all(input.as_bytes());
+    let output = child.wait_with_output().expect("the command ends");
+    let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(printed) } else { Err(printed) }
+}
+
 /// The server for tests that etcd should pass as well. This is `actd`, unless `ACTD_UNDER_TEST` names another program.
 pub fn server_under_test() -> PathBuf {
     env::var_os("ACTD_UNDER_TEST").map_or_else(|| actd().into(), PathBuf::from)
