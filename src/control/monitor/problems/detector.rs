@@ -681,7 +681,7 @@ impl Observation {
 
     pub(super) fn name_of(&self, id: u64) -> &str {
         let member = self.members.iter().find(|member| member.id == id);
-        member.map_or("a removed member", |member| &member.name)
+        member.map_or("a new or removed member", |member| &member.name)
     }
 }
 
