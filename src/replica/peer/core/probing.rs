@@ -60,10 +60,14 @@ impl Probes {
         self.running.is_none().then_some(self.next_at)
     }
 
+    pub(super) fn make_due(&mut self, now: Instant) {
+        self.next_at = now;
+    }
+
     /// Probes at once: the backup cannot confirm times until the clocks are compared.
     pub(super) fn on_new_stream(&mut self, now: Instant) {
         self.running = None;
-        self.next_at = now;
+        self.make_due(now);
     }
 
     pub(super) fn on_stream_timed_out(&mut self, now: Instant) {
@@ -89,10 +93,14 @@ impl Core {
 
     pub(super) fn on_probed(&mut self, number: u64, result: Result<Box<ProbeAnswer>, Failure>, turn: &mut Turn<Self>) {
         let Some(probe) = self.probes.running.take_if(|probe| probe.number == number) else { return };
-        let answer = match result {
-            Ok(answer) => *answer,
-            Err(failure) => return self.on_probe_failed(&probe.url, &failure),
-        };
+        match result {
+            Ok(answer) => self.on_probe_answered(probe, *answer, turn),
+            Err(failure) => self.on_probe_failed(&probe.url, &failure),
+        }
+        self.start_waiting_transfer(turn);
+    }
+
+    fn on_probe_answered(&mut self, probe: Running, answer: ProbeAnswer, turn: &mut Turn<Self>) {
         self.warn_about_differences(&answer, turn);
         self.wiring.handle.metrics.round_trip.record(answer.round_trip);
         self.state.latency.add(answer.round_trip);

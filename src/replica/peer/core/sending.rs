@@ -68,6 +68,9 @@ impl Posts {
 }
 
 pub(super) enum Transfer {
+    /// Waits for a probe, because it is not known yet whether the member runs actd or etcd. A transfer in etcd's format
+    /// works for both, but takes more than twice as long and cannot continue after a broken connection.
+    Waiting { request: SnapshotRequest, message: Box<Message> },
     /// Dropping this cancels the effect.
     Running { number: u64, cancel: oneshot::Sender<()> },
     /// Raft is told of the failure only at `report_at`, because it then starts the next transfer at once.
@@ -145,9 +148,19 @@ impl Core {
                 std::mem::forget(cancel);
             }
         }
+        self.transfer = Some(Transfer::Waiting { request, message: Box::new(message) });
+        match self.state.report.asked_at {
+            Some(_) => self.start_waiting_transfer(turn),
+            None => self.probes.make_due(turn.now),
+        }
+    }
+
+    pub(super) fn start_waiting_transfer(&mut self, turn: &mut Turn<Self>) {
+        let is_waiting = |transfer: &mut Transfer| matches!(transfer, Transfer::Waiting { .. });
+        let Some(Transfer::Waiting { request, message }) = self.transfer.take_if(is_waiting) else { return };
         let format = if self.state.report.runs_actd() { Format::Records } else { Format::File };
         let (cancel, cancelled) = oneshot::channel();
-        let number = self.start(Task::SendSnapshot { request, message, format, cancelled }, turn);
+        let number = self.start(Task::SendSnapshot { request, message: *message, format, cancelled }, turn);
         self.transfer = Some(Transfer::Running { number, cancel });
     }
 

@@ -18,6 +18,7 @@ use crate::{
         stream::{StreamBody, new_stream},
         tests::support::{RecordedEvents, message},
     },
+    snapshot::Format,
 };
 
 const MS: Duration = Duration::from_millis(1);
@@ -253,6 +254,24 @@ fn raft_learns_only_the_result_of_the_newest_transfer() {
         }
         assert_eq!(*peer.events.snapshots_sent.lock().unwrap(), [(2, new_result)]);
         assert_eq!(peer.now - ended_at, if new_result { Duration::ZERO } else { RETRY_DELAY });
+    }
+}
+
+#[test]
+fn the_format_of_a_snapshot_is_chosen_only_after_the_member_was_asked() {
+    let is_transfer = |task: &Task| matches!(task, Task::SendSnapshot { .. });
+    for (protocol, expected) in [(Some(1), Format::Records), (Some(0), Format::File), (None, Format::File)] {
+        // A new member can answer raft before any call of this member has reached it.
+        let mut peer = Peer::new(&["a"]);
+        peer.send(MessageType::MsgSnap);
+        assert!(!peer.has(is_transfer));
+        let answer = protocol.map(|protocol| {
+            let (report, clock) = (MemberReport { protocol, ..Default::default() }, PeerClock::new(0.0, peer.now, MS));
+            Box::new(ProbeAnswer { report, round_trip: MS, clock, settings: None })
+        });
+        peer.finish(|task| matches!(task, Task::Probe(_)), Outcome::Probed(answer.ok_or(fails(LinkCause::TimedOut))));
+        assert!(matches!(peer.take(is_transfer).task, Task::SendSnapshot { format, .. } if format == expected));
+        assert_eq!(peer.now, peer.start, "the probe and the transfer begin at once");
     }
 }
 
