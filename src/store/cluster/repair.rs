@@ -363,7 +363,7 @@ pub struct Recovery {
 impl Recovery {
     /// Name of the file in the directory `member` with which `actdctl` passes the request to the member.
     pub const FILE: &str = "recover.json";
-    /// The member renames the request to this when it accepts it, and deletes the file after the recovery.
+    /// Name of the file after the member has accepted the request. The member deletes it after the recovery.
     pub const ACCEPTED_FILE: &str = "recover.accepted.json";
     pub const FORMAT: u32 = 1;
 

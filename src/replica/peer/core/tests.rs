@@ -261,7 +261,7 @@ fn raft_learns_only_the_result_of_the_newest_transfer() {
 fn the_format_of_a_snapshot_is_chosen_only_after_the_member_was_asked() {
     let is_transfer = |task: &Task| matches!(task, Task::SendSnapshot { .. });
     for (protocol, expected) in [(Some(1), Format::Records), (Some(0), Format::File), (None, Format::File)] {
-        // A new member can answer raft before any call of this member has reached it.
+        // A new member can answer raft's messages before the first dial or probe has succeeded.
         let mut peer = Peer::new(&["a"]);
         peer.send(MessageType::MsgSnap);
         assert!(!peer.has(is_transfer));
