@@ -107,6 +107,12 @@ impl Checkpoints {
         if self.is_busy { BUSY_INTERVAL } else { QUIET_INTERVAL }
     }
 
+    /// Whether the applier still replays the log of an earlier process. Its last entries may never be committed, so a pause
+    /// ends the replay, too.
+    pub(super) fn is_replaying(&self, position: Position) -> bool {
+        position.applied_index < self.replay_end && !self.is_idle()
+    }
+
     /// Whether a checkpoint must not wait for the next tick.
     pub(super) fn is_urgent(&self, backlog: Backlog) -> bool {
         backlog >= Backlog::Due && !self.lacks_room

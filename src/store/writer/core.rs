@@ -158,6 +158,10 @@ impl Core {
         self.may_checkpoint = true;
         self.may_sync = true;
         self.index.on_tick(&view.kv, position.log_bytes, turn.now);
+        // An index that lacks the last replayed rows would have to be saved again after a compaction of these rows.
+        if self.checkpoints.is_replaying(position) {
+            return;
+        }
         // Only the newest view waits, so a slow disk would otherwise use up credits for nothing.
         if !self.has_index_work() {
             self.request_index_if_due(view);

@@ -355,6 +355,21 @@ fn large_member() -> Member {
 }
 
 #[test]
+fn after_a_start_the_index_is_saved_when_the_replay_ends_or_pauses() {
+    for replay_end in [3, 100] {
+        let mut member = Member::with_log_up_to(replay_end);
+        member.change_keys(|kv| kv.sizes.in_use = 1_000 * MIB);
+        for _ in 0..3 {
+            member.write(1, 0);
+            member.tick();
+        }
+        let mut saves = member.run_for(5);
+        saves.retain(|effect| effect.starts_with("index"));
+        assert_eq!(saves, ["index 4"], "the log ends at {replay_end}");
+    }
+}
+
+#[test]
 fn the_index_is_saved_again_when_it_lacks_many_rows() {
     let mut member = large_member();
     let mut saves_after = |seconds, mib_per_second| {
