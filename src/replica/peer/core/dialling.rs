@@ -136,6 +136,7 @@ impl Core {
         let kind = self.diallers[index].kind;
         self.set_report(stream.report, attempt.began_at);
         self.mark_connected(turn.now);
+        self.start_waiting_transfer(turn);
         self.posts.on_new_stream();
         self.is_refused = false;
         if kind == StreamKind::Message {

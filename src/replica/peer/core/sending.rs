@@ -68,8 +68,8 @@ impl Posts {
 }
 
 pub(super) enum Transfer {
-    /// Waits for a probe to tell whether the member runs actd or etcd. If the probe fails, etcd's format is used. Both can
-    /// read it, but its transfer takes more than twice as long and cannot resume after a broken connection.
+    /// Waits for a probe or a new stream to tell whether the member runs actd or etcd. If the probe fails, etcd's format is
+    /// used. Both can read it, but its transfer takes more than twice as long and cannot resume after a broken connection.
     Waiting { request: SnapshotRequest, message: Box<Message> },
     /// Dropping this cancels the effect.
     Running { number: u64, cancel: oneshot::Sender<()> },

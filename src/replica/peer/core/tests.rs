@@ -275,6 +275,15 @@ fn the_format_of_a_snapshot_is_chosen_only_after_the_member_was_asked() {
     }
 }
 
+/// Each new stream starts the probe again, so no probe ends while streams keep breaking.
+#[test]
+fn a_snapshot_does_not_wait_for_the_probe_once_a_stream_has_opened() {
+    let mut peer = Peer::new(&["a"]);
+    peer.send(MessageType::MsgSnap);
+    peer.finish(is_dial, opened("first"));
+    assert!(peer.has(|task| matches!(task, Task::SendSnapshot { .. })));
+}
+
 #[test]
 fn large_probes_are_rare_and_go_only_over_fast_links_to_members_that_report_links() {
     for (round_trip, links, count) in [(MS, Some(Vec::new()), 2), (MS, None, 0), (600 * MS, Some(Vec::new()), 0)] {
