@@ -107,8 +107,8 @@ impl Checkpoints {
         if self.is_busy { BUSY_INTERVAL } else { QUIET_INTERVAL }
     }
 
-    /// Whether the applier still replays the log of an earlier process. Its last entries may never be committed, so a pause
-    /// ends the replay, too.
+    /// Whether the applier still replays the log of an earlier process. The end of that log may never be committed, so
+    /// the replay also counts as finished when the applier is idle.
     pub(super) fn is_replaying(&self, position: Position) -> bool {
         position.applied_index < self.replay_end && !self.is_idle()
     }

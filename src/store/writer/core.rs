@@ -158,7 +158,7 @@ impl Core {
         self.may_checkpoint = true;
         self.may_sync = true;
         self.index.on_tick(&view.kv, position.log_bytes, turn.now);
-        // An index that lacks the last replayed rows would have to be saved again after a compaction of these rows.
+        // Save the index only after the replay. Otherwise a compaction at a replayed revision would force a second save.
         if self.checkpoints.is_replaying(position) {
             return;
         }

@@ -69,7 +69,7 @@ impl Posts {
 
 pub(super) enum Transfer {
     /// Waits for a probe or a new stream to tell whether the member runs actd or etcd. If the probe fails, etcd's format is
-    /// used. Both can read it, but its transfer takes more than twice as long and cannot resume after a broken connection.
+    /// used. actd can read that format, too, but the transfer takes more than twice as long and cannot be resumed.
     Waiting { request: SnapshotRequest, message: Box<Message> },
     /// Dropping this cancels the effect.
     Running { number: u64, cancel: oneshot::Sender<()> },
