@@ -356,7 +356,7 @@ impl Core {
             self.election.begin(&self.node.raft);
         }
         // Write the commit index at each tick: after a kill, `--force-new-cluster` keeps only the entries up to the commit
-        // index in the log. A sole voter keeps all entries, so it needs no such write.
+        // index in the log. A sole voter writes it together with its entries.
         if !membership::is_sole_voter(&self.node.raft) {
             self.writes.request_commit_write();
         }
@@ -556,7 +556,7 @@ impl Core {
             }
             self.queue_committed();
             if let Some(number) = self.writes.take_requested_commit_write() {
-                let hard_state = Some(convert::hard_state_to_pb(&self.node.store().hard_state));
+                let hard_state = Some(self.hard_state_for_log());
                 output.appends.push(Append {
                     number,
                     snapshot: None,
@@ -808,8 +808,8 @@ impl Core {
         if must_sync {
             // A snapshot record is valid only if the WAL also contains a commit index that is at least the record's
             // index.
-            let needs_hard_state = self.writes.take_unwritten_commit() || snapshot.is_some();
-            let hard_state = needs_hard_state.then(|| convert::hard_state_to_pb(&self.node.store().hard_state));
+            let needs_hard_state = self.writes.take_unwritten_commit() || snapshot.is_some() || self.commits_alone();
+            let hard_state = needs_hard_state.then(|| self.hard_state_for_log());
             let append = Append { number, snapshot, entries: written_entries, hard_state, must_sync };
             self.writes.start(&append, persisted_messages, install, self.ticks);
             output.appends.push(append);
@@ -825,6 +825,25 @@ impl Core {
             self.send(persisted_messages, output);
             self.node.on_persist_ready(number);
         }
+    }
+
+    /// Whether each entry is committed as soon as this member has synced it.
+    fn commits_alone(&self) -> bool {
+        self.is_leader() && membership::is_sole_voter(&self.node.raft)
+    }
+
+    /// Returns the hard state that follows all entries in the WAL.
+    ///
+    /// A sole voter marks its entries as committed in the write that appends them. Otherwise its last write would look
+    /// uncommitted after a kill, and `--force-new-cluster` of release 0.1.0 would drop it. This is safe even if one of
+    /// the entries adds a voter: the quorum of two includes this member, so no leader can replace the later ones.
+    fn hard_state_for_log(&self) -> raftpb::HardState {
+        let log = self.node.store();
+        let mut hard_state = convert::hard_state_to_pb(&log.hard_state);
+        if self.commits_alone() {
+            hard_state.commit = Some(log.last());
+        }
+        hard_state
     }
 
     /// If the leader has sent a snapshot, makes the log in memory start after that snapshot. Returns the snapshot

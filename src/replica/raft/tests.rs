@@ -304,7 +304,7 @@ fn stopped_core_rejects_pending_and_new_requests() {
 }
 
 #[test]
-fn commit_index_is_written_with_the_next_entries_or_for_a_checkpoint() {
+fn a_sole_voter_writes_the_commit_index_with_its_entries_or_for_a_checkpoint() {
     let mut member = TestMember::new_leader();
     // Returns the number of the last log write, and for each write the count of its entries and its commit index.
     let take_writes = |member: &mut TestMember| {
@@ -321,8 +321,15 @@ fn commit_index_is_written_with_the_next_entries_or_for_a_checkpoint() {
     member.propose(b"a");
     member.poll();
     let (number, writes) = take_writes(&mut member);
-    assert_eq!(writes, [(1, Some(last))], "the write includes the previous commit index");
+    assert_eq!(writes, [(1, Some(last + 1))], "the write marks its own entry as committed");
+    assert_eq!(member.take_committed(), [], "the entry is not durable yet");
+    member.propose(b"b");
+    member.poll();
+    let (second_number, writes) = take_writes(&mut member);
+    assert_eq!(writes, [(1, Some(last + 2))], "although raft's commit index has not changed");
     member.persist(number.unwrap());
+    assert_eq!(member.take_committed().len(), 1);
+    member.persist(second_number.unwrap());
     assert_eq!(member.take_committed().len(), 1);
     assert_eq!(take_writes(&mut member), (None, vec![]), "a new commit index alone causes no write");
 

@@ -60,6 +60,16 @@ fn the_last_commit_index_is_written_at_the_next_tick() {
 }
 
 #[test]
+fn a_leader_of_two_voters_does_not_mark_its_new_entries_as_committed() {
+    let (mut cluster, leader) = Cluster::with_leader(2);
+    cluster.propose(leader, "a");
+    let node = cluster.node(leader);
+    node.core.poll(node.applied_index, InboxRoom { log: true, apply: 1 }, &mut node.output);
+    let append = node.output.appends.last().unwrap();
+    assert!(append.hard_state.unwrap_or_default().commit() < append.entries[0].index());
+}
+
+#[test]
 fn nothing_is_committed_by_stuck_disks() {
     let (mut cluster, leader, follower) = with_stuck_follower();
     cluster.node(leader).is_disk_stuck = true;
