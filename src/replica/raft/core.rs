@@ -356,7 +356,7 @@ impl Core {
             self.election.begin(&self.node.raft);
         }
         // Write the commit index at each tick: after a kill, `--force-new-cluster` keeps only the entries up to the commit
-        // index in the log. A sole voter writes it together with its entries.
+        // index in the log. A sole voter needs no extra write: see `hard_state_for_log`.
         if !membership::is_sole_voter(&self.node.raft) {
             self.writes.request_commit_write();
         }
@@ -832,11 +832,13 @@ impl Core {
         self.is_leader() && membership::is_sole_voter(&self.node.raft)
     }
 
-    /// Returns the hard state that follows all entries in the WAL.
+    /// Returns the hard state for a log write. All entries of the `MemLog` must be in this write or in an earlier one.
     ///
     /// A sole voter marks its entries as committed in the write that appends them. Otherwise its last write would look
-    /// uncommitted after a kill, and `--force-new-cluster` of release 0.1.0 would drop it. This is safe even if one of
-    /// the entries adds a voter: the quorum of two includes this member, so no leader can replace the later ones.
+    /// uncommitted after a kill, and `--force-new-cluster` of release 0.1.0 would drop it.
+    ///
+    /// This is safe even if one of the entries adds a second voter. That voter cannot be elected without this member's
+    /// vote, so it cannot replace any of the entries.
     fn hard_state_for_log(&self) -> raftpb::HardState {
         let log = self.node.store();
         let mut hard_state = convert::hard_state_to_pb(&log.hard_state);
