@@ -157,7 +157,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/gateway/websocket.rs", 1, "serves a WebSocket after its HTTP request has ended"),
     ("server/node/pending_write.rs", 1, "records the author of a write whose client has disconnected"),
     ("server/node/recipes/election.rs", 1, "feeds the stream of an election's observer until it is closed"),
-    ("server/node/recipes/mod.rs", 1, "deletes the key of a cancelled request for a lock or an election"),
+    ("server/node/recipes/cleanup.rs", 1, "deletes the key of a cancelled request for a lock or an election"),
     ("server/v2_api/keys.rs", 1, "a request waits while the thread pool reads many v2 keys"),
     // The proxies, the client library and the tool, which have no actors.
     ("server/proxy/gateway.rs", 2, "a task for each connection, and one that checks unreachable members"),
@@ -168,6 +168,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/proxy/watch.rs", 3, "a task for each client's stream, each group of watchers, and each shared watch"),
     ("client/cache.rs", 2, "keeps a cache or a setting up to date until it is dropped"),
     ("client/discovery.rs", 1, "keeps the instances of a service up to date until the channel is dropped"),
+    ("client/candidate.rs", 1, "the first transaction of a canceled call must end before its key is deleted"),
     ("client/names.rs", 1, "the lookup of a host name blocks"),
     ("client/session.rs", 1, "renews the lease of a session"),
     ("client/tls/address.rs", 1, "the lookup of an address's name blocks"),

@@ -5,8 +5,8 @@ use tonic::Status;
 
 use super::{
     Client, Error, Session,
-    mutex::{join_queue, wait_for_older_keys},
-    requests::{first_key_of_op, session_key, wait_for_event},
+    candidate::{join_queue, session_expired, wait_for_older_keys},
+    requests::{delete_current_record, first_key_of_op, session_key, wait_for_event},
 };
 use crate::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, response_op::Response,
@@ -37,7 +37,7 @@ impl Barrier {
     }
 
     pub async fn release(&self) -> Result<(), Error> {
-        self.client.delete(&self.key).await.map(drop)
+        delete_current_record(&self.client, &self.key).await
     }
 
     /// Waits until no process holds the barrier.
@@ -77,14 +77,15 @@ impl<'a> DoubleBarrier<'a> {
     pub async fn enter(&self) -> Result<(), Error> {
         let (client, key) = (self.session.client(), session_key(self.session, &self.participants_prefix));
         let put = PutRequest::new(&key, "").with_lease(self.session.lease());
-        let own_revision = join_queue(client, &self.participants_prefix, put).await?.revision;
+        let own_revision = join_queue(client, &self.participants_prefix, put).await?.record.create_revision;
         loop {
             let count = RangeRequest { count_only: true, ..RangeRequest::prefix(&self.participants_prefix) };
             let reads = TxnRequest::when([]).then(RangeRequest::from(&self.ready_key)).then(count);
             let found = client.txn(reads).await?;
             // Return if `ready_key` is newer than this participant's key. An older one belongs to an earlier use of the
             // barrier.
-            if first_key_of_op(&found, 0)?.is_some_and(|ready_key| ready_key.mod_revision > own_revision) {
+            let ready_revision = first_key_of_op(&found, 0)?.map_or(0, |ready_key| ready_key.mod_revision);
+            if ready_revision > own_revision {
                 return Ok(());
             }
             let arrived = match found.responses.get(1).and_then(|op| op.response.as_ref()) {
@@ -92,13 +93,15 @@ impl<'a> DoubleBarrier<'a> {
                 _ => 0,
             };
             if arrived >= self.participant_count {
-                return client.put(&self.ready_key, "").await.map(drop);
+                // Without the condition, a late request would open the barrier in its next use.
+                let txn = TxnRequest::when([Compare::changed_at(&self.ready_key, ready_revision)]);
+                return client.txn(txn.then(PutRequest::new(&self.ready_key, ""))).await.map(drop);
             }
             let revision = found.header.map_or(0, |header| header.revision);
             let changes = WatchCreateRequest::prefix(&self.prefix).from_revision(revision + 1);
             tokio::select! {
                 changed = wait_for_event(client, changes) => changed?,
-                () = self.session.expired() => return Err(Status::unknown("session expired").into()),
+                () = self.session.expired() => return Err(session_expired()),
             }
         }
     }
@@ -106,9 +109,12 @@ impl<'a> DoubleBarrier<'a> {
     /// Waits until all participants have called this method, or their sessions have expired.
     pub async fn leave(&self) -> Result<(), Error> {
         let client = self.session.client();
-        let deleted = client.delete_range(session_key(self.session, &self.participants_prefix).into()).await?;
-        // Do not wait for keys that were created after this deletion, because they belong to the next use of the
-        // barrier.
-        wait_for_older_keys(client, &self.participants_prefix, deleted.header.map_or(0, |header| header.revision)).await
+        let ready_key = client.get(&self.ready_key).await?;
+        delete_current_record(client, &session_key(self.session, &self.participants_prefix)).await?;
+        // Keys that are newer than `ready_key` belong to the next use of the barrier.
+        match ready_key {
+            Some(ready_key) => wait_for_older_keys(client, &self.participants_prefix, ready_key.mod_revision).await,
+            None => Ok(()),
+        }
     }
 }

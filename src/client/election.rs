@@ -5,95 +5,73 @@ use tonic::Status;
 
 use super::{
     Client, Error, Session,
-    mutex::{check_key_exists, join_queue, wait_for_older_keys},
+    candidate::Candidate,
     requests::{events_of, first_by_creation, first_key, session_key, wait_for_event},
 };
 use crate::pb::{
-    etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, ResponseHeader, TxnRequest, WatchCreateRequest,
-        range_request::SortOrder,
-    },
+    etcdserverpb::{Compare, PutRequest, ResponseHeader, TxnRequest, WatchCreateRequest, range_request::SortOrder},
     record::KeyValue,
 };
 
 /// A candidate in an election.
 #[derive(Debug)]
 pub struct Election<'a> {
-    session: &'a Session,
-    prefix: Vec<u8>,
-    /// The key of this candidate, and the create revision of the key.
-    own_key: Option<(Vec<u8>, i64)>,
+    candidate: Candidate<'a>,
 }
 
 impl<'a> Election<'a> {
     pub fn new(session: &'a Session, name: impl AsRef<[u8]>) -> Self {
-        Self { session, prefix: [name.as_ref(), b"/"].concat(), own_key: None }
+        let prefix = [name.as_ref(), b"/"].concat();
+        Self { candidate: Candidate::new(session, session_key(session, &prefix), prefix) }
     }
 
     /// Returns the key of this candidate. `None` before [`Self::campaign`] and after [`Self::resign`].
     pub fn key(&self) -> Option<&[u8]> {
-        self.own_key.as_ref().map(|(key, _)| &key[..])
+        self.candidate.record.as_ref().map(|record| &record.key[..])
     }
 
-    /// Waits until this candidate is the leader. Observers see `value`.
+    /// Waits until this candidate is the leader. Observers see `value`. If this call fails or is canceled, repeat it or call
+    /// [`Self::resign`].
     pub async fn campaign(&mut self, value: &[u8]) -> Result<(), Error> {
-        let client = self.session.client();
-        let key = session_key(self.session, &self.prefix);
-        let put = PutRequest::new(&key, value).with_lease(self.session.lease());
-        let position = join_queue(client, &self.prefix, put).await?;
-        self.own_key = Some((key.clone(), position.revision));
-        // If the candidate has called this method before, its key exists already. Replace the value of the key if it
-        // differs.
-        if position.existing_key.as_ref().is_some_and(|existing| existing.value != value)
+        let position = self.candidate.join(value).await?;
+        // The key of an earlier call has kept its value.
+        if position.record.value != value
             && let Err(error) = self.proclaim(value).await
         {
             let _ = self.resign().await;
             return Err(error);
         }
-        if position.is_first() {
-            return Ok(());
-        }
-        let wait_result = tokio::select! {
-            result = wait_for_older_keys(client, &self.prefix, position.revision) => result,
-            () = self.session.expired() => Err(session_expired()),
-        };
-        if let Err(error) = wait_result {
-            let _ = self.resign().await;
-            return Err(error);
-        }
-        match check_key_exists(client, &key).await? {
-            Some(_) => Ok(()),
-            None => Err(session_expired()),
+        match self.candidate.wait_until_first(&position).await {
+            Err(Error::SessionExpired(_)) => Err(Status::unknown("elect: session expired").into()),
+            result => result.map(drop),
         }
     }
 
     /// Changes the value that observers see.
     pub async fn proclaim(&mut self, value: &[u8]) -> Result<ResponseHeader, Error> {
-        let Some((key, revision)) = &self.own_key else { return Err(not_leader()) };
-        let put = PutRequest::new(key, value).with_lease(self.session.lease());
-        let txn = TxnRequest::when([Compare::created_at(key, *revision)]).then(put);
-        let response = self.session.client().txn(txn).await?;
+        let session = self.candidate.session;
+        let record = self.candidate.record.as_mut().ok_or_else(not_leader)?;
+        let put = PutRequest::new(&record.key, value).with_lease(session.lease());
+        let txn = TxnRequest::when([Compare::created_at(&record.key, record.create_revision)]).then(put);
+        let response = session.client().txn(txn).await?;
         if !response.succeeded {
-            self.own_key = None;
+            self.candidate.record = None;
             return Err(not_leader());
         }
-        Ok(response.header.unwrap_or_default())
+        let header = response.header.unwrap_or_default();
+        record.mod_revision = header.revision;
+        Ok(header)
     }
 
-    /// Ends the leadership or the candidacy, so that another candidate can lead.
+    /// Ends the leadership or the candidacy, so that another candidate can lead. After an error, it is safe to repeat this
+    /// call or to campaign again.
     pub async fn resign(&mut self) -> Result<(), Error> {
-        let Some((key, revision)) = self.own_key.take() else { return Ok(()) };
-        let txn = TxnRequest::when([Compare::created_at(&key, revision)]).then(DeleteRangeRequest::from(&key));
-        self.session.client().txn(txn).await.map(drop)
+        self.candidate.withdraw().await
     }
 }
 
 fn not_leader() -> Error {
     Status::unknown("election: not leader").into()
-}
-
-fn session_expired() -> Error {
-    Status::unknown("elect: session expired").into()
 }
 
 /// Follows the leader of an election.

@@ -86,6 +86,7 @@ mod barrier;
 mod builders;
 mod cache;
 mod calls;
+mod candidate;
 mod dial;
 mod discovery;
 mod election;

@@ -1,7 +1,8 @@
 //! Queues to which any number of processes can add items, and from which any number can take them.
 //!
 //! Items with the lowest priority number are taken first. Items with the same number are taken in the order in which
-//! they were added. An item is deleted when a process takes it. If this process then crashes, the item is lost.
+//! they were added. An item is deleted when a process takes it. If this process then crashes, or its call fails or
+//! is canceled, the item is lost. A `push` that is repeated after an error can add its item twice.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -9,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     Client, Error,
-    requests::{first_by_creation, first_key_of_op, wait_for_event},
+    requests::{delete_current_record, first_by_creation, first_key_of_op, wait_for_event},
 };
 use crate::pb::{
     etcdserverpb::{
@@ -103,7 +104,7 @@ impl Queue {
     }
 
     pub async fn release(&self) -> Result<(), Error> {
-        self.client.delete(&self.hold_key).await.map(drop)
+        delete_current_record(&self.client, &self.hold_key).await
     }
 
     /// Waits until the queue has at least this many items. Use this with [`Queue::hold`] to process items in batches.

@@ -5,7 +5,8 @@ use tonic::Status;
 use super::{Client, Error, Event, Session};
 use crate::pb::{
     etcdserverpb::{
-        RangeRequest, RangeResponse, TxnResponse, WatchCreateRequest, WatchResponse,
+        Compare, DeleteRangeRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchCreateRequest,
+        WatchResponse,
         range_request::{SortOrder, SortTarget},
         response_op::Response,
     },
@@ -60,5 +61,28 @@ pub(crate) async fn wait_for_event(client: &Client, create_request: WatchCreateR
         if response.canceled || !response.events.is_empty() {
             return Ok(());
         }
+    }
+}
+
+/// Deletes a key, unless it was deleted and created again since `record` was read.
+///
+/// If this call fails or is canceled, its request can still be applied later. It then spares a key that was put meanwhile.
+pub(crate) async fn delete_record(client: &Client, record: &KeyValue) -> Result<(), Error> {
+    let KeyValue { ref key, create_revision, mut mod_revision, .. } = *record;
+    loop {
+        let txn = TxnRequest::when([Compare::changed_at(key, mod_revision)]);
+        let response = client.txn(txn.then(DeleteRangeRequest::from(key)).or_else(RangeRequest::from(key))).await?;
+        match first_key_of_op(&response, 0)? {
+            Some(current) if current.create_revision == create_revision => mod_revision = current.mod_revision,
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// Like [`delete_record`], for the record that `key` has now.
+pub(crate) async fn delete_current_record(client: &Client, key: &[u8]) -> Result<(), Error> {
+    match client.get(key).await? {
+        Some(record) => delete_record(client, &record).await,
+        None => Ok(()),
     }
 }

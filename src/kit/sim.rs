@@ -123,6 +123,14 @@ pub enum Bug {
     RevocationByFormerLeader,
     /// LE-16: a client gets a lock or wins an election, although its lease expired while it waited.
     LockWithoutLease,
+    /// The cleanup of an abandoned lock call deletes its key, although a later call has adopted it and won.
+    CleanupDeletesAdoptedKey,
+    /// A lock call adopts a key without a put, so late deletions cannot see that it is in use again.
+    AdoptionWithoutPut,
+    /// An abandoned `Unlock` or `Resign` deletes the key with which its client has won again.
+    LateUnlockDeletesNewerKey,
+    /// A page of old events has the current revision in its header.
+    HeaderOvertakesEvents,
     /// If a member cannot read a row while it applies a write, it treats the write as refused and goes on.
     FailedReadRefusesWrite,
     /// A member never syncs its log.

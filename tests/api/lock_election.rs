@@ -1,5 +1,5 @@
 //! Tests the Lock and Election services of a running server, also together with `etcdctl`, which implements locks and
-//! elections in the client. `cluster/locks.rs` tests a lock request that waits while the cluster changes its leader.
+//! elections in the client. `cluster/locks.rs` tests clients that give up and call again on another member.
 //!
 //! Codes such as LE-8 name rules of etcd's behaviour in `tests/data/reference/semantics.md`. The tests cover LE-1 to
 //! LE-22.
@@ -33,6 +33,8 @@ use prost::Message;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, Streaming, transport::Channel};
+
+use crate::support::{enable_auth, run_successfully};
 
 fn start() -> Server {
     Server::start(&common::server_under_test(), &[])
@@ -191,7 +193,9 @@ fn waiting_calls_survive_compactions_and_deletions_of_older_keys() {
         assert!(!last.is_finished());
         c.unlock(next.key).await.expect("unlocked");
         // The key of this call was deleted, so the call fails when it would get the lock (LE-10).
-        assert_eq!(refusal(in_time(calls.remove(0)).await), (Code::Unknown, "mutex: session is expired".to_owned()));
+        // Its lease lives, so its client may call again. etcd says that the session is expired.
+        let (code, _) = refusal(in_time(calls.remove(0)).await);
+        assert_eq!(code, if is_etcd() { Code::Unknown } else { Code::Unavailable });
         in_time(last).await.expect("the lock");
     });
 }
@@ -217,7 +221,7 @@ fn canceled_calls_delete_their_key() {
         let mut c = Clients::connect(&server).await;
         let (holder, waiter) = (c.client.grant(60).await, c.client.grant(60).await);
         c.lock("x", holder).await.expect("a free lock");
-        // A call that is canceled before it has heard of its key leaves the key, as in etcd. The key is visible a moment
+        // A call that is canceled before it has heard of its key leaves the key in etcd. The key is visible a moment
         // before that, but a later write is answered after it.
         let wait_until_second_waits = async |c: &Clients| {
             c.wait_for_competitors("x", 2).await;
@@ -246,6 +250,45 @@ fn canceled_calls_delete_their_key() {
         let put = PutRequest { lease: waiter, ..put("k", "") };
         c.client.put(put).await.expect("the lease is untouched");
     });
+}
+
+#[test]
+fn a_call_whose_token_becomes_invalid_deletes_its_key() {
+    let server = Server::start(common::actd(), &[]);
+    let connect = async |user: &str| {
+        let options = actd_client::Options { user: Some((user.into(), "pw".into())), ..[server.endpoint()].into() };
+        let client = actd_client::Client::new(options).expect("a client");
+        let lease = client.lease_grant(LeaseGrantRequest::seconds(600)).await.expect("a lease").id;
+        (client.with_timeout(Some(TIMEOUT)), LockRequest { name: "/l".into(), lease })
+    };
+    enable_auth(&server);
+    block_on(async {
+        let (root, root_request) = connect("root").await;
+        let (alice, request) = connect("alice").await;
+        let held = root.lock(root_request.clone()).await.expect("a free lock");
+        let waiting = tokio::spawn(async move { alice.lock(request).await });
+        eventually_async(async || root.list(get_range("/l/", "/l0")).await.expect("a read").len() == 2).await;
+        run_successfully(&server, "--user=root:pw user delete alice");
+        root.unlock(UnlockRequest { key: held.key }).await.expect("unlocked");
+        in_time(waiting).await.expect_err("the token is invalid");
+        root.lock(root_request).await.expect("the lock becomes free");
+    });
+}
+
+#[test]
+fn a_user_who_may_only_write_can_unlock() {
+    let server = start();
+    for args in ["user add bob:pw", "role add w", "role grant-permission w write /l/1", "user grant-role bob w"] {
+        run_successfully(&server, args);
+    }
+    run_successfully(&server, "put /l/1 held");
+    enable_auth(&server);
+    block_on(async {
+        let options = actd_client::Options { user: Some(("bob".into(), "pw".into())), ..[server.endpoint()].into() };
+        let bob = actd_client::Client::new(options).expect("a client");
+        bob.unlock(UnlockRequest { key: "/l/1".into() }).await.expect("unlocked");
+    });
+    assert!(!run_successfully(&server, "--user=root:pw get /l/1").contains("held"));
 }
 
 /// Sends a lock request and does not wait for the response. Aborting the returned task closes the connection.
@@ -368,7 +411,8 @@ async fn record_responses(server: &Server) -> Vec<String> {
     for id in [77, -77] {
         c.client.lease.lease_grant(LeaseGrantRequest { id, ttl: 60 }).await.expect("a lease");
     }
-    for (name, lease) in [("l", 77), ("l", 77), ("m", -77), ("", 77), ("l", 5), ("l", -1)] {
+    // No call is repeated, because actd then puts the key again, and all later revisions differ.
+    for (name, lease) in [("l", 77), ("m", -77), ("", 77), ("l", 5), ("l", -1)] {
         let locked = c.lock(name, lease).await;
         let shown = locked.map(|locked| format!("{} at {}", text(&locked.key), revision(locked.header)));
         note(&format!("lock {name} {lease}"), shown);
@@ -377,7 +421,7 @@ async fn record_responses(server: &Server) -> Vec<String> {
         let unlocked = c.lock.unlock(UnlockRequest { key: key.into() }).await;
         note(&format!("unlock {key}"), unlocked.map(|unlocked| revision(unlocked.into_inner().header).to_string()));
     }
-    for (name, lease, value) in [("e", 77, "1"), ("e", 77, "1"), ("e", 77, "2"), ("f", 5, ""), ("g", -77, "")] {
+    for (name, lease, value) in [("e", 77, "1"), ("f", 5, ""), ("g", -77, "")] {
         let request = CampaignRequest { name: name.into(), lease, value: value.into() };
         let won = c.election.campaign(request).await.map(|response| {
             let response = response.into_inner();

@@ -438,3 +438,57 @@ fn a_watch_can_be_resumed_after_a_restart() {
     });
     assert_eq!(received.iter().map(|e| e.1).collect::<Vec<_>>(), [2, 3, 4, 5]);
 }
+
+/// Writes the revisions 2 to `count` + 1, with values of 2 KB.
+async fn write_history(client: &Client, count: usize) {
+    let write = |n| {
+        let mut client = client.clone();
+        async move { client.set(format!("k{n}"), vec![b'v'; 2000]).await }
+    };
+    futures_util::future::join_all((0..count).map(write)).await;
+}
+
+#[test]
+fn a_client_that_resumes_from_the_header_gets_all_old_events() {
+    with_client(|c| async move {
+        write_history(&c, 300).await;
+        let mut position = 1;
+        let mut event_count = 0;
+        while position < 301 {
+            let create = starting_at(position + 1, watch_range("k", "l"));
+            let response = WatchStream::with_watcher(&c, create).await.next().await;
+            position = header_revision(&response);
+            event_count += response.events.len();
+        }
+        assert_eq!(event_count, 300);
+    });
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn the_proxy_of_etcd_delivers_all_old_events() {
+    let server = start(&[]);
+    let [port] = common::free_ports();
+    let mut proxy = tokio::process::Command::new(common::tool("etcd"));
+    proxy.args(["grpc-proxy", "start", "--endpoints", &server.endpoint(), &format!("--listen-addr=127.0.0.1:{port}")]);
+    proxy.current_dir(server.dir()).stderr(std::process::Stdio::null()).kill_on_drop(true);
+    block_on(async {
+        let _proxy = proxy.spawn().expect("the proxy starts");
+        let mut direct = Client::connect(&server).await;
+        let client = actd_client::Client::new([format!("127.0.0.1:{port}")]).expect("a client");
+        write_history(&direct, 1499).await;
+        // The proxy merges a watch into this one as soon as its header says that it has caught up.
+        let mut current = client.watch_responses(starting_at(1501, watch_range("k", "l")));
+        direct.set("k", "").await;
+        current.next().await.expect("the newest event");
+        let mut watch = client.watch_responses(starting_at(2, watch_range("k", "l")));
+        let mut revisions = Vec::new();
+        while revisions.len() < 1500 {
+            let response = tokio::time::timeout(common::calls::TIMEOUT, watch.next()).await;
+            let response = response.unwrap_or_else(|_| panic!("only {} events arrive", revisions.len()));
+            let events = summarize_events(&decode_events(&response.expect("a response")));
+            revisions.extend(events.into_iter().map(|(_, revision, _)| revision));
+        }
+        assert_eq!(revisions, Vec::from_iter(2..=direct.revision().await));
+    });
+}

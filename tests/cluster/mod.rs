@@ -17,6 +17,7 @@ mod kubernetes;
 mod leases;
 mod links;
 mod load;
+mod locks;
 mod members;
 mod membership;
 mod mixed_clusters;

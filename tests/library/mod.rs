@@ -1,4 +1,5 @@
 //! Tests the client library `actd-client`, with actd and with a real etcd.
 
 mod client;
+mod late_requests;
 mod recipes;

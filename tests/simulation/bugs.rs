@@ -22,6 +22,7 @@ const SECOND_CLUSTER: &[&str] = &["a second cluster", "differs from the applied 
 const WRONG_EVENTS: &[&str] = &["a watch of"];
 const WRONG_BACKUP: &[&str] = &["the backup has wrong data"];
 const EARLY_EXPIRY: &[&str] = &["ran out at", "but it must live until"];
+const LOST_LOCK: &[&str] = &["has lost its key although its lease lives"];
 const TWICE: &[&str] = &["is in the log twice"];
 
 /// Each bug, with the focus that makes it most likely, and its symptoms. The failure must contain one of these texts.
@@ -59,6 +60,7 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (HandOverOnOldReport, Links, &["a needless election"]),
     (ProgressOvertakesEvents, Watches, &["reported before event"]),
     (HintOvertakesEvents, Watches, &["reported before event", "before the start", "reported after events"]),
+    (HeaderOvertakesEvents, Watches, &["resumes from the header"]),
     (EarlyProgress, Watches, &["before the start"]),
     (WatchGoesBack, Watches, WRONG_EVENTS),
     (EventTwice, Watches, WRONG_EVENTS),
@@ -74,6 +76,9 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (RenewalWithoutQuorum, Leases, &["ran out at", "has renewed it"]),
     (ShortLeaseExtension, Leases, EARLY_EXPIRY),
     (LockWithoutLease, Leases, &["but has no key"]),
+    (CleanupDeletesAdoptedKey, Leases, LOST_LOCK),
+    (AdoptionWithoutPut, Leases, LOST_LOCK),
+    (LateUnlockDeletesNewerKey, Leases, LOST_LOCK),
     (UncheckedForwardedRenewal, Users, &["decides wrongly"]),
     (MemberChangeAnsweredTooEarly, Learners, &["before it is in force"]),
     (ProposalRepeatedTooEarly, Resets, TWICE),

@@ -363,13 +363,24 @@ impl Checker {
         // Reference: semantics.md LE-6, LE-8, LE-13, LE-16
         let first = self.states[completed_before as usize].revision;
         let revisions = revision.map_or(first..=self.model.revision, |revision| revision..=revision);
-        // `0` is the character after `/`.
-        let competing = |revision| self.model.records_at(&[name, b"/"].concat(), &[name, b"0"].concat(), revision);
         let has_key = revisions.clone().any(|revision| self.model.record_at(key, revision).is_some());
         assert!(has_key, "a client holds a lock at {revisions:?}, but has no key: {key:?}");
-        let oldest = |revision| competing(revision).into_iter().min_by_key(|kv: &KeyValue| kv.create_revision);
+        let oldest = |revision| self.oldest_key(name, revision);
         let is_first = revisions.clone().filter_map(oldest).any(|kv| kv.key == key);
         assert!(is_first, "two clients hold a lock at {revisions:?}: {key:?} and {:?}", oldest(*revisions.end()));
+    }
+
+    /// Checks that a client that has got a lock, and has not released it, still has the oldest key or has lost its lease.
+    pub fn check_still_holder(&self, name: &[u8], key: &Bytes, lease: i64) {
+        let is_first = self.oldest_key(name, self.model.revision).is_some_and(|oldest| oldest.key == key);
+        let has_lease = self.model.leases.contains_key(&lease);
+        assert!(is_first || !has_lease, "the holder of a lock has lost its key although its lease lives: {key:?}");
+    }
+
+    fn oldest_key(&self, name: &[u8], revision: i64) -> Option<KeyValue> {
+        // `0` is the character after `/`.
+        let competing = self.model.records_at(&[name, b"/"].concat(), &[name, b"0"].concat(), revision);
+        competing.into_iter().min_by_key(|kv| kv.create_revision)
     }
 
     /// A linearizable read must include the entry at `completed_before`.

@@ -27,7 +27,7 @@ use crate::{
     system_calls::now,
     users::User,
     watcher::{self, Watcher},
-    world::{World, secs},
+    world::{World, ms, secs},
 };
 
 /// Longer than the timeout of requests in the server.
@@ -135,10 +135,19 @@ pub fn time_between(min: Duration, max: Duration) -> Duration {
     clients().rng.random_range(min..=max)
 }
 
-/// Returns a random timeout, or a long one if calls must not fail.
+/// Returns a time after which a client gives up in the middle of a call.
+pub fn short_timeout() -> Duration {
+    time_between(Duration::ZERO, ms(if chance(50) { 20 } else { 200 }))
+}
+
+/// Returns a random timeout, sometimes a short one. It is long if calls must not fail.
 pub fn timeout(min: Duration, max: Duration) -> Duration {
     let focus = clients().mix.focus;
-    if focus == Focus::Failover { LONG_TIMEOUT } else { time_between(min, max) }
+    match focus {
+        Focus::Failover => LONG_TIMEOUT,
+        _ if chance(5) => short_timeout(),
+        _ => time_between(min, max),
+    }
 }
 
 pub fn choose_member() -> usize {

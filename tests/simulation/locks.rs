@@ -1,4 +1,5 @@
-//! Clients that compete for locks and elections. Some stop waiting early, or die while they hold a lock.
+//! Clients that compete for locks and elections. They give up at any moment, repeat a call with the same lease on
+//! another member, or die while they hold a lock.
 
 use std::{cell::Cell, pin::pin, time::Duration};
 
@@ -10,11 +11,13 @@ use actd_client::pb::{
 use actd_kit::sim::count_branch;
 use actd_server::node::recipes::Error;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use rand::RngExt;
 
 use crate::{
-    clients::{LONG_TIMEOUT, call, chance, choose_member, clients, is_ending, sleep, time_between, timeout},
+    clients::{
+        LONG_TIMEOUT, call, chance, choose_member, clients, is_ending, short_timeout, sleep, time_between, timeout,
+    },
     leases::{TTL_MAX, renew},
     requests::write,
     system_calls::now,
@@ -23,7 +26,7 @@ use crate::{
 };
 
 /// Other clients delete no keys that begin with a capital letter.
-const LOCKS: [&str; 2] = ["L0", "L1"];
+const NAMES: [&str; 3] = ["L0", "L1", ELECTION];
 const ELECTION: &str = "E0";
 
 /// Returns the id and the time to live of a new lease.
@@ -47,7 +50,8 @@ pub async fn run_client() {
     while !is_ending() {
         if let Some((id, ttl)) = grant().await {
             let is_alive = Cell::new(true);
-            let mut compete = pin!(async { while is_alive.get() && !is_ending() && compete(id).await {} });
+            let name = NAMES[clients().rng.random_range(0..NAMES.len())];
+            let mut compete = pin!(async { while is_alive.get() && !is_ending() && compete(name, id).await {} });
             // The client goes on waiting when its lease is no longer renewed.
             tokio::select! {
                 biased;
@@ -74,31 +78,51 @@ async fn keep_alive(lease: i64, ttl: Duration) {
 }
 
 /// Gets a lock or wins the election, and gives it up. Returns false if the client abandons its lease.
-async fn compete(lease: i64) -> bool {
-    let (machine, number) = (choose_member(), clients().rng.random_range(0..3));
-    // The end of a run shows whether a patient client waits for ever.
-    let patience = if chance(15) { time_between(ms(50), secs(2)) } else { secs(1000) };
-    let name = Bytes::from(*LOCKS.get(number).unwrap_or(&ELECTION));
+async fn compete(name: &'static str, lease: i64) -> bool {
+    let kind = clients().rng.random_range(0..10);
+    let patience = match kind {
+        0..4 => short_timeout(),
+        4..6 => time_between(ms(50), secs(2)),
+        // The end of a run shows whether a patient client waits for ever.
+        _ => secs(1000),
+    };
+    let name = Bytes::from(name);
     let (own_name, is_election) = (name.clone(), name == ELECTION);
-    let answer = call(machine, &User::ROOT, patience, async move |node, caller| match is_election {
-        true => {
-            let request = CampaignRequest { name: own_name, lease, value: lease.to_string().into() };
-            let leader = node.recipes.campaign(caller, request).await?.leader;
-            Ok::<_, Error>((leader.as_ref().unwrap().key.clone(), None, leader))
+    // A member may learn late that its client has given up.
+    let cancel_delay = if chance(30) { time_between(ms(0), ms(500)) } else { Duration::ZERO };
+    let attempt =
+        call(choose_member(), &User::ROOT, patience + cancel_delay, async move |node, caller| match is_election {
+            true => {
+                let request = CampaignRequest { name: own_name, lease, value: lease.to_string().into() };
+                let leader = node.recipes.campaign(caller, request).await?.leader;
+                Ok::<_, Error>((leader.as_ref().unwrap().key.clone(), None, leader))
+            }
+            false => {
+                let response = node.recipes.lock(caller, LockRequest { name: own_name, lease }).await?;
+                Ok((response.key, Some(response.header.unwrap().revision), None))
+            }
+        });
+    let mut attempt = Box::pin(attempt);
+    let answer = tokio::select! {
+        biased;
+        answer = &mut attempt => answer,
+        () = sleep(patience) => {
+            clients().start(attempt.map(drop));
+            return chance(90);
         }
-        false => {
-            let response = node.recipes.lock(caller, LockRequest { name: own_name, lease }).await?;
-            Ok((response.key, Some(response.header.unwrap().revision), None))
-        }
-    })
-    .await;
+    };
     let (key, revision, leader) = match answer.value {
         Some(Ok(acquired)) => acquired,
         Some(Err(Error::SessionExpired)) => {
+            assert!(!clients().checker.model.leases.contains_key(&lease), "the live lease {lease} is called expired");
             count_branch("the lease of a waiting client ends");
             return false;
         }
-        _ => return false,
+        Some(Err(Error::KeyDeleted)) => {
+            count_branch("an earlier call withdraws the key of a waiting client");
+            return true;
+        }
+        _ => return chance(80),
     };
     clients().checker.check_holder(&name, &key, answer.completed_before, revision);
     count_branch(if now() > answer.began_at + ms(500) {
@@ -106,7 +130,7 @@ async fn compete(lease: i64) -> bool {
     } else {
         "a lock is free"
     });
-    sleep(time_between(ms(0), secs(2))).await;
+    sleep(time_between(ms(0), if chance(50) { ms(200) } else { secs(2) })).await;
     if leader.is_some() && chance(50) {
         let request = ProclaimRequest { leader: leader.clone(), value: format!("{:?}", now()).into() };
         let proclaimed = call(choose_member(), &User::ROOT, LONG_TIMEOUT, async move |node, caller| {
@@ -121,7 +145,8 @@ async fn compete(lease: i64) -> bool {
             count_branch("a client observes an election");
         }
     }
-    let (machine, ending) = (choose_member(), clients().rng.random_range(0..6));
+    clients().checker.check_still_holder(&name, &key, lease);
+    let (machine, ending) = (choose_member(), clients().rng.random_range(0..10));
     match ending {
         0 => count_branch("a client that holds a lock dies"),
         1 => _ = write(machine, &User::ROOT, LONG_TIMEOUT, LeaseRevokeRequest { id: lease }.into()).await,
@@ -129,12 +154,14 @@ async fn compete(lease: i64) -> bool {
             _ = write(machine, &User::ROOT, LONG_TIMEOUT, DeleteRangeRequest { key, ..Default::default() }.into()).await
         }
         _ => {
-            let release = call(machine, &User::ROOT, LONG_TIMEOUT, async move |node, caller| match leader {
+            let patience = if chance(50) { short_timeout() } else { LONG_TIMEOUT };
+            let release = call(machine, &User::ROOT, patience, async move |node, caller| match leader {
                 Some(_) => node.recipes.resign(caller, ResignRequest { leader }).await.is_ok(),
                 None => node.recipes.unlock(caller, UnlockRequest { key }).await.is_ok(),
             });
-            // After a failure, the key may be deleted at any time. So this lease must not get the lock again.
-            return release.await.value == Some(true);
+            // The client competes again even if the deletion is still on its way.
+            release.await;
+            return true;
         }
     }
     false

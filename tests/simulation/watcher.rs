@@ -350,7 +350,10 @@ impl Watch {
                 ),
             }
         }
-        self.next_revision = newest_revision + 1;
+        // Like etcd's proxy and some clients, this one takes the header for its position.
+        let skipped = model.changes_in_range(&self.key, &self.end, newest_revision + 1, header_revision).next();
+        assert!(skipped.is_none(), "a client that resumes from the header {header_revision} loses {skipped:?}");
+        self.next_revision = header_revision + 1;
     }
 
     fn on_progress(&mut self, model: &Model, revision: i64) {
@@ -455,7 +458,7 @@ mod tests {
                 events.push(RawEvent(wire.encode_to_vec().into()));
             }
         }
-        WatchResponse { events, ..empty_response(4) }
+        WatchResponse { events, ..empty_response(revisions[revisions.len() - 1]) }
     }
 
     /// Returns whether the checks of a watcher accept these responses.
@@ -495,6 +498,8 @@ mod tests {
             !checks_accept(&[event_response(&[2, 3, 4], true, true), empty_response(2)]),
             "progress is older than the events"
         );
+        let early_header = WatchResponse { header: empty_response(4).header, ..event_response(&[2], true, true) };
+        assert!(!checks_accept(&[early_header]), "the header is ahead of the events");
         let cancelled = WatchResponse { canceled: true, compact_revision: 3, ..empty_response(4) };
         assert!(!checks_accept(&[cancelled]), "the revision was not compacted");
     }

@@ -13,6 +13,7 @@ import (
 
 	etcd "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"google.golang.org/protobuf/types/known/emptypb"
 )
 
 const (
@@ -20,6 +21,7 @@ const (
 	revisionsWatched = "revisions that watchers got in order"
 	leasesExpired    = "leases that expired in time"
 	turnsWithLock    = "turns with a lock"
+	turnsWithService = "turns with the Lock service"
 	listsChecked     = "lists with the right sum"
 )
 
@@ -41,6 +43,13 @@ func startClients(c *cluster) {
 		locker, holder := connect(), connect()
 		repeat(0, 30*time.Second, func(ctx context.Context) error { return useLock(ctx, locker) })
 		repeat(0, 3*time.Minute, func(ctx context.Context) error { return holdLease(ctx, holder) })
+	}
+	// Older releases do not keep their promise to such clients.
+	if *older == "" {
+		for range 4 {
+			locker := connect()
+			repeat(0, 30*time.Second, func(ctx context.Context) error { return useLockService(ctx, locker) })
+		}
 	}
 	repeat(20*time.Millisecond, 2*time.Second, func(ctx context.Context) error { return transfer(ctx, client) })
 	repeat(500*time.Millisecond, 5*time.Second, func(ctx context.Context) error { return list(ctx, client) })
@@ -107,6 +116,13 @@ func watch(client *etcd.Client) {
 				changes.compare(revision, string(event.Kv.Key), event.Kv.Value)
 				count(revisionsWatched, 1)
 				next = revision + 1
+			}
+			// Like etcd's proxy, it takes the header for its position. Older releases do not allow this.
+			if len(response.Events) > 0 && *older == "" {
+				next = response.Header.Revision + 1
+			}
+			if rand.Intn(500) == 0 {
+				break
 			}
 		}
 		cancel()
@@ -180,6 +196,54 @@ func useLock(ctx context.Context, client *etcd.Client) error {
 		}
 		count(turnsWithLock, 1)
 		if err := lock.Unlock(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lockRequest is the request of Lock and, without a lease, of Unlock. Their own types are in the module of etcd's server.
+type lockRequest struct {
+	Name  []byte `protobuf:"bytes,1,opt,name=name,proto3"`
+	Lease int64  `protobuf:"varint,2,opt,name=lease,proto3"`
+}
+
+func (r *lockRequest) Reset()         { *r = lockRequest{} }
+func (r *lockRequest) String() string { return string(r.Name) }
+func (r *lockRequest) ProtoMessage()  {}
+
+// useLockService gives up its calls at any moment, and repeats them with the same lease on the next member. As a holder, it
+// must have the oldest key until it unlocks or its lease ends.
+func useLockService(ctx context.Context, client *etcd.Client) error {
+	session, err := concurrency.NewSession(client, concurrency.WithTTL(3), concurrency.WithContext(ctx))
+	if err != nil {
+		return err
+	}
+	defer session.Close()
+	call := func(method string, timeout time.Duration, request *lockRequest) error {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
+		defer cancel()
+		return client.ActiveConnection().Invoke(ctx, "/v3lockpb.Lock/"+method, request, &emptypb.Empty{})
+	}
+	key := fmt.Sprintf("/service-lock/%x", session.Lease())
+	for range 40 {
+		patience := time.Duration(rand.Intn(200_000)) * time.Microsecond
+		if call("Lock", patience, &lockRequest{Name: []byte("/service-lock"), Lease: int64(session.Lease())}) != nil {
+			count("lock calls that failed and were repeated", 1)
+			continue
+		}
+		time.Sleep(50 * time.Millisecond)
+		oldest, err := client.Get(ctx, "/service-lock/", etcd.WithFirstCreate()...)
+		if err != nil {
+			return err
+		} else if len(oldest.Kvs) == 0 || string(oldest.Kvs[0].Key) != key {
+			if _, err = client.Put(ctx, "/proof-of-life", "", etcd.WithLease(session.Lease())); err == nil {
+				fail("the holder of a lock has lost its key %s although its lease lives", key)
+			}
+			return err
+		}
+		count(turnsWithService, 1)
+		if err := call("Unlock", 2*time.Second, &lockRequest{Name: []byte(key)}); err != nil {
 			return err
 		}
 	}

@@ -114,6 +114,9 @@ func main() {
 		}
 	}
 	if *older == "" {
+		if counted(turnsWithService) == 0 {
+			fail("no %s", turnsWithService)
+		}
 		judgeMeasures(samples)
 	}
 	fmt.Println("passed")

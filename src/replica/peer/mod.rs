@@ -195,6 +195,9 @@ pub struct MemberReport {
     /// The values of the flags that should be equal on all members, with commas between them. The monitor knows their order.
     /// Empty if the member runs etcd or release 0.1.0.
     pub flags: String,
+    /// Whether the member's Lock and Election services put a key again when a call adopts it (`node::recipes`). False if it
+    /// runs etcd or a release up to 0.2.0.
+    pub puts_adopted_keys: bool,
     /// When this member asked for the report. So the report describes a later moment.
     #[serde(skip)]
     pub asked_at: Option<Instant>,
@@ -265,6 +268,7 @@ impl MemberReport {
             release: Some(ACTD_VERSION.to_owned()),
             is_disk_full,
             problems,
+            puts_adopted_keys: true,
             ..Self::default()
         }
     }

@@ -650,6 +650,7 @@ impl Core {
             return;
         }
         let leader_term = self.is_leader().then_some(self.node.raft.term);
+        self.proposals.reject_canceled(&mut self.answers);
         self.proposals.reject_if_leadership_changed(leader_term, &mut self.answers);
         let lag = self.node.raft.raft_log.committed.saturating_sub(applied);
         let Options { apply_lag_max, revoke_lag_max, .. } = self.options;

@@ -128,6 +128,11 @@ impl Proposals {
         }
     }
 
+    /// Rejects queued proposals whose caller has given up. They could overwrite what it has written since.
+    pub(crate) fn reject_canceled(&mut self, answers: &mut Vec<Answer>) {
+        self.reject_queued(|proposal| proposal.ticket.reply.is_canceled(), &Error::DeadlineExceeded, answers);
+    }
+
     fn reject_queued(&mut self, is_rejected: impl Fn(&Proposal) -> bool, error: &Error, answers: &mut Vec<Answer>) {
         // Usually there is nothing to reject. This check then avoids rebuilding the queue.
         if self.queued.iter().any(&is_rejected) {
@@ -252,6 +257,7 @@ impl Proposals {
 
     /// Rejects queued and pending proposals whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant, tick: u64, answers: &mut Vec<Answer>) {
+        self.reject_canceled(answers);
         // Check all proposals, because they are not sorted by deadline. Queued proposals cannot be committed,
         // so they have no effect (D-16).
         self.reject_queued(|proposal| proposal.ticket.deadline <= now, &Error::DeadlineExceeded, answers);

@@ -76,7 +76,11 @@ impl From<node::Invalid> for Status {
 /// Errors inside a lock or election call keep their text, but most get the code `Unknown` (LE-5).
 impl From<recipes::Error> for Status {
     fn from(e: recipes::Error) -> Status {
-        let recipes::Error::Node(inner) = e else { return Status::unknown(e.to_string()) };
+        let inner = match e {
+            recipes::Error::Node(inner) => inner,
+            recipes::Error::KeyDeleted => return Status::unavailable(e.to_string()),
+            _ => return Status::unknown(e.to_string()),
+        };
         if let node::Error::PrefixFull { prefix } = &inner {
             return overload::explain_full_prefix(&etcd_status(Code::Unknown, &inner.to_string()), prefix);
         }

@@ -8,7 +8,10 @@ use std::{
 };
 
 use actd_kit::actor::{Owner, Permit, Source};
-use actd_store::request::{Error, ReplySender, Request};
+use actd_store::{
+    auth::ROOT,
+    request::{Error, ReplySender, Request},
+};
 use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
 
@@ -86,6 +89,11 @@ impl Caller {
             span: self.span.clone(),
             ..Self::MEMBER
         }
+    }
+
+    /// Like [`Self::as_member`], for a write. Its log entry must name a user, whose permissions the applier checks.
+    pub(super) fn as_root(&self) -> Self {
+        Self { is_member: false, certificate_name: Some(ROOT.into()), ..self.as_member() }
     }
 
     /// Returns the same caller for a call that must not wait behind those of greedy clients, such as the renewal of a lease

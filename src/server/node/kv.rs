@@ -11,6 +11,7 @@ use actd_control::accounts::{budgets::Growth, prefixes::Count};
 use actd_store::{
     auth::Access,
     mvcc::{self, range, txn},
+    request::Replicated,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -18,6 +19,8 @@ use prost::Message;
 use super::{
     Caller, Error, Replica,
     load::{self, KeyUse},
+    pending_write::OnLateResponse,
+    propose::ProposalOptions,
     span_attributes, validate,
 };
 
@@ -88,7 +91,16 @@ impl Keys {
     }
 
     /// Executes a transaction that writes. The caller must have checked it with [`Self::check_txn`].
-    pub async fn write_txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Error> {
+    pub fn write_txn(&self, caller: &Caller, request: TxnRequest) -> impl Future<Output = Result<TxnResponse, Error>> {
+        self.write_txn_with(caller, request, None)
+    }
+
+    pub(super) async fn write_txn_with(
+        &self,
+        caller: &Caller,
+        request: TxnRequest,
+        on_late_response: Option<OnLateResponse>,
+    ) -> Result<TxnResponse, Error> {
         // Limit the number of keys, because a small request can visit all keys many times. While it is applied, all
         // other writes wait.
         let limit = self.replica.settings.max_txn_keys;
@@ -112,7 +124,8 @@ impl Keys {
         let caller = self.replica.caller_for_key(caller, first_key.unwrap_or_default());
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
         let has_counted_success_branch = !request.success.is_empty();
-        let response = self.replica.propose(&caller, request).await?;
+        let options = ProposalOptions { on_late_response, ..Default::default() };
+        let response = TxnRequest::response(self.replica.propose_request(&caller, request.into(), options).await?);
         let executed_read = if response.succeeded { success_read } else { failure_read };
         if let Some((key, kind)) = executed_read {
             // If the other branch was counted above, count this read now. Otherwise only its bytes are left to count.

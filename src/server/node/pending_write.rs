@@ -15,12 +15,16 @@ use tokio::{runtime::Handle, sync::oneshot};
 
 use super::{Caller, Error, Replica, admission::Admission, audit};
 
+/// Gets the response to a write whose call was canceled after its proposal. The ranges in such a response may be empty.
+pub(super) type OnLateResponse = Box<dyn FnOnce(Response) + Send + Sync>;
+
 /// A write request that has not been answered yet.
 pub(super) struct PendingWrite<'a> {
     replica: &'a Replica,
     caller: &'a Caller,
     notes: Notes,
     pub admission: Admission,
+    pub on_late_response: Option<OnLateResponse>,
     /// Set while the request is proposed and not answered.
     answer: Option<oneshot::Receiver<Outcome>>,
 }
@@ -50,6 +54,7 @@ impl<'a> PendingWrite<'a> {
             caller,
             notes: Notes { event, revokes_keys: None },
             admission: Admission::default(),
+            on_late_response: None,
             answer: None,
         }
     }
@@ -81,11 +86,15 @@ impl Drop for PendingWrite<'_> {
         let notes = std::mem::take(&mut self.notes);
         let caller = self.caller.as_member();
         let admission = std::mem::take(&mut self.admission);
+        let on_late_response = self.on_late_response.take();
         // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
         runtime.spawn(async move {
             let mut outcome = answer.await.unwrap_or(Err(request::Error::Stopped)).map_err(Error::from);
             drop(admission);
             notes.record(&accounts, &caller, &mut outcome);
+            if let (Some(on_late_response), Ok(response)) = (on_late_response, outcome) {
+                on_late_response(response);
+            }
         });
     }
 }

@@ -21,7 +21,25 @@ use actd_store::{
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Caller, Error, Replica, audit, pending_write::PendingWrite};
+use super::{
+    Caller, Error, Replica, audit,
+    pending_write::{OnLateResponse, PendingWrite},
+};
+
+/// The details in which a few proposals differ from the rest.
+pub(super) struct ProposalOptions {
+    /// The entry gets a format that this release can read.
+    pub oldest_release: Version,
+    /// If it is set, raft rejects the proposal unless this member leads in that term.
+    pub required_leader_term: Option<u64>,
+    pub on_late_response: Option<OnLateResponse>,
+}
+
+impl Default for ProposalOptions {
+    fn default() -> Self {
+        Self { oldest_release: Version::RELEASE_3_5, required_leader_term: None, on_late_response: None }
+    }
+}
 
 impl Replica {
     /// Appends a request to the log, and returns its response when this member has applied it.
@@ -30,7 +48,7 @@ impl Replica {
         caller: &Caller,
         request: R,
     ) -> Result<R::Response, Error> {
-        self.propose_request(caller, request.into(), Version::RELEASE_3_5, None).await.map(R::response)
+        self.propose_request(caller, request.into(), ProposalOptions::default()).await.map(R::response)
     }
 
     /// Proposes a request that this member has created as the leader of `term`. Raft rejects the proposal if this
@@ -40,7 +58,8 @@ impl Replica {
         term: u64,
         request: R,
     ) -> Result<R::Response, Error> {
-        self.propose_request(&Caller::MEMBER, request.into(), Version::RELEASE_3_5, Some(term)).await.map(R::response)
+        let options = ProposalOptions { required_leader_term: Some(term), ..Default::default() };
+        self.propose_request(&Caller::MEMBER, request.into(), options).await.map(R::response)
     }
 
     /// Proposes a request in a format that all members can read. `oldest_release` is the oldest release that any member
@@ -52,8 +71,8 @@ impl Replica {
         required_leader_term: Option<u64>,
         request: R,
     ) -> Result<R::Response, Error> {
-        let response = self.propose_request(&Caller::MEMBER, request.into(), oldest_release, required_leader_term);
-        response.await.map(R::response)
+        let options = ProposalOptions { oldest_release, required_leader_term, ..Default::default() };
+        self.propose_request(&Caller::MEMBER, request.into(), options).await.map(R::response)
     }
 
     /// Passes a proposal to raft and returns without waiting for the result. All later proposals follow this one in the
@@ -117,13 +136,13 @@ impl Replica {
         outcome.map(Change::response)
     }
 
-    async fn propose_request(
+    pub(super) async fn propose_request(
         &self,
         caller: &Caller,
         request: Request,
-        oldest_release: Version,
-        required_leader_term: Option<u64>,
+        options: ProposalOptions,
     ) -> Result<Response, Error> {
+        let ProposalOptions { oldest_release, required_leader_term, on_late_response } = options;
         // An etcd member that applies such a request would crash.
         apply::check_name_length(&request)?;
         let caller = &caller.with_request_span(&request);
@@ -132,6 +151,7 @@ impl Replica {
         let kind = request.kind();
         let began = Instant::now();
         let mut write = PendingWrite::new(self, caller, &request);
+        write.on_late_response = on_late_response;
         let logged = self.logged_request(&user, request);
         let id = logged.header.id;
         let data = Bytes::from(logged.encode(oldest_release));

@@ -179,7 +179,12 @@ impl<T> ReplySender<T> {
     /// Whether the caller still waits for the answer. An open channel does not prove this, because a canceled write
     /// keeps its channel open for the audit log.
     pub fn is_awaited(&self) -> bool {
-        !self.answer_channel.is_closed() && self.stages.as_ref().is_none_or(|stages| !stages.has_ended.load(Relaxed))
+        !self.answer_channel.is_closed() && !self.is_canceled()
+    }
+
+    /// Whether the caller has stopped waiting. False for a request whose answer was never awaited.
+    pub fn is_canceled(&self) -> bool {
+        self.stages.as_ref().is_some_and(|stages| stages.has_ended.load(Relaxed))
     }
 
     /// Records when the request has finished `stage`.

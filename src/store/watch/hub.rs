@@ -714,7 +714,9 @@ impl Hub {
         watcher.min_progress_revision = current_revision;
         if !events.is_empty() {
             watcher.reported_revision = last_revision;
-            self.send_events(slot, current_revision, events, out);
+            let complete_revision =
+                if sim::has(Bug::HeaderOvertakesEvents) { current_revision } else { next_revision - 1 };
+            self.send_events(slot, complete_revision, events, out);
         }
         self.update_state(slot);
     }
@@ -832,6 +834,7 @@ impl Hub {
         self.send(stream, WatchResponse { header, watch_id, canceled: true, cancel_reason, ..Default::default() }, out);
     }
 
+    /// With these events, the watcher must have everything up to `revision`. Some clients resume after that revision.
     fn send_events(&mut self, slot: Slot, revision: i64, events: Vec<RawEvent>, out: &mut Vec<Outgoing>) {
         assert!(!events.is_empty(), "a response with events must not be empty");
         self.events_sent += events.len() as u64;

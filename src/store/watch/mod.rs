@@ -15,6 +15,9 @@
 //! A watcher that catches up may get ahead of the hub. It then ignores published changes below its next revision, so no
 //! event is sent twice.
 //!
+//! The header of a response with events names a revision up to which the watcher has everything, because some clients and
+//! etcd's proxy take it for their position. While a watcher catches up, it is lower than the revision of the store.
+//!
 //! # How the shell uses the hub
 //!
 //! * Call [`Hub::on_published`] for each published view, in order. The first call sets the revision of a new hub. The

@@ -337,17 +337,17 @@ impl Watch {
         counts.events += new_events.len();
         self.fragment_events.extend(new_events);
         let newest = self.fragment_events.last().unwrap().kv.mod_revision;
-        assert!(response.header.unwrap().revision >= newest);
-        assert!(newest <= model.view.revision);
+        let position = response.header.unwrap().revision;
+        assert!((newest..=model.view.revision).contains(&position));
         if response.fragment {
             assert!(self.create.fragment);
             assert!(response.events.len() == 1 || prost::Message::encoded_len(response) < FRAGMENT_BYTES);
             counts.fragments += 1;
             return;
         }
-        // The response must contain exactly the next changes, up to its newest revision. This check covers all
+        // The response must contain exactly the next changes, up to the revision in its header. This check covers all
         // guarantees: events are in order, complete, filtered and sent once, and a revision is not split.
-        let next_changes: Vec<_> = self.remaining_changes(model).take_while(|(rev, _)| rev.main <= newest).collect();
+        let next_changes: Vec<_> = self.remaining_changes(model).take_while(|(rev, _)| rev.main <= position).collect();
         let expected: Vec<_> = next_changes.iter().map(|(rev, row)| (rev.main, row.delete, row.kv.clone())).collect();
         let received: Vec<_> =
             self.fragment_events.iter().map(|event| (event.kv.mod_revision, event.delete, event.kv.clone())).collect();
@@ -359,7 +359,7 @@ impl Watch {
             assert_eq!(event.prev, previous.filter(|_| self.create.prev_kv && is_readable), "{rev:?} {self:?}");
         }
         self.fragment_events.clear();
-        self.received_below = newest + 1;
+        self.received_below = position + 1;
     }
 
     /// Checks that the client has received all events up to `revision`.

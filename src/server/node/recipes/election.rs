@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    Error, KeyCleanup,
+    Error,
     steps::{self, oldest_key_request, revision},
 };
 use crate::node::{self, Caller, Recipes};
@@ -27,21 +27,22 @@ type LeaderSender = mpsc::Sender<Result<LeaderResponse, Error>>;
 
 impl Recipes {
     /// Waits until the candidate leads the election. The lease identifies the candidate. A candidate that campaigns
-    /// again keeps its key and proclaims the new value (LE-15). If the call fails or is canceled after the key was put,
-    /// the key is deleted, as in etcd.
+    /// again keeps its key and proclaims the new value (LE-15).
     pub async fn campaign(&self, caller: &Caller, request: CampaignRequest) -> Result<CampaignResponse, Error> {
         let CampaignRequest { name, lease, value } = request;
         let lease = self.lease_or_new(caller, lease).await?;
-        let candidate = self.compete(caller, &name, lease, value.clone()).await?;
+        let (candidate, cleanup) = self.compete(caller, &name, lease, value.clone()).await?;
         let key = LeaderKey { name, key: candidate.record.key.clone(), rev: candidate.record.create_revision, lease };
         if candidate.record.value != value {
-            let mut cleanup = KeyCleanup { keys: &self.keys, caller, candidate: &candidate, is_needed: true };
-            self.put_as_leader(caller, &key, value).await?;
-            cleanup.is_needed = false;
+            self.put_as_leader(caller, &key, value).await.map_err(|error| match error {
+                Error::NotLeader => self.missing_key_error(&candidate),
+                other => other,
+            })?;
         }
         if !candidate.is_first {
             self.wait_until_first(caller, &key.name, &candidate).await?;
         }
+        cleanup.keep_key();
         Ok(CampaignResponse { header: candidate.header, leader: Some(key) })
     }
 
@@ -60,7 +61,7 @@ impl Recipes {
     /// Ends the leadership of the caller. Does nothing if the caller no longer leads (LE-20).
     pub async fn resign(&self, caller: &Caller, request: ResignRequest) -> Result<ResignResponse, Error> {
         let LeaderKey { key, rev, .. } = request.leader.ok_or(Error::NoLeaderKey)?;
-        Ok(ResignResponse { header: self.keys.txn(caller, steps::conditional_delete_request(key, rev)).await?.header })
+        Ok(ResignResponse { header: self.release(caller, &key, Some(rev)).await? })
     }
 
     /// Returns the current leader of an election and its value.

@@ -16,17 +16,24 @@ impl Recipes {
     pub async fn lock(&self, caller: &Caller, request: LockRequest) -> Result<LockResponse, Error> {
         let LockRequest { name, lease } = request;
         let lease = self.lease_or_new(caller, lease).await?;
-        let candidate = self.compete(caller, &name, lease, Bytes::new()).await?;
+        let (candidate, cleanup) = self.compete(caller, &name, lease, Bytes::new()).await?;
         let header = match candidate.is_first {
             true => candidate.header,
             false => self.wait_until_first(caller, &name, &candidate).await?,
         };
+        cleanup.keep_key();
         Ok(LockResponse { header, key: candidate.record.key })
     }
 
     /// Deletes the key of a lock. The caller need not hold the lock (LE-12).
     pub async fn unlock(&self, caller: &Caller, request: UnlockRequest) -> Result<UnlockResponse, Error> {
-        let request = DeleteRangeRequest { key: request.key, ..Default::default() };
-        Ok(UnlockResponse { header: self.keys.delete_range(caller, request).await?.header })
+        let UnlockRequest { key } = request;
+        let may_read = self.keys.replica.check_permission(caller, |access| access.check_read(&key, &[])).await.is_ok();
+        let header = match may_read {
+            true => self.release(caller, &key, None).await?,
+            // As in etcd, the permission to write is enough. A compare would need more.
+            false => self.keys.delete_range(caller, DeleteRangeRequest::from(key)).await?.header,
+        };
+        Ok(UnlockResponse { header })
     }
 }

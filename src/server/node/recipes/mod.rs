@@ -8,7 +8,36 @@
 //! While a caller waits, it uses serializable reads, which this member answers alone. This is safe, because all keys
 //! that are added later are newer than the caller's key. These reads also work while the cluster has no leader. The
 //! winner then confirms with a linearizable read that its own key still exists.
+//!
+//! # Clients that give up and call again
+//!
+//! All calls with the same lease share one key. The first one creates it, and the others *adopt* it. A call that fails or is
+//! canceled must delete the key, or it would block everybody. But this cleanup can reach the log at any later time, when
+//! another call with the same lease has won. Two rules keep it from deleting the key of a holder:
+//!
+//! 1. A call that adopts a key puts it again, with the same value.
+//! 2. A cleanup deletes only the key with the create revision that its own call was told, and only if its version is 1 or
+//!    an older key exists. One transaction checks this and deletes.
+//!
+//! If the version is 1, only the abandoned call has put the key, so no other call can have won with it. If an older key
+//! exists, no call has won yet, because older keys never come back. A call that still waits then finds its key missing, and
+//! fails with [`Error::KeyDeleted`]. It must not compete again by itself, because its client may have given up, too.
+//!
+//! The mod revision cannot replace rule 2: the transaction of the abandoned call can be applied after that of the winner.
+//!
+//! | case | the key |
+//! |---|---|
+//! | it was adopted, and is the oldest when its last caller gives up | stays until the client calls again or its lease ends |
+//! | the caller's token or permission ends during the wait | is deleted, because the cleanup runs as root |
+//! | the call is canceled in its first transaction | is deleted when the member learns that this transaction has created it |
+//! | the same, but the result stays unknown, or a member may ignore rule 1 | stays |
+//!
+//! etcd and release 0.2.0 ignore both rules, so beside them a lock can have two holders.
+//!
+//! `Unlock` and `Resign` can be late, too. They delete only the mod revision that they have seen while their client waited.
+//! By rule 1, the next call with the same lease changes it.
 
+mod cleanup;
 mod election;
 mod lock;
 mod steps;
@@ -16,20 +45,27 @@ mod steps;
 use std::sync::Arc;
 
 use actd_client::pb::{
-    etcdserverpb::{LeaseGrantRequest, ResponseHeader, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest,
+        WatchRequest, watch_request::RequestUnion,
+    },
     record::KeyValue,
 };
-use actd_store::{request, watch};
+use actd_kit::sim::{self, Bug};
+use actd_store::watch;
 use bytes::Bytes;
 use prost::Message;
 use tokio_stream::StreamExt;
 
-use self::steps::Candidate;
+use self::{cleanup::Cleanup, steps::Candidate};
 use super::{Caller, Keys, Leases, Watches};
 
 /// Time to live, in seconds, of the lease that the server grants if the request has none. The server never renews this
 /// lease (LE-2).
 const LEASE_TTL: i64 = 60;
+/// How often `Unlock` and `Resign` compare the mod revision. Without a limit, they would never delete a key that is written
+/// all the time.
+const GUARDED_RELEASES_MAX: usize = 3;
 
 /// Why a lock or election call failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -39,6 +75,10 @@ pub enum Error {
     Node(#[from] super::Error),
     #[error("mutex: session is expired")]
     SessionExpired,
+    #[error(
+        "the key of this call was deleted while it waited, for example by an earlier call with the same lease; call again"
+    )]
+    KeyDeleted,
     #[error("lost watcher waiting for delete")]
     WatchEnded,
     #[error("election: not leader")]
@@ -71,31 +111,75 @@ impl Recipes {
         }
     }
 
-    /// Puts the key `name/<lease id>`, unless it exists.
-    ///
-    /// If the call is canceled meanwhile, the key stays, as in etcd. Deleting it later would not be safe: the client may have
-    /// called again with the same lease, and hold the lock by this key.
-    async fn compete(&self, caller: &Caller, name: &[u8], lease: i64, value: Bytes) -> Result<Candidate, Error> {
-        Candidate::from_response(self.keys.txn(caller, steps::compete_request(name, lease, value)).await?)
+    /// Creates or adopts the key `name/<lease id>`. The key is withdrawn when the returned cleanup is dropped.
+    async fn compete(
+        &self,
+        caller: &Caller,
+        name: &Bytes,
+        lease: i64,
+        value: Bytes,
+    ) -> Result<(Candidate, Cleanup), Error> {
+        let request = steps::compete_request(name, lease, value);
+        self.keys.check_txn(caller, &request).await?;
+        let new_cleanup = || Cleanup::new(self.keys.replica.clone(), caller, name.clone(), lease);
+        // The router cancels the call at its deadline. Raft must wait longer, because the cleanup needs the result.
+        let patient_caller = caller.without_deadline();
+        let on_late_response = Some(new_cleanup().after_late_response());
+        let response = self.keys.write_txn_with(&patient_caller, request, on_late_response).await?;
+        let candidate = Candidate::from_response(response)?;
+        let cleanup = new_cleanup().armed(candidate.record.create_revision);
+        Ok((candidate, cleanup))
     }
 
     /// Waits until the key of `candidate` is the oldest key with the prefix `name/`. Returns the header of the read
-    /// that confirms this. If the wait fails or its future is dropped, the key is deleted (LE-10, LE-17).
+    /// that confirms this.
     async fn wait_until_first(
         &self,
         caller: &Caller,
         name: &[u8],
         candidate: &Candidate,
     ) -> Result<Option<ResponseHeader>, Error> {
-        let mut cleanup = KeyCleanup { keys: &self.keys, caller, candidate, is_needed: true };
         while let Some(deletion) =
             steps::watch_deletion_request(self.keys.range(caller, candidate.older_key_request(name)).await?)?
         {
             self.watch(caller, deletion).await?.next().await?;
         }
-        let response = self.keys.range(caller, candidate.own_key_request()).await?;
-        cleanup.is_needed = false;
-        candidate.check_own_key(response)
+        let own_key = self.keys.range(caller, candidate.own_key_request()).await?;
+        if own_key.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
+            return Err(self.missing_key_error(candidate));
+        }
+        Ok(own_key.header)
+    }
+
+    fn missing_key_error(&self, candidate: &Candidate) -> Error {
+        let has_lease = self.keys.replica.view.load().leases.contains(candidate.record.lease);
+        if has_lease { Error::KeyDeleted } else { Error::SessionExpired }
+    }
+
+    /// Deletes the key of a holder. With a `create_revision`, only if the key has this one.
+    async fn release(
+        &self,
+        caller: &Caller,
+        key: &Bytes,
+        create_revision: Option<i64>,
+    ) -> Result<Option<ResponseHeader>, Error> {
+        let is_own = create_revision.map(|revision| Compare::created_at(key, revision));
+        let deletion = TxnRequest::when(is_own).then(DeleteRangeRequest::from(key));
+        // If this member is behind, the first attempt fails and returns the current revision.
+        let known = self.keys.replica.view.load().kv.index.get(key, i64::MAX);
+        let mut mod_revision = known.map_or(0, |meta| meta.modified.main);
+        let attempts = if sim::has(Bug::LateUnlockDeletesNewerKey) { 0 } else { GUARDED_RELEASES_MAX };
+        for _ in 0..attempts {
+            let mut guarded = deletion.clone().or_else(RangeRequest { keys_only: true, ..RangeRequest::from(key) });
+            guarded.compare.push(Compare::changed_at(key, mod_revision));
+            let response = self.keys.txn(caller, guarded).await?;
+            let remaining = steps::read_records(&response)?.pop();
+            match remaining.filter(|record| create_revision.is_none_or(|own| own == record.create_revision)) {
+                Some(record) => mod_revision = record.mod_revision,
+                None => return Ok(response.header),
+            }
+        }
+        Ok(self.keys.txn(caller, deletion).await?.header)
     }
 
     async fn watch(&self, caller: &Caller, create: WatchCreateRequest) -> Result<WatchEvents, Error> {
@@ -103,44 +187,6 @@ impl Recipes {
         let (requests, responses) = self.watches.open(caller).await.ok_or(Error::WatchEnded)?;
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         requests.send(request, None).await.map(|_| WatchEvents(responses)).ok_or(Error::WatchEnded)
-    }
-}
-
-/// Deletes the key of a call that fails or ends early, so that the key does not block other callers.
-struct KeyCleanup<'a> {
-    keys: &'a Keys,
-    caller: &'a Caller,
-    candidate: &'a Candidate,
-    is_needed: bool,
-}
-
-impl Drop for KeyCleanup<'_> {
-    fn drop(&mut self) {
-        // If there is no runtime, the member is stopping. The key then remains until its lease ends.
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if self.is_needed {
-            runtime.spawn(withdraw(self.keys.clone(), self.caller.without_deadline(), self.candidate.clone()));
-        }
-    }
-}
-
-/// Deletes the key of `candidate`, so that it does not block other callers. Retries after a timeout.
-async fn withdraw(keys: Keys, caller: Caller, candidate: Candidate) {
-    use request::Error::{DeadlineExceeded, Timeout};
-
-    use super::Error::{Request, TimeoutConnectionLost, TimeoutLeaderFailed};
-    loop {
-        match keys.txn(&caller, candidate.withdraw_request()).await {
-            // Retry at once: the failed attempt has already lasted at least an election timeout, and it is safe to
-            // delete the key twice.
-            Err(Request(Timeout | DeadlineExceeded) | TimeoutLeaderFailed | TimeoutConnectionLost) => {}
-            Err(e) => {
-                let key = String::from_utf8_lossy(&candidate.record.key);
-                tracing::warn!(%key, "cannot delete the key of a canceled lock or election call: {e}; the key remains until its lease ends");
-                return;
-            }
-            Ok(_) => return,
-        }
     }
 }
 

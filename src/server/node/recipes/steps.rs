@@ -8,6 +8,7 @@ use actd_client::pb::{
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
         WatchCreateRequest,
+        compare::{CompareResult, CompareTarget, TargetUnion},
         range_request::{SortOrder, SortTarget},
         response_op::Response,
         watch_create_request::FilterType,
@@ -30,25 +31,35 @@ pub(super) struct Candidate {
     pub header: Option<ResponseHeader>,
 }
 
-/// Creates the transaction that puts the key `name/<lease id>`, unless it exists. [`Candidate::from_response`] reads
+/// Creates the transaction that creates the key `name/<lease id>`, or puts it again. [`Candidate::from_response`] reads
 /// the response.
 pub(super) fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnRequest {
     let key = key_of(name, lease);
-    let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+    let create = PutRequest { key: key.clone(), value, lease, ..Default::default() };
+    let adopt = PutRequest { key: key.clone(), ignore_value: true, ignore_lease: true, ..Default::default() };
     let own_key = RangeRequest::from(&key);
     let oldest_key = oldest_key_request(name);
-    let txn = TxnRequest::when([Compare::is_missing(key)]).then(put).then(own_key.clone()).then(oldest_key.clone());
+    let mut txn =
+        TxnRequest::when([Compare::is_missing(key)]).then(create).then(own_key.clone()).then(oldest_key.clone());
+    if !sim::has(Bug::AdoptionWithoutPut) {
+        txn = txn.or_else(adopt);
+    }
     txn.or_else(own_key).or_else(oldest_key)
+}
+
+/// Returns the first record of each range of a transaction.
+pub(super) fn read_records(response: &TxnResponse) -> Result<Vec<KeyValue>, Error> {
+    let ranges = response.responses.iter().filter_map(|result| match &result.response {
+        Some(Response::ResponseRange(range)) => range.kvs.first(),
+        _ => None,
+    });
+    Ok(ranges.map(|kv| kv.decode_record()).collect::<Result<_, _>>()?)
 }
 
 impl Candidate {
     pub(super) fn from_response(response: TxnResponse) -> Result<Self, Error> {
-        let ranges = response.responses.iter().filter_map(|result| match &result.response {
-            Some(Response::ResponseRange(range)) => range.kvs.first(),
-            _ => None,
-        });
-        let records = ranges.map(|kv| kv.decode_record()).collect::<Result<Vec<_>, _>>()?;
-        let [record, oldest_key] = <[_; 2]>::try_from(records).expect("the transaction has put the key, or found it");
+        let [record, oldest_key] =
+            <[_; 2]>::try_from(read_records(&response)?).expect("the transaction has put the key");
         let is_first = oldest_key.create_revision == record.create_revision;
         Ok(Candidate { record, is_first, header: response.header })
     }
@@ -66,7 +77,7 @@ impl Candidate {
     }
 
     /// Creates the read that checks whether this key still exists. It is sent when no older key is left, because the
-    /// lease may have ended during the wait (LE-10, LE-16). [`Self::check_own_key`] reads the response.
+    /// lease may have ended during the wait (LE-10, LE-16).
     pub(super) fn own_key_request(&self) -> RangeRequest {
         RangeRequest {
             key: self.record.key.clone(),
@@ -76,21 +87,30 @@ impl Candidate {
             ..Default::default()
         }
     }
+}
 
-    /// Reads the response to [`Self::own_key_request`]. Fails if the key no longer exists. Otherwise the caller now
-    /// holds the lock or leads. Returns the header for the response to the caller.
-    pub(super) fn check_own_key(&self, found: RangeResponse) -> Result<Option<ResponseHeader>, Error> {
-        if found.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
-            return Err(Error::SessionExpired);
-        }
-        Ok(found.header)
+/// Creates the transaction that deletes the key of an abandoned call, unless another call may have won with it.
+pub(super) fn withdraw_request(name: &[u8], key: &Bytes, create_revision: i64) -> TxnRequest {
+    let is_own = Compare::created_at(key, create_revision);
+    let delete = DeleteRangeRequest::from(key);
+    if sim::has(Bug::CleanupDeletesAdoptedKey) {
+        return TxnRequest::when([is_own]).then(delete);
     }
-
-    /// Creates the transaction that deletes this key. It is sent when the caller stops waiting, or gives up the lock or
-    /// the leadership.
-    pub(super) fn withdraw_request(&self) -> TxnRequest {
-        conditional_delete_request(self.record.key.clone(), self.record.create_revision)
-    }
+    let is_adopted = Compare {
+        key: key.clone(),
+        target: CompareTarget::Version.into(),
+        result: CompareResult::Greater.into(),
+        target_union: Some(TargetUnion::Version(1)),
+        ..Default::default()
+    };
+    let all_keys = oldest_key_request(name);
+    // A compare of a range is true if it is true for each key.
+    let is_oldest = Compare {
+        range_end: all_keys.range_end,
+        result: CompareResult::Greater.into(),
+        ..Compare::created_at(all_keys.key, create_revision - 1)
+    };
+    TxnRequest::when([is_own]).then(TxnRequest::when([is_adopted, is_oldest]).or_else(delete))
 }
 
 /// Creates the watch that waits until the key in `found` is deleted. `found` is the response to
@@ -113,14 +133,8 @@ pub(super) fn put_as_leader_request(leader: &LeaderKey, value: Bytes) -> TxnRequ
     TxnRequest::when([Compare::created_at(key, rev)]).then(put)
 }
 
-/// Creates a transaction that deletes `key` only if the key was created at this revision.
-pub(crate) fn conditional_delete_request(key: Bytes, create_revision: i64) -> TxnRequest {
-    let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
-    TxnRequest::when([Compare::created_at(key, create_revision)]).then(delete)
-}
-
 /// Returns the key of the caller that owns this lease, for example `name/4d` for lease 77 (LE-1).
-fn key_of(name: &[u8], lease: i64) -> Bytes {
+pub(super) fn key_of(name: &[u8], lease: i64) -> Bytes {
     let sign = if lease < 0 { "-" } else { "" };
     let lease = format!("/{sign}{:x}", lease.unsigned_abs());
     [name, lease.as_bytes()].concat().into()
