@@ -575,3 +575,17 @@ fn the_client_does_not_depend_on_the_store_or_raft() {
     }
     assert!(client.contains("tonic"));
 }
+
+#[test]
+fn programs_inherit_no_settings_of_the_shell() {
+    const IS_CHILD: &str = "TEST_HAS_SETTINGS";
+    if std::env::var_os(IS_CHILD).is_some() {
+        let inherited = common::run_with_input(&mut std::process::Command::new("env"), "").unwrap();
+        assert!(!inherited.contains("of-an-operator"));
+        return assert_eq!(common::tool("etcd"), Path::new("/other/etcd"));
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.arg("programs_inherit_no_settings").env(IS_CHILD, "1").env("ETCD_BIN", "/other/etcd");
+    child.envs(["ETCD_WAL_DIR", "ETCDCTL_ENDPOINTS", "AWS_PROFILE"].map(|name| (name, "of-an-operator")));
+    assert!(common::run_with_input(&mut child, "").unwrap().contains("1 passed"));
+}

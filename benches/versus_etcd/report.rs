@@ -135,8 +135,7 @@ fn write(path: &Path, text: &str) {
 
 /// Returns for example `actd 0.1.0, fast build` or `etcd 3.7.5`.
 fn version(program: &Path) -> String {
-    // Remove the variable `ETCD_BIN`, because etcd would read it as a flag.
-    let text = output_of(Command::new(program).arg("--version").env_remove("ETCD_BIN"));
+    let text = output_of(Command::new(program).arg("--version"));
     let value = |name| text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("unknown").trim();
     // actd has its own version in place of that of Go: `none (actd 0.1.0, Rust, build fast)`.
     let own = value("Go Version:").strip_prefix("none (").and_then(|rest| rest.split_once(", Rust, build "));

@@ -125,7 +125,6 @@ impl Member {
         let mut words = wrapper.iter().map(PathBuf::from).chain([self.program.clone()]);
         let child = Command::new(words.next().expect("a program"))
             .args(words)
-            .env_remove("ETCD_BIN") // etcd would read it as a flag
             .args([
                 format!("--name={}", self.name),
                 format!("--data-dir={}", self.dir.path().join("data").display()),

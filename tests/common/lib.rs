@@ -6,6 +6,7 @@ pub mod browser;
 pub mod calls;
 pub mod clock;
 pub mod disk;
+mod environment;
 pub mod frames;
 pub mod raw;
 pub mod tls;
@@ -36,7 +37,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
-pub use self::wait::{Outcome, eventually, eventually_async, long_pause, pause, repeat_while_refused};
+pub use self::{
+    environment::named_tool,
+    wait::{Outcome, eventually, eventually_async, long_pause, pause, repeat_while_refused},
+};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -108,7 +112,7 @@ pub fn server_under_test() -> PathBuf {
 /// Finds a program by the variable `<NAME>_BIN` or on `PATH`.
 pub fn find_tool(name: &str) -> Option<PathBuf> {
     let on_path = || env::split_paths(&env::var_os("PATH")?).map(|dir| dir.join(name)).find(|path| path.is_file());
-    env::var_os(format!("{}_BIN", name.to_uppercase())).map(PathBuf::from).or_else(on_path)
+    named_tool(name).or_else(on_path)
 }
 
 /// Like [`find_tool`], but panics if the program is missing. `cargo test` must pass with only a Rust toolchain, so a test
@@ -318,7 +322,6 @@ impl Server {
         let child = command
             .args(&self.args)
             .envs(self.env.iter().copied())
-            .env_remove("ETCD_BIN") // etcd reads all variables that begin with `ETCD_` as flags
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("duplicate the handle"))
             .stderr(log)

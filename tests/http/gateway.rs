@@ -220,7 +220,7 @@ fn every_route_responds_like_etcd() {
 
     let server = start(&[]);
     // If `ETCD_BIN` names etcd 3.7, the bodies are compared, too.
-    let etcd = std::env::var_os("ETCD_BIN").map(|etcd| Server::start(etcd.as_ref(), &[]));
+    let etcd = common::named_tool("etcd").map(|etcd| Server::start(&etcd, &[]));
     let etcd = etcd.filter(|etcd| etcd.version().starts_with("3.7."));
     block_on(async {
         for &(path, body, status) in CALLS {

@@ -80,7 +80,7 @@ impl Service {
             }
         }
         let log = File::create(root.join("log")).expect("create the log");
-        let process = enter.arg(&script).env_remove("ETCD_BIN").stderr(log).spawn().expect("the shell starts");
+        let process = enter.arg(&script).stderr(log).spawn().expect("the shell starts");
         let settings = fs::read_to_string(root.join("etc/default/etcd")).expect("read the settings");
         let endpoint = settings.lines().find_map(|line| line.strip_prefix("ETCD_LISTEN_CLIENT_URLS="));
         let service = Self { process, endpoint: endpoint.expect("an endpoint is set").to_owned() };
