@@ -11,7 +11,7 @@
 mod admin;
 mod api;
 pub mod gateway;
-mod http;
+pub mod http;
 pub mod lifecycle;
 pub mod node;
 mod peer_api;

@@ -1,4 +1,5 @@
-//! Fuzz targets for the data that this server parses: log, messages of members, JSON, database files and tokens.
+//! Fuzz targets for the data that this server parses: the log and its entries, messages of members, HTTP/2 frames, JSON,
+//! database files and tokens.
 //!
 //! Each target starts from valid input and changes a few things in it, so that most inputs pass the first checks. All
 //! its decisions come from a sequence of bytes. In `cargo test`, a random number generator creates these bytes from a
@@ -11,7 +12,9 @@
 //! The targets also work with a coverage-guided fuzzer: pass its bytes to [`Input::new`].
 
 mod bbolt;
+mod entry;
 mod gateway;
+mod http2;
 mod input;
 mod jwt;
 mod memory;
@@ -111,4 +114,14 @@ fn parser_survives_changed_database_files() {
 #[test]
 fn parser_survives_changed_json_web_tokens() {
     run_target(jwt::check_token, 5_000, &["accepted", "refused"]);
+}
+
+#[test]
+fn parser_survives_changed_log_entries() {
+    run_target(entry::decode_entry, 10_000, &["decoded", "unknown", "invalid"]);
+}
+
+#[test]
+fn filters_survive_changed_http2_frames() {
+    run_target(http2::filter_frames, 10_000, &["unchanged", "joined", "authority replaced", "closed"]);
 }

@@ -285,7 +285,6 @@ fn huffman_decode(encoded: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
-    use actd_kit::web::clients::Client;
     use http::{Request, Response};
     use http_body_util::Empty;
     use hyper::{body::Incoming, server::conn::http2, service::service_fn};
@@ -294,7 +293,7 @@ mod tests {
     use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
     use super::*;
-    use crate::http::{connection::Connection, http_socket::HttpSocket, pings::PingLimiter};
+    use crate::http::filtered_socket;
 
     /// `http://127.0.0.1:2379` in the Huffman code, as Go sends it.
     const HUFFMAN_URL: [u8; 15] =
@@ -446,8 +445,7 @@ mod tests {
             seen.send(values.collect::<Vec<_>>()).unwrap();
             async { Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new())) }
         });
-        let connection = Connection::new(Client::unlimited(), ());
-        let io = TokioIo::new(HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection));
+        let io = TokioIo::new(filtered_socket(socket));
         tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(io, service));
 
         client.write_all(&[PREFACE, &SETTINGS].concat()).await.unwrap();

@@ -12,12 +12,12 @@ use std::{
     io,
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use actd_kit::web::{
     HEAD_BYTES_MAX,
-    clients::{CALL_BYTES, HeldMemory},
+    clients::{CALL_BYTES, Client, HeldMemory},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -44,6 +44,11 @@ fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
             Poll::Pending => return,
         }
     }
+}
+
+/// Puts a socket behind all filters of a client's connection, for tests that run without a server.
+pub fn filtered_socket(socket: impl AsyncRead + AsyncWrite + Unpin) -> impl AsyncRead + AsyncWrite + Unpin {
+    HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), Connection::new(Client::unlimited(), ()))
 }
 
 pub(crate) struct HttpSocket<S> {

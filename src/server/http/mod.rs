@@ -14,6 +14,7 @@ mod write_buffer;
 use actd_kit::web;
 use allow_lists::AllowLists;
 use http::{Method, Request, StatusCode};
+pub use http_socket::filtered_socket;
 use hyper::body::Incoming;
 use request_body::RequestBody;
 use runtime::ServedEndpoints;
