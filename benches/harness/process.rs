@@ -39,12 +39,12 @@ pub fn thread_cpu_time(dir: impl AsRef<Path>) -> Option<Duration> {
 
 /// Returns the resident memory of a server.
 pub fn memory_bytes(server: &Server) -> f64 {
-    status_bytes(server, "VmRSS:")
+    status_bytes(server.pid(), "VmRSS:")
 }
 
 /// Returns the maximum of the resident memory since the start or the last [`take_peak_memory_bytes`].
 pub fn peak_memory_bytes(server: &Server) -> f64 {
-    status_bytes(server, "VmHWM:")
+    status_bytes(server.pid(), "VmHWM:")
 }
 
 /// Like [`peak_memory_bytes`], and resets the maximum.
@@ -55,8 +55,12 @@ pub fn take_peak_memory_bytes(server: &Server) -> f64 {
     peak
 }
 
-fn status_bytes(server: &Server, field: &str) -> f64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("the server is running");
+pub fn own_memory_bytes() -> f64 {
+    status_bytes(std::process::id(), "VmRSS:")
+}
+
+fn status_bytes(pid: u32, field: &str) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
     status_value(&status, field) as f64 * 1024.0
 }
 

@@ -1,5 +1,4 @@
-//! Measures the store on disk: commits, reads, scans, and opening an existing store. The CPU time includes the
-//! background threads of fjall.
+//! Measures the store on disk: commits, reads, scans, opening an existing store, and many checkpoints.
 
 use std::{
     path::Path,
@@ -45,6 +44,32 @@ pub fn run(options: &Options) {
         measure_reads(&mut results, &store, rows);
     }
     measure_reopen(&mut results, &path, &settings, rows);
+    measure_checkpoints(options.pick(20, 10_000));
+}
+
+/// Each checkpoint replaces the only row, so nothing should grow.
+fn measure_checkpoints(count: u64) {
+    let dir = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");
+    let settings = storage::Options { value_cache_bytes: 0, ..Default::default() };
+    let store = FjallStorage::create(dir.path(), &settings).expect("create a store");
+    let title = format!("{count} checkpoints");
+    let mut results = Results::begin(&title);
+    for n in 1..=count {
+        let mut batch = WriteBatch::default();
+        batch.put(Bucket::Key, row_key(n), value(n));
+        batch.deleted_rows.extend((n > 1).then(|| (row_key(n - 1).into(), VALUE_BYTES as u32 + 17)));
+        store.commit(batch).expect("commit");
+        store.checkpoint().expect("sync");
+        while store.free_space(Threshold::Normal).expect("rewrite") {}
+        if n.is_multiple_of(count / 5) {
+            results.add(&format!("files after {n}"), count_files(dir.path()) as f64, "files");
+            results.add(&format!("memory after {n}"), process::own_memory_bytes() / MIB, "MiB");
+        }
+    }
+}
+
+fn count_files(path: &Path) -> usize {
+    std::fs::read_dir(path).map_or(1, |entries| entries.flatten().map(|entry| count_files(&entry.path())).sum())
 }
 
 fn row_key(revision: u64) -> Vec<u8> {

@@ -7,6 +7,7 @@
 //! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own
 //!   metrics, but those of the log writer are in the server's `telemetry::metrics`.
 //! - [`go`]: durations, URLs and numbers in the formats that etcd inherits from Go.
+//! - [`random`]: random numbers for secrets and ids.
 //! - [`sim`]: switches and hooks for the simulation. They do nothing in a release.
 
 pub mod actor;
@@ -19,5 +20,6 @@ pub mod metrics;
     path = "profile/absent.rs"
 )]
 pub mod profile;
+pub mod random;
 pub mod sim;
 pub mod web;

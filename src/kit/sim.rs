@@ -39,6 +39,7 @@ pub trait Machine: Sync {
     /// Asks Kubernetes for the size of the StatefulSet. Returns `None` if there is no answer.
     fn stateful_set_size(&self) -> BoxFuture<'static, Option<u64>>;
     fn disk_space(&self) -> Space;
+    fn fill_random(&self, bytes: &mut [u8]);
     /// Returns the value that replaces a constant in this run.
     fn constant(&self, name: &str) -> Option<u64>;
     /// Returns how long the next turn of an actor must wait.

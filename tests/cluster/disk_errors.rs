@@ -12,7 +12,8 @@ use actd_client::pb::etcdserverpb::{
     compare::{CompareResult, TargetUnion},
 };
 use common::{
-    calls::{Op, compare, conditional_txn, get, put},
+    Client, Server,
+    calls::{Op, compare, conditional_txn, get, get_all, put, records},
     eventually, eventually_async,
 };
 
@@ -183,6 +184,41 @@ fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
                 cluster.wait_for_agreement().await;
             }
             assert_eq!(cluster.members[0].client().record("k").await.expect("the key exists").value, "new");
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn an_error_at_any_sync_of_a_checkpoint_or_a_rewrite_loses_nothing() {
+    let strace = common::tool("strace");
+    run(|| async {
+        // The log uses `fdatasync`, and strace counts for each thread. So the store writer's syncs fail one by one.
+        for failing_sync in 1.. {
+            let mut server = Server::start_in(&common::memory_dir(), common::actd(), &[]);
+            let mut client = Client::connect(&server).await;
+            client.set("kept", OLD_VALUE).await;
+            client.set("k", OLD_VALUE).await;
+            client.maintenance.defragment(DefragmentRequest::default()).await.expect("the first piece is written");
+
+            let effect = format!("error=EIO:when={failing_sync}");
+            let fault = DiskFault::start(&strace, server.pid(), ("fsync", &effect));
+            let revision = client.set("k", "new").await;
+            // If the member goes on after the error, the second attempt writes further lists.
+            let _ = client.compact(revision, true).await;
+            for _ in 0..2 {
+                let _ = client.maintenance.defragment(DefragmentRequest::default()).await;
+            }
+            drop(fault);
+
+            server.restart();
+            let found = Client::connect(&server).await.range(get_all()).await.expect("a read");
+            let values: Vec<_> = records(&found.kvs).into_iter().map(|record| record.value).collect();
+            assert_eq!(values, ["new", OLD_VALUE], "after an error at sync {failing_sync}");
+            if !server.log().contains("Input/output error") {
+                assert!(failing_sync > 30, "the error at sync {failing_sync} was not reported");
+                return println!("{} syncs have failed", failing_sync - 1);
+            }
         }
     });
 }

@@ -89,6 +89,7 @@ impl ObjectStore for Access {
             _ => {}
         }
         crate::log::detail(|| format!("site {} uploads {path}", self.site()));
+        payload.iter().for_each(|part| crate::trace::record("upload", path, part));
         bucket().written.insert(path.clone(), (now(), self.site()));
         // The bucket has a clock of its own.
         let clock = set_clock(Clock::default());

@@ -25,6 +25,7 @@ use crate::{
     process::{self, ProcessId, lock},
     requests,
     system_calls::now,
+    trace,
     users::User,
     watcher::{self, Watcher},
     world::{World, ms, secs},
@@ -217,6 +218,7 @@ pub async fn call<T: 'static>(
     };
     clients().answered_calls += u64::from(ended.is_some());
     let (value, applied) = ended.unzip();
+    trace::record("answer", (machine, began_at, &applied), &[]);
     Answer { value, machine, began_at, proposed: proposed.take(), completed_before, applied: applied.unwrap_or(0..=0) }
 }
 

@@ -8,9 +8,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, Metadata},
     io,
-    os::unix::fs::{DirEntryExt, FileExt, MetadataExt},
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
-    sync::Mutex,
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::SystemTime,
 };
 
@@ -18,7 +21,7 @@ use actd_kit::sim::count_branch;
 use rand::{RngExt, rngs::StdRng};
 use rustix::fs::{SeekFrom, seek};
 
-use crate::{history::WriteId, process::lock, system_calls::wait_for_engine};
+use crate::{history::WriteId, process::lock};
 
 const SECTOR_BYTES: u64 = 512;
 
@@ -55,8 +58,11 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub fn empty(root: &Path) -> Self {
-        Self { dir: tempfile::tempdir_in(root).unwrap().keep(), member_id: None, head: None, has_lost_entries: false }
+    pub fn empty() -> Self {
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        let dir = PathBuf::from(format!("disk-{}", COUNT.fetch_add(1, Relaxed)));
+        fs::create_dir(&dir).unwrap();
+        Self { dir, member_id: None, head: None, has_lost_entries: false }
     }
 
     pub fn has_log(&self) -> bool {
@@ -122,10 +128,7 @@ fn read_inode(path: &Path) -> io::Result<(FileId, Inode)> {
         let mut names = BTreeMap::new();
         for entry in fs::read_dir(path)? {
             let entry = entry?;
-            // A thread of fjall may replace files meanwhile.
-            let Some(file) = entry.metadata().ok().filter(|file| file.ino() == entry.ino()) else {
-                return read_inode(path);
-            };
+            let file = entry.metadata()?;
             names.insert(entry.file_name().display().to_string(), (first_id(&file), file.is_dir()));
         }
         return Ok((first_id(&metadata), Inode::Dir(names)));
@@ -140,22 +143,14 @@ fn read_inode(path: &Path) -> io::Result<(FileId, Inode)> {
     Ok((first_id(&metadata), Inode::File(content)))
 }
 
-fn read_tree(dir: &Path) -> BTreeMap<FileId, Inode> {
-    fn add(path: &Path, expected: Option<FileId>, tree: &mut BTreeMap<FileId, Inode>) -> Option<()> {
-        let (id, inode) = read_inode(path).ok().filter(|(id, _)| expected.is_none_or(|expected| expected == *id))?;
-        if let Inode::Dir(names) = &inode {
-            names.iter().try_for_each(|(name, (id, _))| add(&path.join(name), Some(*id), tree))?;
-        }
-        tree.insert(id, inode);
-        Some(())
-    }
-    loop {
-        wait_for_engine();
-        let mut tree = BTreeMap::new();
-        if add(dir, None, &mut tree).is_some() {
-            return tree;
-        }
-    }
+fn read_tree(path: &Path) -> BTreeMap<FileId, Inode> {
+    let (id, inode) = read_inode(path).unwrap();
+    let mut tree = match &inode {
+        Inode::Dir(names) => names.keys().flat_map(|name| read_tree(&path.join(name))).collect(),
+        Inode::File(_) => BTreeMap::new(),
+    };
+    tree.insert(id, inode);
+    tree
 }
 
 /// Creates a directory beside `old`, from the inodes that `inode_of` returns for the files of `old`.
@@ -182,7 +177,7 @@ fn build(old: &Path, inode_of: &mut dyn FnMut(FileId, bool) -> Inode, is_synced:
             false => _ = lock(&ORIGINALS).insert(own_id(&fs::metadata(path).unwrap()), id),
         }
     }
-    let new = Disk::empty(old.parent().unwrap()).dir;
+    let new = Disk::empty().dir;
     add(&new, (first_id(&fs::metadata(old).unwrap()), true), inode_of, is_synced);
     new
 }

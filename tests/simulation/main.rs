@@ -12,6 +12,7 @@ mod disk;
 mod ending;
 mod faults;
 mod history;
+mod host;
 mod leases;
 mod links;
 mod locks;
@@ -26,13 +27,13 @@ mod process;
 mod requests;
 mod short_faults;
 mod system_calls;
+mod trace;
 mod users;
 mod watcher;
 mod world;
 
 use std::{
     collections::BTreeMap,
-    hash::{DefaultHasher, Hash, Hasher},
     panic::{AssertUnwindSafe, catch_unwind},
     path::PathBuf,
     process::Command,
@@ -164,7 +165,8 @@ fn run_and_exit(seed: u64, dir: PathBuf) {
     let (focus, is_short_fault) = (Focus::of(seed), seed >= short_faults::LEASE_BESIDE_PAUSES);
     let rng = &mut StdRng::seed_from_u64(!seed);
     let mix = if is_short_fault { Mix::plain(Focus::Balanced) } else { Mix::draw(focus, rng).with_extreme_knobs(rng) };
-    let mut world = World::new(seed, mix, dir);
+    host::set_up(&dir, rng);
+    let mut world = World::new(seed, mix);
     let result = catch_unwind(AssertUnwindSafe(|| match (seed, focus.action()) {
         (links::FIRST_SEED.., _) => world.run_broken_link(seed),
         (short_faults::FIRST_SEED.., _) => world.run_short_fault(seed),
@@ -185,10 +187,8 @@ fn run_and_exit(seed: u64, dir: PathBuf) {
         .for_each(|line| println!("{} (at {:?})", line.text, line.time));
     let calls = clients::clients().answered_calls;
     println!("FAULTS {}\nCALLS {calls}\nSECONDS {}", world.faults.count, system_calls::now().as_secs());
-    let mut digest = DefaultHasher::new();
-    (&world.history.acknowledged, calls, system_calls::now()).hash(&mut digest);
     match result.map_err(|panic| panic.downcast::<String>().map_err(|panic| panic.downcast::<&str>())) {
-        Ok(()) => println!("PASSED {:x}", digest.finish()),
+        Ok(()) => println!("PASSED {:x}", trace::hash()),
         Err(Ok(text)) => println!("FAILED {}", text.replace('\n', " ")),
         Err(Err(text)) => println!("FAILED {}", text.map_or("unknown panic", |text| *text)),
     }
@@ -268,10 +268,56 @@ fn short_faults_do_not_keep_a_lease_alive() {
 
 #[test]
 fn a_seed_determines_the_run() {
-    for seed in 1000..if is_full_run() { 1010 } else { 1001 } {
-        let [first, second] = [(); 2].map(|()| run_seed(seed, None).values("PASSED ").collect::<String>());
-        assert!(!first.is_empty() && first == second, "seed {seed}: {first:?} and {second:?}");
+    let first = setting("SIM_FIRST").unwrap_or(1000);
+    let count = setting("SIM_SEEDS").unwrap_or(if is_full_run() { 50 } else { 1 });
+    let hashes = || {
+        let mut hashes = BTreeMap::new();
+        run_seeds(first..first + count, None, |report| {
+            assert_eq!(report.failure(), None, "seed {}", report.seed);
+            hashes.insert(report.seed, report.values("PASSED ").collect::<String>());
+            true
+        });
+        hashes
+    };
+    let expected = hashes();
+    let compare = |condition: &str, found: BTreeMap<u64, String>| {
+        let different: Vec<_> = expected.keys().filter(|seed| expected[seed] != found[seed]).collect();
+        assert!(different.is_empty(), "the seeds {different:?} differ {condition}; compare two runs with SIM_TRACE=1");
+        println!("{count} seeds have the same hashes {condition}");
+    };
+    compare("on one core", on_one_core(hashes));
+    // In a short run, the other tests keep the cores busy.
+    if count > 1 {
+        compare("beside busy loops", beside_busy_loops(hashes));
     }
+}
+
+/// The threads and processes that `work` starts inherit its core.
+fn on_one_core<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let pinned = || {
+        // SAFETY: zeros are an empty set, and the kernel reads only its bytes.
+        let result = unsafe {
+            let mut cores = std::mem::zeroed();
+            libc::CPU_SET(libc::sched_getcpu() as usize, &mut cores);
+            libc::sched_setaffinity(0, size_of_val(&cores), &cores)
+        };
+        assert_eq!(result, 0, "cannot choose a core");
+        work()
+    };
+    thread::scope(|scope| scope.spawn(pinned).join().unwrap())
+}
+
+fn beside_busy_loops<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|outer| {
+        let worker = outer.spawn(work);
+        let spin = || {
+            while !worker.is_finished() {
+                std::hint::spin_loop();
+            }
+        };
+        thread::scope(|scope| (0..thread::available_parallelism().unwrap().get()).for_each(|_| _ = scope.spawn(spin)));
+        worker.join().unwrap()
+    })
 }
 
 /// Returns the bug that `SIM_BUG` names.

@@ -205,10 +205,10 @@ impl Mix {
         }
         self.has_admin = rng.random_bool(0.3);
         self.flags.insert("enable-v2", self.has_admin.to_string());
-        // `World::new` puts the files of these flags into its directory.
+        // `World::new` writes the file `key`.
         let features = [
-            ("audit-log", "$DIR/audit.log"),
-            ("auth-token", "jwt,sign-method=HS256,priv-key=$DIR/key"),
+            ("audit-log", "audit.log"),
+            ("auth-token", "jwt,sign-method=HS256,priv-key=key"),
             ("auto-compaction-retention", "4s"),
         ];
         self.flags.extend(

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use rand::{RngExt, rngs::StdRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::{process::ProcessId, system_calls::now};
+use crate::{process::ProcessId, system_calls::now, trace};
 
 /// The kernel gives up a connection whose data is not acknowledged for this time.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -145,6 +145,7 @@ impl Network {
         if pipe.is_closed || pipe.is_discarding {
             return;
         }
+        trace::record("send", (index, pipe.from.machine, pipe.to.machine), &bytes);
         let previous = pipe.in_flight.back().map_or(now(), |(arrival, _)| now().max(*arrival));
         let arrival = match self.links.get(&(pipe.from.machine, pipe.to.machine)) {
             Some(Link::Delayed(delay)) => previous.max(now() + *delay),

@@ -255,7 +255,7 @@ impl World {
     fn wipe(&mut self, machine: usize) {
         self.kill(machine);
         note(format!("m{machine} loses its disk"));
-        self.machines[machine].disk = Disk::empty(&self.root);
+        self.machines[machine].disk = Disk::empty();
     }
 
     /// Chooses a member whose loss the cluster survives.
@@ -366,7 +366,7 @@ impl World {
             return Outcome::Skipped;
         }
         self.without_faults(|world| {
-            let (mut file, path) = (File(Vec::new()), world.root.join("snapshot.db"));
+            let (mut file, path) = (File(Vec::new()), std::path::PathBuf::from("snapshot.db"));
             download::send(
                 &**world.newest_member().unwrap().replica.storage(),
                 &mut file,

@@ -7,7 +7,7 @@ use std::{
     future::poll_fn,
     io,
     panic::resume_unwind,
-    path::PathBuf,
+    path::{Path, PathBuf},
     rc::Rc,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -42,7 +42,7 @@ use crate::{
     disk,
     log::note,
     network::{self, network},
-    system_calls::{Call, Clock, now, set_clock, wait_for_engine},
+    system_calls::{Call, Clock, fill_random, now, set_clock},
 };
 
 const DISK_BYTES: u64 = 100 << 30;
@@ -134,14 +134,14 @@ pub fn outside<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Returns the error of a system call, if it must fail. `written` has the offset and the length of a write.
-pub fn disk_error(call: Call, fd: c_int, written: Option<(Option<u64>, usize)>) -> Option<c_int> {
-    let shared = IS_MEMBER.get().then(shared)?;
+pub fn disk_error(call: Call, fd: c_int, file: &Path, written: Option<(Option<u64>, usize)>) -> Option<c_int> {
+    let shared = shared();
     if shared.end.get().is_some() {
         // The rest of the step must not believe that anything is durable.
         return (call == Call::Sync).then_some(libc::EIO);
     }
     let link = format!("/proc/self/fd/{fd}");
-    let path = || Some(fs::read_link(&link).ok()?.strip_prefix(&shared.dir).ok()?.display().to_string());
+    let path = || Some(file.strip_prefix(&shared.dir).ok()?.display().to_string());
     if let Some(delay) = OWN_THREAD.with(|own| own.get().and_then(|_| delays().job_delay(call, path))) {
         sleep_thread(delay);
         return shared.end.get().map(|_| libc::EIO);
@@ -193,7 +193,7 @@ pub struct CurrentMachine;
 
 impl Machine for CurrentMachine {
     fn start_thread(&self, job: Box<dyn FnOnce() + Send>) {
-        // The storage engine frees memory from its own threads, also while no process runs.
+        // The checker can drop the last view of a store while no process runs.
         let current = lock(&CURRENT).clone();
         if let Some(shared) = current {
             lock(&shared.new_threads).push(job);
@@ -254,6 +254,10 @@ impl Machine for CurrentMachine {
         Space { total_bytes: DISK_BYTES, free_bytes: free_bytes.unwrap_or(DISK_BYTES / 2), free_inodes: None }
     }
 
+    fn fill_random(&self, bytes: &mut [u8]) {
+        fill_random(bytes);
+    }
+
     fn constant(&self, name: &str) -> Option<u64> {
         match lock(&CURRENT).as_ref() {
             Some(shared) => shared.constants.get(name).copied(),
@@ -308,7 +312,7 @@ impl Handover {
 
 thread_local! {
     static OWN_THREAD: OnceCell<Handover> = const { OnceCell::new() };
-    /// Whether this thread runs the code of a member now. False in the threads of fjall, which are not simulated.
+    /// Whether this thread runs the code of a member now.
     static IS_MEMBER: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -454,15 +458,16 @@ impl Process {
         let jobs = std::mem::take(&mut *lock(&self.shared.new_threads));
         self.threads.extend(jobs.into_iter().map(Thread::new));
         let mut has_run = false;
-        self.threads.retain(|Thread(handover, _)| {
+        let ended = self.threads.extract_if(.., |Thread(handover, _)| {
             if handover.alarm.0.load(Relaxed) > now().as_millis() as u64 {
-                return true;
+                return false;
             }
             handover.alarm.0.store(u64::MAX, Relaxed);
             has_run = true;
-            handover.park()
+            !handover.park()
         });
-        has_run.then(wait_for_engine);
+        // The destructors of a thread's local values must not run beside the next thread.
+        ended.for_each(|Thread(_, thread)| drop(thread.join()));
         has_run
     }
 

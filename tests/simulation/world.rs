@@ -1,6 +1,6 @@
 //! The machines, the clients, and the passing of time.
 
-use std::{cell::RefCell, collections::BTreeMap, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::PutRequest;
 use actd_kit::sim::{self, count_branch};
@@ -38,7 +38,6 @@ pub const fn ms(millis: u64) -> Duration {
 pub struct World {
     pub rng: StdRng,
     pub mix: Mix,
-    pub root: PathBuf,
     /// The flags that all members have.
     pub flags: BTreeMap<&'static str, String>,
     pub machines: Vec<Machine>,
@@ -63,7 +62,7 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(seed: u64, mix: Mix, root: PathBuf) -> Self {
+    pub fn new(seed: u64, mix: Mix) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         (delays().rng, clients().rng) = (StdRng::from_rng(&mut rng), StdRng::from_rng(&mut rng));
         clients().leases.clock_drift_permille = mix.clock_drift_permille as u32;
@@ -72,12 +71,10 @@ impl World {
         clients().leases.revocation_interval = rate.map_or(Duration::ZERO, |rate| Duration::from_secs(1) / rate);
         clients().mix = mix.clone();
         mix.has_small_limits.then(|| sim::use_small_limits());
-        std::fs::write(root.join("key"), "secret").unwrap();
-        let flags = mix.flags.iter().map(|(name, value)| (*name, value.replace("$DIR", &root.display().to_string())));
+        std::fs::write("key", "secret").unwrap();
         Self {
             rng,
-            flags: flags.collect(),
-            root,
+            flags: mix.flags.clone(),
             mix,
             machines: Vec::new(),
             history: History::default(),
@@ -159,7 +156,7 @@ impl World {
         self.machines.push(Machine {
             id: ProcessId { site, machine, number: 0 },
             flags,
-            disk: Disk::empty(&self.root),
+            disk: Disk::empty(),
             disk_faults: Arc::default(),
             process: None,
             start_at: None,

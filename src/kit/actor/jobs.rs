@@ -52,6 +52,9 @@ pub async fn run_in_pool<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
 
 /// Runs two jobs at the same time, and waits for both. For the start of a member, before it has actors.
 pub fn join<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
+    if sim::machine().is_some() {
+        return (first(), second());
+    }
     thread::scope(|scope| {
         let first = scope.spawn(first);
         let second = second();

@@ -9,7 +9,7 @@
 //! also detects objects that were cut off or renamed. Encryption is AES-256-GCM. Each object has its own key, which is
 //! derived from the key file, the salt and the name. The nonce is the number of the frame.
 
-use aws_lc_rs::{aead, hkdf, hmac, rand};
+use aws_lc_rs::{aead, hkdf, hmac};
 use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -95,8 +95,7 @@ pub struct Writer {
 
 impl Writer {
     pub fn new(target: &Target, object: &Object) -> Result<Self, Error> {
-        let mut salt = [0; SALT_BYTES];
-        rand::fill(&mut salt).map_err(|_| Error::Failed("cannot get random numbers from the system".to_owned()))?;
+        let salt: [u8; SALT_BYTES] = actd_kit::random::bytes().map_err(|e| Error::Failed(e.to_string()))?;
         let header = [MAGIC, &[VERSION, u8::from(target.key.is_some())], &salt].concat();
         let name = object.name();
         let mut upload = target.upload(&name);

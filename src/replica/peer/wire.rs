@@ -15,7 +15,7 @@ use actd_client::{
 use actd_kit::{go::Url, logs::LogRateLimiter};
 use actd_store::cluster::{Version, ids::hex, version::ETCD_VERSION};
 use arc_swap::ArcSwap;
-use aws_lc_rs::{digest, rand};
+use aws_lc_rs::digest;
 use http::{HeaderMap, HeaderValue, Method, Request, request::Builder};
 use tokio::runtime::Handle;
 
@@ -110,8 +110,8 @@ pub(crate) enum RefusalReason {
 impl TransportState {
     pub(crate) fn new(wiring: Wiring, dial_timeout: Duration) -> Self {
         let own_urls: Vec<String> = wiring.own_peer_urls.iter().map(ToString::to_string).collect();
-        let mut random = [0; 16];
-        rand::fill(&mut random).expect("the system has provided random numbers for logins already");
+        let random: [u8; 16] =
+            actd_kit::random::bytes().expect("the system has provided random numbers for logins already");
         let secret = to_hex(&random);
         Self {
             cluster_id: wiring.cluster_id,

@@ -26,7 +26,6 @@ use actd_store::{
     cluster::Version,
     request::{self, Replicated, Request},
 };
-use aws_lc_rs::rand;
 
 use super::{Caller, Error, Replica};
 
@@ -273,7 +272,6 @@ impl Users {
 }
 
 fn random_byte() -> u8 {
-    let mut byte = [0];
-    rand::fill(&mut byte).expect("the system provides random numbers");
-    byte[0]
+    let [byte] = actd_kit::random::bytes().expect("the system provides random numbers");
+    byte
 }

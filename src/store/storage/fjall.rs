@@ -11,6 +11,9 @@
 //! the engine begin with the number of their piece or manifest. Numbers only grow, so tables never overlap, and the engine
 //! never merges them.
 //!
+//! The engine has no thread of its own. Its worker would only move new tables to another level, and delete old lists of tables.
+//! Readers do not use the levels, and each write deletes the old lists itself. So only the store writer changes these files.
+//!
 //! # What we know of fjall's inside
 //!
 //! Check each line before an upgrade of fjall or lsm-tree. The tests are in `fjall/tests.rs`, unless their path is given.
@@ -22,10 +25,10 @@
 //! | The format of the lists of tables. | [`check`] | `the_format_of_the_files_is_unchanged` |
 //! | The keyspaces are the folders 0 (its own), 1 (pieces) and 2 (manifests). | [`check`] | the same |
 //! | Lists are numbered, and a failed step uses its number again. | `change_list` | `a_failed_step_is_retried_only_if_the_file_current_is_unchanged` |
-//! | `persist` fails after the engine's worker has failed. | `change_list` | `a_failure_of_the_engines_worker_is_reported_by_the_next_write` |
+//! | `maintenance` deletes old lists, and closes the tables that only they name. | `write` | `the_engine_never_rewrites_a_piece_and_leaves_nothing_behind` |
+//! | Without workers, it starts no thread, and no write waits for their queue of 1,000 tasks. | `open_engine` | `writes_need_no_thread_of_the_engine` |
 //! | It opens only if the empty file `lock` exists. | `open` | `a_deleted_lock_file_is_created_again` |
 //! | Some damage makes it panic while it opens. | `open_engine` | `no_damaged_table_makes_the_start_panic` |
-//! | The name of its thread begins with `fjall`. | the simulation | `the_engines_thread_has_a_known_name` |
 //! | A `Table` handle reads without the lock of the list, which is held over syncs. | [`tables`] | `reads_go_on_while_the_engine_is_locked` |
 //! | A write can create several tables, each of about 64 MiB. | [`tables`] | `a_large_piece_has_several_tables` |
 //! | The last handle of a dropped table deletes its file. | `drop_unused_files` | `a_reader_never_deletes_a_file` |
@@ -48,16 +51,17 @@ use std::{
 };
 
 use ::fjall::{
-    AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode,
+    AbstractTree, Database, Keyspace, KeyspaceCreateOptions,
     config::{BlockSizePolicy, CompressionPolicy, FilterPolicy, PartitioningPolicy},
 };
 use actd_kit::{
     actor::shell,
     disk::{Disk, RealDisk, Replacement, delete_slowly},
-    sim,
+    random,
 };
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use lsm_tree::SeqNo;
 use paced_writer::PacedWriter;
 use tables::{Reads, Tables};
 
@@ -109,9 +113,8 @@ impl FjallStorage {
         fs::create_dir_all(dir.join("rows")).map_err(|e| access_error(dir, e))?;
         drop(open_engine(&dir.join("rows"), options)?);
         let format = dir.join("format");
-        let mut id = [0; 16];
-        let mut write = || {
-            aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("no random numbers"))?;
+        let write = || {
+            let id = random::bytes()?;
             let mut file = File::create_new(&format)?;
             writeln!(file, "{FORMAT_MAGIC}{FORMAT_VERSION}\n{:032x}", u128::from_le_bytes(id))?;
             file.sync_all()
@@ -159,9 +162,6 @@ impl FjallStorage {
     /// Ends the process if a write has failed that must not be retried.
     pub(crate) fn exit_after_final_error(&self) {
         let Some(error) = self.files.final_error.load_full() else { return };
-        // The exit must not interrupt the engine's worker while it writes a list. A simulated exit would poison the locks.
-        let lock_lists = || self.files.keyspaces.each_ref().map(|keyspace| keyspace.tree.get_version_history_lock());
-        let _locks = sim::machine().is_none().then(lock_lists);
         tracing::error!(
             "{error}; the process exits, because a retry could destroy the store; check the disk, and restart"
         );
@@ -210,11 +210,9 @@ impl FjallFiles {
         if let Some(error) = self.final_error.load().as_deref() {
             return Err(Error::Fatal(error.clone()));
         }
-        // The engine's worker writes lists, too, and ends after an error. Only `persist` reports that.
-        let Err(error) = self.db.persist(PersistMode::Buffer).and_then(|()| step()) else { return Ok(()) };
+        let Err(error) = step() else { return Ok(()) };
         let keyspace = self.keyspace(space);
         let text = format!("cannot write to {}: {error}", keyspace.path().display());
-        // Read the disk first, so that a list that the worker writes meanwhile is known in memory.
         let on_disk = check::read_current(keyspace.path());
         let can_retry = on_disk.is_ok_and(|list| list.number <= keyspace.tree.current_version().id());
         if !can_retry {
@@ -226,15 +224,19 @@ impl FjallFiles {
 
 impl Files for FjallFiles {
     fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error> {
+        let keyspace = self.keyspace(space);
         self.change_list(space, || {
-            let mut table = self.keyspace(space).start_ingestion()?;
+            let mut table = keyspace.start_ingestion()?;
             let mut engine_key = number.to_be_bytes().to_vec();
             for (key, value) in rows {
                 engine_key.truncate(NUMBER_BYTES);
                 engine_key.extend_from_slice(&key);
                 table.write(&engine_key[..], &value[..])?;
             }
-            table.finish()
+            table.finish()?;
+            // IMPORTANT: delete old lists only here. After a failure, a power loss could bring one of them back. In `retain`,
+            // this would delete the dropped tables at once, although the store writer must delete them slowly.
+            Ok(keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), SeqNo::MAX)?)
         })?;
         Ok(Box::new(self.tables(space).remove(&number).expect("the engine lists what it has written")))
     }
@@ -359,7 +361,7 @@ fn open_engine(rows_dir: &Path, options: &Options) -> Result<(Database, [Keyspac
     };
     let open = || -> ::fjall::Result<_> {
         let builder = Database::builder(rows_dir).cache_size(options.block_cache_bytes);
-        let db = builder.max_cached_files(Some(options.open_tables)).worker_threads(1).open()?;
+        let db = builder.max_cached_files(Some(options.open_tables)).worker_threads_unchecked(0).open()?;
         let keyspaces = [db.keyspace("pieces", keyspace_options)?, db.keyspace("manifests", keyspace_options)?];
         Ok((db, keyspaces))
     };

@@ -41,7 +41,6 @@ use actd_store::{
     writer::{self, StoreWriter},
 };
 use anyhow::{Context, anyhow};
-use aws_lc_rs::rand;
 
 use super::{
     data::{Ids, OpenedData},
@@ -156,8 +155,7 @@ pub(crate) fn logins(config: &Config) -> anyhow::Result<Logins> {
     let ttl = Duration::from_secs(if config.auth_token_ttl_secs == 0 { 300 } else { config.auth_token_ttl_secs });
     let tokens = TokenProvider::new(&config.auth_token, ttl, Instant::now(), |path| std::fs::read(path));
     let tokens = tokens.map_err(|e| anyhow!("--auth-token is invalid: {e}"))?;
-    let mut digest_key = [0; 32];
-    rand::fill(&mut digest_key).map_err(|_| anyhow!("cannot get random numbers from the system"))?;
+    let digest_key: [u8; 32] = actd_kit::random::bytes()?;
     Ok(Logins::new(tokens, config.bcrypt_cost(), &digest_key))
 }
 

@@ -1,8 +1,4 @@
-use std::{
-    sync::mpsc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{sync::mpsc, thread, time::Duration};
 
 use super::*;
 use crate::storage::{
@@ -61,7 +57,8 @@ fn the_engine_never_rewrites_a_piece_and_leaves_nothing_behind() {
         assert_eq!(list(&tables), first, "round {round}");
     }
     for keyspace in ["rows/keyspaces/1", "rows/keyspaces/2"] {
-        assert!(list(&dir.path().join(keyspace)).len() < 20, "{:?}", list(&dir.path().join(keyspace)));
+        // The tables, the file `current`, and the lists of the last write and of a later deletion.
+        assert!(list(&dir.path().join(keyspace)).len() <= 4, "{:?}", list(&dir.path().join(keyspace)));
     }
     assert!(list(&dir.path().join("rows/keyspaces/2/tables")).len() <= 33);
 }
@@ -309,30 +306,16 @@ fn no_damaged_table_makes_the_start_panic() {
 }
 
 #[test]
-fn a_failure_of_the_engines_worker_is_reported_by_the_next_write() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = FjallStorage::create(dir.path(), &small_options()).unwrap();
-    // The write creates the next list of tables. The worker then moves the table, and cannot create the list after that.
-    let keyspace = store.files.keyspace(Space::Pieces);
-    fs::create_dir(keyspace.path().join(format!("v{}", keyspace.tree.current_version().id() + 2))).unwrap();
-    store.files.write(Space::Pieces, 1, &mut [(row_key(1)[..].into(), "row".into())].into_iter()).unwrap();
-    wait_until("the failure is reported", || store.files.change_list(Space::Manifests, || Ok(())).is_err());
-}
-
-#[test]
 #[cfg(target_os = "linux")]
-fn the_engines_thread_has_a_known_name() {
-    let dir = tempfile::tempdir().unwrap();
-    let _store = filled_store(dir.path());
+fn writes_need_no_thread_of_the_engine() {
+    let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+    let store = FjallStorage::create(dir.path(), &small_options()).unwrap();
+    for number in 1..1_100 {
+        store.files.write(Space::Pieces, number, &mut [(row_key(1)[..].into(), "row".into())].into_iter()).unwrap();
+        store.files.retain(Space::Pieces, &[number].into()).unwrap();
+    }
+    assert_eq!(store.files.keyspace(Space::Pieces).tree.get_version_history_lock().len(), 2, "the lists in memory");
     let is_engine =
         |task: fs::DirEntry| fs::read(task.path().join("comm")).is_ok_and(|name| name.starts_with(b"fjall"));
-    wait_until("the thread has its name", || fs::read_dir("/proc/self/task").unwrap().flatten().any(is_engine));
-}
-
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        thread::yield_now();
-    }
+    assert!(!fs::read_dir("/proc/self/task").unwrap().flatten().any(is_engine));
 }
