@@ -281,9 +281,13 @@ impl<'a> KeySpaceState<'a> {
     /// Subtracts one key and `bytes` from the remaining limits. If they are too small, changes nothing and returns
     /// false.
     pub(crate) fn admit_key(&self, bytes: usize) -> bool {
+        self.admit(1, bytes)
+    }
+
+    fn admit(&self, key_count: usize, bytes: usize) -> bool {
         let Some(remaining) = &self.remaining else { return true };
         let ReadLimits { keys, bytes: free } = remaining.get();
-        let (Some(keys), Some(free)) = (keys.checked_sub(1), free.checked_sub(bytes)) else { return false };
+        let (Some(keys), Some(free)) = (keys.checked_sub(key_count), free.checked_sub(bytes)) else { return false };
         remaining.set(ReadLimits { keys, bytes: free });
         true
     }
@@ -327,6 +331,11 @@ impl<'a> KeySpaceState<'a> {
         let plan = RangePlan::new(req);
         // Visits one key more than the limit, to find out whether the range has more keys than the response.
         let visits_max = if plan.stops_early { limit.saturating_add(1) } else { usize::MAX };
+        // Only rows that are read count towards `self.remaining`. If the sort and the limit drop some keys, these rows are
+        // known only afterwards. Otherwise they count at once, so that a read that is too long ends early.
+        let reads_all_selected = limit == usize::MAX
+            || plan.target == SortTarget::Value
+            || plan.stops_early && plan.target == SortTarget::Key;
         let mut selected = Vec::new();
         let mut visited = 0;
         let mut too_long = false;
@@ -336,15 +345,15 @@ impl<'a> KeySpaceState<'a> {
             // The key after the limit does not count towards `self.remaining`, because the response has at most `limit`
             // keys.
             let is_after_limit = plan.stops_early && visited > limit;
-            let bytes = if is_selected { record_bytes_max(req, key, &meta) } else { 0 };
+            let copied_key = if is_selected && req.keys_only { key } else { &[] };
+            let bytes =
+                if is_selected && reads_all_selected { record_bytes_max(req, key, &meta) } else { copied_key.len() };
             too_long = !is_after_limit && !self.admit_key(bytes);
             if too_long {
                 return false;
             }
             if is_selected {
-                let key_hash = xxh3_64(key);
-                let key = if req.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
-                selected.push(SelectedKey { key, key_hash, meta });
+                selected.push(SelectedKey { key: Bytes::copy_from_slice(copied_key), key_hash: xxh3_64(key), meta });
             }
             visited < visits_max
         });
@@ -359,6 +368,11 @@ impl<'a> KeySpaceState<'a> {
         } else {
             plan.sort(&mut selected);
             selected.truncate(limit);
+            // Copied keys are already counted.
+            let bytes = selected.iter().map(|key| record_bytes_max(req, &[], &key.meta));
+            if !reads_all_selected && !self.admit(0, bytes.sum()) {
+                return Err(Error::TooLong);
+            }
             self.records(req, selected)?
         };
         assert!(answer.kvs.len() as i64 <= answer.count, "a response must not contain more keys than it counts");

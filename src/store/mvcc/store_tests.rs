@@ -3,7 +3,7 @@
 
 use actd_client::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseOp, TxnRequest, TxnResponse,
-    compare::TargetUnion::*, response_op::Response,
+    compare::TargetUnion::*, range_request::SortTarget, response_op::Response,
 };
 use bytes::Bytes;
 
@@ -583,7 +583,8 @@ fn read_fails_if_it_exceeds_its_limits() {
     };
     for (req, keys, bytes) in [
         (&all, 4, 4 * row_bytes),
-        (&sorted, 4, 4 * row_bytes),
+        (&sorted, 4, row_bytes),
+        (&RangeRequest { sort_target: SortTarget::Value.into(), ..sorted.clone() }, 4, 4 * row_bytes),
         // This request returns three keys, but the read visits a fourth one, to set `more`. The fourth key does not
         // count towards the read limits.
         (&limited, 3, 3 * row_bytes),
@@ -981,4 +982,18 @@ fn txn_reads_ranges_only_for_a_waiting_caller_and_up_to_a_size_limit() {
     assert!(unread.responses[1..].iter().all(|response| range_response(response).kvs.is_empty()));
     assert!(matches!(db.txn(ranges(300)), Err(Error::TooLong)));
     assert_eq!(db.store.revision(), 5, "the puts take effect in each case");
+}
+
+#[test]
+fn txn_is_charged_only_for_the_rows_that_a_sorted_range_reads() {
+    let mut db = TestStore::new();
+    for key in ["large1", "large2", "large3"] {
+        db.put(key, &"x".repeat(1 << 20));
+    }
+    let oldest =
+        RangeRequest { sort_order: 1, sort_target: SortTarget::Create.into(), limit: 1, ..range("large", "largf") };
+    // The ranges visit keys with 300 MiB of values, and read a third of them.
+    let operations = std::iter::once(op(put("k", ""))).chain(std::iter::repeat_n(op(oldest), 100));
+    let response = db.txn(txn(vec![], operations.collect(), vec![])).unwrap();
+    assert_eq!(range_response(&response.responses[100]).kvs.len(), 1);
 }
