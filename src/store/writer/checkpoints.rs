@@ -8,6 +8,7 @@
 //! | enough for a piece; 64 MiB of log; the first ones after a start, and the entries that it has replayed | not at all |
 //! | [many](Backlog::Large) | until writes pause, at most [`SHORT_WAIT`] |
 //! | a finished compaction; an entry without a mark; `--snapshot-count` entries; [`FEW_LOG_BYTES_MAX`] | [`SHORT_WAIT`] |
+//! | few, on a sole member: if its log is damaged, they have no other copy | [`SOLE_MEMBER_WAIT`] |
 //! | few | [`LONG_WAIT`] |
 //!
 //! After a crash, the start applies the entries since the checkpoint again, with the flags of the new process. An entry
@@ -22,6 +23,8 @@ use crate::{apply::View, storage::Backlog};
 
 /// These times count from the previous checkpoint.
 const SHORT_WAIT: Duration = Duration::from_secs(30);
+/// With the wait for a tick and the write itself, a change is in the store within five minutes.
+const SOLE_MEMBER_WAIT: Duration = Duration::from_secs(280);
 const LONG_WAIT: Duration = Duration::from_secs(3600);
 /// Entries that change little still use raft's memory, and take time at the next start.
 const FEW_LOG_BYTES_MAX: u64 = 1 << 20;
@@ -47,6 +50,7 @@ pub(super) struct Position {
     pub log_bytes: u64,
     last_unmarked_index: u64,
     cleaned_revision: Option<i64>,
+    is_sole_member: bool,
 }
 
 impl Position {
@@ -56,6 +60,7 @@ impl Position {
             log_bytes,
             last_unmarked_index: view.last_unmarked_index,
             cleaned_revision: view.kv.cleaned_revision,
+            is_sole_member: view.members.len() == 1,
         }
     }
 }
@@ -145,7 +150,8 @@ impl Checkpoints {
         if has_unmarked_entry || has_finished_compaction || has_long_log {
             return SHORT_WAIT;
         }
-        Duration::from_secs(sim::constant("checkpoint_wait_secs", LONG_WAIT.as_secs()))
+        let wait = if position.is_sole_member { SOLE_MEMBER_WAIT } else { LONG_WAIT };
+        Duration::from_secs(sim::constant("checkpoint_wait_secs", wait.as_secs()))
     }
 
     /// Whether to sync the applied index after a tick. If so, the caller must do it.

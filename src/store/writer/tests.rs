@@ -9,7 +9,7 @@ use actd_kit::actor::{
 
 use super::{core::Effect, *};
 use crate::{
-    mvcc,
+    cluster, mvcc,
     storage::{
         Error, MemStorage, WriteBatch,
         tests::{delete_rows, put_rows},
@@ -227,6 +227,22 @@ fn few_changes_wait_for_an_hour() {
     assert_eq!((count(&log, "checkpoint"), count(&log, "sync")), (0, 700));
     assert_eq!(member.run_for(100), ["checkpoint"]);
     assert_eq!(member.run_for(4_000), [""; 0]);
+}
+
+#[test]
+fn a_sole_member_writes_few_changes_within_five_minutes() {
+    for (member_count, checkpoints) in [(1, 1), (2, 0)] {
+        let mut member = member_with_large_pieces();
+        let mut view = View::clone(&member.view.load());
+        for id in 1..=member_count {
+            let added = cluster::Member { id, peer_urls: vec![format!("http://m{id}")], ..Default::default() };
+            view.members.apply(cluster::Change::Add(added), 1, &mut WriteBatch::default()).unwrap();
+        }
+        member.view.publish(Arc::new(view));
+        member.write(1, 100);
+        assert_eq!(count(&member.run_for(200), "checkpoint"), 0);
+        assert_eq!(count(&member.run_for(90), "checkpoint"), checkpoints);
+    }
 }
 
 #[test]
