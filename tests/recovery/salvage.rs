@@ -1,9 +1,9 @@
 //! `actdctl export --skip-damaged`, for a single member with flipped bits.
 
-use std::{fs, process::Command};
+use std::{fs, io::Write, process::Command};
 
 use actd_client::pb::etcdserverpb::{
-    LeaseRevokeRequest, PutRequest, RangeRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, StatusRequest,
     compare::{CompareResult, TargetUnion},
 };
 use common::{
@@ -11,7 +11,9 @@ use common::{
     calls::{Op, compare, conditional_txn, get_all, keys, put},
 };
 
-use crate::support::start;
+use crate::support::{start, wait_until_applied_is_recorded};
+
+const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 /// Returns a value that fills a block.
 fn block(text: &str) -> String {
@@ -99,4 +101,76 @@ async fn a_key_whose_lease_has_ended_does_not_come_back() {
     assert!(text.contains("their lease has ended: 1."), "{text}");
     restart_on_export(&mut server);
     assert_eq!(keys(&Client::connect(&server).await.range(get_all()).await.unwrap()), ["held"]);
+}
+
+/// Writes 50 keys that are only in the log. `damage` gets the log from the value of the 21st key on. The export must lose
+/// `lost_count` keys from there.
+async fn check_damaged_log(damage: fn(&mut [u8]), lost_count: usize) {
+    let mut server = start(&[]);
+    // Keeps the store from before the writes, because a checkpoint may follow at any time.
+    server.terminate();
+    let (store, old_store) = (server.data_dir().join("member/store"), server.dir().join("old-store"));
+    assert!(Command::new("cp").arg("-a").args([&store, &old_store]).status().unwrap().success());
+    server.restart();
+    let mut client = Client::connect(&server).await;
+    let mut expected: Vec<_> = (0..50).map(|n| format!("k{n:02}")).collect();
+    for key in &expected {
+        client.set(key.clone(), format!("value of {key}")).await;
+    }
+    let old = client.maintenance.status(StatusRequest {}).await.unwrap().into_inner();
+    wait_until_applied_is_recorded(&mut client, &server.data_dir()).await;
+    server.kill();
+    fs::copy(store.join("0/applied"), old_store.join("0/applied")).unwrap();
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(old_store, store).unwrap();
+
+    let segment = server.data_dir().join("member/wal").join(FIRST_SEGMENT);
+    let mut content = fs::read(&segment).unwrap();
+    let at = content.windows(12).position(|found| found == b"value of k20").unwrap();
+    damage(&mut content[at..]);
+    fs::write(&segment, &content).unwrap();
+    let refusal = export(&server, &[]).unwrap_err();
+    let text = export(&server, &["--skip-damaged"]).unwrap();
+    assert!(refusal.contains("--skip-damaged"), "{refusal}");
+    let first_lost = old.raft_applied_index as usize - 29;
+    assert!(text.contains(&format!("Lost log entries: {first_lost} to {}.", first_lost + lost_count - 1)), "{text}");
+    assert!(text.contains("another result"), "{text}");
+    assert!(fs::read(&segment).unwrap() == content, "the damaged log was changed");
+
+    restart_on_export(&mut server);
+    let all = Client::connect(&server).await.range(get_all()).await.unwrap();
+    expected.drain(20..20 + lost_count);
+    assert_eq!(keys(&all), expected);
+    assert!(all.header.unwrap().revision > old.header.unwrap().revision);
+}
+
+#[tokio::test]
+async fn a_flipped_bit_in_the_log_loses_one_write() {
+    check_damaged_log(|log| log[0] ^= 1, 1).await;
+}
+
+#[tokio::test]
+async fn the_revision_is_above_those_of_a_lost_end_of_the_log() {
+    check_damaged_log(|log| log[..1 << 20].fill(0), 30).await;
+}
+
+#[tokio::test]
+async fn a_log_in_another_directory_is_exported_even_without_its_first_records() {
+    let dir = tempfile::tempdir().unwrap();
+    let flag = format!("--wal-dir={}/wal", dir.path().display());
+    let mut server = start(&[&flag]);
+    Client::connect(&server).await.set("k", "").await;
+    server.terminate();
+    export(&server, &[&flag]).unwrap();
+    assert!(server.dir().join("saved/member/wal").join(FIRST_SEGMENT).exists());
+    fs::remove_dir_all(server.dir().join("saved")).unwrap();
+    assert!(export(&server, &[]).unwrap_err().contains("--wal-dir"));
+
+    let mut segment = fs::File::options().write(true).open(dir.path().join("wal").join(FIRST_SEGMENT)).unwrap();
+    segment.write_all(&[0xff; 100]).unwrap();
+    let text = export(&server, &[&flag, "--skip-damaged"]).unwrap();
+    assert!(text.contains("Lost log entries: none."), "{text}");
+    server.add_flags(&["--wal-dir="]);
+    restart_on_export(&mut server);
+    assert!(Client::connect(&server).await.record("k").await.is_some());
 }

@@ -4,7 +4,7 @@ use std::{
     fs::{self, DirBuilder, OpenOptions},
     io::Write,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use actd_cli::{Arguments, Command, Exit, Task, exit::write};
@@ -28,7 +28,7 @@ const HAS_V2_KEYS: &str = "it contains keys of the v2 API, which newer versions 
 pub(crate) static EXPORT: Command = Command::new(
     "export <directory> --data-dir {data dir}",
     "Creates a data directory for etcd from that of a member of actd.\n\nStop the member first. Then start etcd on \
-     the new directory, with the same flags.",
+     the new directory, with the same flags except --wal-dir.",
 )
 .local(|| Task::with_flags(export));
 
@@ -36,7 +36,9 @@ pub(crate) static EXPORT: Command = Command::new(
 struct ExportFlags {
     /// data directory of the member
     data_dir: String,
-    /// only if no member is intact: leave out damaged rows, and make a new cluster for actd or etcd
+    /// directory of the member's log, if it is outside of the data directory
+    wal_dir: String,
+    /// only if no member is intact: leave out damaged rows and log entries, and make a new cluster for actd or etcd
     skip_damaged: bool,
 }
 
@@ -54,14 +56,18 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
         return Err(Exit::bad_args(format!("{target_dir} exists already")));
     }
     let incomplete_dir = format!("{target_dir}{INCOMPLETE_SUFFIX}");
-    let result = StoppedMember::open(Path::new(source_dir)).and_then(|source| {
+    let log_dir = match flags.wal_dir.as_str() {
+        "" => Path::new(source_dir).join("member/wal"),
+        dir => PathBuf::from(dir),
+    };
+    let result = StoppedMember::open(Path::new(source_dir), &log_dir).and_then(|source| {
         let _ = fs::remove_dir_all(&incomplete_dir);
         DirBuilder::new().recursive(true).mode(0o700).create(&incomplete_dir)?;
         let text = if flags.skip_damaged {
             let losses = salvage::build_data_dir(&source, Path::new(&incomplete_dir))?;
             format!("Exported the intact data of {source_dir} to {target_dir}\n{losses}")
         } else {
-            build_data_dir(&source, Path::new(source_dir), Path::new(&incomplete_dir))?;
+            build_data_dir(&source, Path::new(&incomplete_dir))?;
             format!("Exported {source_dir} to {target_dir}\n")
         };
         fs::rename(&incomplete_dir, target_dir)?;
@@ -76,37 +82,63 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
     }
 }
 
-/// The store and the log of a member, which match each other.
+/// The store and the log of a member.
 pub(super) struct StoppedMember {
     pub store: FjallStorage,
-    pub log: ReadLog,
+    /// A log that matches the store, or the description of its damage.
+    pub log: Result<ReadLog, String>,
+    pub log_options: wal::Options,
     /// After a crash, the member may have applied entries that neither its last checkpoint nor its commit index covers.
-    last_applied: u64,
+    pub last_applied: u64,
     /// Holds the lock of the data directory.
     _stores: StoreDir,
 }
 
 impl StoppedMember {
-    fn open(data_dir: &Path) -> anyhow::Result<Self> {
+    fn open(data_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
         anyhow::ensure!(has_store(&data_dir.join("member")), "it has no store of actd");
         let stores = StoreDir::open(data_dir)?;
         stores.check_current_is_not_lost()?;
-        let log = ReadLog::new(wal::Options::new(data_dir.join("member/wal")))?;
-        let snapshot_index = log.recovered().snapshot.index();
+        let log_options = wal::Options::new(log_dir);
+        anyhow::ensure!(
+            Wal::exists(log_options.disk.as_ref(), log_dir)?,
+            "there is no write-ahead log in {}; name the directory of the log with --wal-dir",
+            log_dir.display()
+        );
+        let mut log = match ReadLog::new(log_options.clone()) {
+            Err(e @ (wal::Error::Damaged { .. } | wal::Error::Incomplete { .. })) => Err(e.to_string()),
+            log => Ok(log?),
+        };
         // Opening the current store deletes all others, also one that the log already refers to.
-        import::finish_install(&stores, snapshot_index)?;
+        match &log {
+            Ok(log) => import::finish_install(&stores, log.recovered().snapshot.index())?,
+            Err(_) => anyhow::ensure!(
+                stores.has_only_current()?,
+                "its log is damaged, and does not show which store in member/store is valid; write the highest number \
+                 among their names into the file CURRENT there, and move the other stores away"
+            ),
+        }
         let store = stores.open_current(&Options { value_cache_bytes: 0, ..Options::default() })?;
         let stored_index = Export::take(&store)?.index();
-        anyhow::ensure!(stored_index >= snapshot_index, "its store is older than its log");
         let last_applied = store.last_applied().max(stored_index);
-        let last_index = log.recovered().entries.last().map_or(snapshot_index, raftpb::Entry::index);
-        anyhow::ensure!(last_applied <= last_index, "its log ends before entry {last_applied}, which it has applied");
-        Ok(Self { store, log, last_applied, _stores: stores })
+        if let Ok(wal::Recovered { snapshot, entries, .. }) = log.as_ref().map(ReadLog::recovered) {
+            anyhow::ensure!(stored_index >= snapshot.index(), "its store is older than its log");
+            if entries.last().map_or(snapshot.index(), raftpb::Entry::index) < last_applied {
+                log = Err(format!(
+                    "its log ends before entry {last_applied}, which it has applied. Without an intact member or a \
+                     backup, see `actdctl export --skip-damaged`"
+                ));
+            }
+        }
+        Ok(Self { store, log, log_options, last_applied, _stores: stores })
     }
 }
 
-/// Converts `source`, whose data directory is `source_dir`, to the new directory `target_dir`.
-fn build_data_dir(source: &StoppedMember, source_dir: &Path, target_dir: &Path) -> anyhow::Result<()> {
+/// Converts `source` to the new directory `target_dir`.
+fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyhow::Result<()> {
+    if let Err(damage) = &source.log {
+        anyhow::bail!("{damage}");
+    }
     let (snap_dir, log_dir) = (target_dir.join("member/snap"), target_dir.join("member/wal"));
     for dir in [&snap_dir, &log_dir] {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -114,7 +146,7 @@ fn build_data_dir(source: &StoppedMember, source_dir: &Path, target_dir: &Path) 
     let export = Export::take(&source.store)?;
     write_database(&export, &snap_dir.join("db"))?;
 
-    for segment in fs::read_dir(source_dir.join("member/wal"))? {
+    for segment in fs::read_dir(&source.log_options.dir)? {
         let segment = segment?;
         if segment.path().extension().is_some_and(|extension| extension == "wal") {
             fs::copy(segment.path(), log_dir.join(segment.file_name()))?;

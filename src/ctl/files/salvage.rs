@@ -1,9 +1,10 @@
-//! `export --skip-damaged`: makes a new cluster of one member from what is left of a damaged store.
+//! `export --skip-damaged`: makes a new cluster of one member from what is left of a damaged store or log.
 //!
-//! The intact rows go into a temporary store, and the rest of the log is applied to it. The result is then restored like a
-//! snapshot. Its data differs from that of the old cluster, so it gets new ids, a higher revision, and no history.
+//! The intact rows go into a temporary store, and the intact entries after the last checkpoint are applied to it. The
+//! result is then restored like a snapshot. Its data differs from that of the old cluster, so it gets new ids, a higher
+//! revision, and no history.
 
-use std::{collections::BTreeSet, fs, ops::RangeInclusive, path::Path, sync::Arc};
+use std::{collections::BTreeSet, fmt::Display, fs, ops::RangeInclusive, path::Path, sync::Arc};
 
 use actd_client::pb::{
     raftpb::{Entry, EntryType},
@@ -12,12 +13,13 @@ use actd_client::pb::{
 use actd_replica::{
     peer::identity::random,
     snapshot::{export::Export, restore::build_member, rewrite::Changes},
+    wal::SalvagedLog,
 };
 use actd_store::{
-    cluster::bootstrap::InitialCluster,
+    cluster::{Members, bootstrap::InitialCluster},
     lease::Leases,
     mvcc::Revision,
-    request::CommittedEntry,
+    request::{CommittedEntry, LoggedRequest, Request, log_format::with_enough_stack},
     storage::{Backlog, Bucket, FjallStorage, Options, Storage, WriteBatch},
 };
 use anyhow::{Context, ensure};
@@ -34,13 +36,20 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     let copy_dir = target_dir.join("intact-rows");
     let copy = Arc::new(FjallStorage::create(&copy_dir, &Options { value_cache_bytes: 0, ..Options::default() })?);
     let lost_revisions = copy_intact_rows(&source.store, &copy)?;
-    ensure!(!lost_revisions.is_empty(), "no row is damaged; start this member, or export it without --skip-damaged");
+    ensure!(
+        !lost_revisions.is_empty() || source.log.is_err(),
+        "no row is damaged, and the log is intact; start this member, or export it without --skip-damaged"
+    );
     let expired_keys = drop_keys_of_ended_leases(&copy)?;
-    let log = source.log.recovered();
-    let revision = apply_log(&copy, &log.entries)? + 1;
+    let log = read_log(source)?;
+    let Replay { lost_entries, revision_max } = apply_log(&copy, &log, source.last_applied)?;
+    let revision = revision_max + 1;
 
     let export = Export::take(&*copy)?;
-    let member = export.members().get(log.metadata.node_id()).context("it is not a member of its cluster")?.clone();
+    let members = export.members();
+    let only_id = members.iter().next().filter(|_| members.len() == 1).map(|member| member.id);
+    let id = log.member_id.or(only_id).context("its log has lost the id of the member; export another member")?;
+    let member = members.get(id).context("it is not a member of its cluster")?.clone();
     let database = target_dir.join("intact.db").display().to_string();
     write_any_database(&export, Path::new(&database))?;
     drop((export, copy));
@@ -56,16 +65,44 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     build_member(&database, changes, (&cluster, &member.name), target_dir, Path::new(""))?;
     fs::remove_file(database)?;
 
-    let lost: Vec<_> = lost_revisions.iter().map(|range| format!("{} to {}", range.start(), range.end())).collect();
+    let mut losses = String::new();
+    if !lost_revisions.is_empty() {
+        let lost = list_ranges(&lost_revisions);
+        losses += &format!("Lost revisions: {lost}. The first and the last one of a range may be intact.\n");
+    }
+    if source.log.is_err() {
+        losses += &format!(
+            "Lost log entries: {}. If the end of the log is damaged, newer ones may be lost, too.\n\
+             Warning: requests after a lost entry may now have another result than their clients got. Check users and \
+             permissions, too.\n",
+            list_ranges(&lost_entries)
+        );
+    }
     Ok(format!(
-        "Lost revisions: {}. The first and the last one of a range may be intact.\n\
-         Keys left out because their lease has ended: {expired_keys}.\n\
+        "{losses}Keys left out because their lease has ended: {expired_keys}.\n\
          Warning: keys may have an old value, be missing, or be back although they were deleted.\n\
          This is a new cluster with the member {} only, at revision {revision} and without older ones. It cannot join the \
          old cluster: stop all old members, and add them again with empty data directories.\n{limits}",
-        lost.join(", "),
         member.name
     ))
+}
+
+fn list_ranges(ranges: &[RangeInclusive<impl Display>]) -> String {
+    let texts: Vec<_> = ranges.iter().map(|range| format!("{} to {}", range.start(), range.end())).collect();
+    if texts.is_empty() { "none".to_owned() } else { texts.join(", ") }
+}
+
+fn read_log(source: &StoppedMember) -> anyhow::Result<SalvagedLog> {
+    let Ok(log) = &source.log else {
+        return Ok(SalvagedLog::read(&source.log_options, Export::take(&source.store)?.index())?);
+    };
+    let log = log.recovered();
+    Ok(SalvagedLog {
+        member_id: log.metadata.node_id,
+        entries: log.entries.clone(),
+        commit: log.hard_state.commit(),
+        later_entries_max: 0,
+    })
 }
 
 /// Returns the revisions in which rows are lost.
@@ -88,27 +125,62 @@ fn copy_intact_rows(source: &FjallStorage, copy: &FjallStorage) -> anyhow::Resul
     gaps.iter().map(|gap| Ok(revision(&gap.from)?.main..=revision(&gap.to)?.main)).collect()
 }
 
+struct Replay {
+    /// The indexes of the entries that are known to have existed, but were not applied.
+    lost_entries: Vec<RangeInclusive<u64>>,
+    /// The highest revision that the member can have reached without the damage. An entry adds at most one revision.
+    revision_max: i64,
+}
+
 /// Applies all entries after the last checkpoint, because the log may not say of an acknowledged write that it is committed.
-/// Keeps only the newest row of each key. Returns the highest revision that the entries can have reached without the damage.
-fn apply_log(store: &Arc<FjallStorage>, entries: &[Entry]) -> anyhow::Result<i64> {
+/// Keeps only the newest row of each key.
+fn apply_log(store: &Arc<FjallStorage>, log: &SalvagedLog, last_applied: u64) -> anyhow::Result<Replay> {
     let mut core = open_applier(store.clone())?;
-    let newer = &entries[entries.partition_point(|entry| entry.index() <= core.applied_index())..];
-    let revision_max = core.view().kv.revision + newer.len() as i64;
-    for entry in newer {
+    let last_index = log.entries.last().map_or(0, Entry::index).max(log.commit).max(last_applied);
+    let entries_max = (last_index - core.applied_index()).saturating_add(log.later_entries_max);
+    let revision_max = core.view().kv.revision.checked_add_unsigned(entries_max).context("a log index is invalid")?;
+    let mut lost_entries = Vec::new();
+    let mut next_index = core.applied_index() + 1;
+    let mut term = core.view().applied_term;
+    for entry in &log.entries {
+        // An entry with an older term was replaced by a snapshot or by a lost entry.
+        if entry.index() < next_index || entry.term() < term || names_unknown_member(entry, core.members()) {
+            continue;
+        }
+        if next_index < entry.index() {
+            lost_entries.push(next_index..=entry.index() - 1);
+        }
+        next_index = entry.index() + 1;
+        term = entry.term();
         let is_conf_change = entry.r#type() != EntryType::EntryNormal;
         let data = entry.data.clone().unwrap_or_default();
-        core.apply(CommittedEntry { index: entry.index(), term: entry.term(), is_conf_change, data, ticket: None });
+        // The applier accepts no gaps. The indexes may change, because the new cluster begins a new log.
+        core.apply(CommittedEntry { index: core.applied_index() + 1, term, is_conf_change, data, ticket: None });
         core.commit()?;
         if store.backlog() >= Backlog::Due {
             store.checkpoint()?;
         }
+    }
+    if next_index <= last_index {
+        lost_entries.push(next_index..=last_index);
     }
     // etcd counts the versions of a key from its rows, so it would read a history with gaps differently.
     let index = &core.view().kv.index;
     drop_rows(store, |revision, key| {
         key.is_empty() || index.get(key, i64::MAX).is_none_or(|live| live.modified != revision)
     })?;
-    Ok(revision_max)
+    Ok(Replay { lost_entries, revision_max })
+}
+
+/// Returns whether `entry` publishes the name of a member that a lost entry has added. The applier would panic.
+fn names_unknown_member(entry: &Entry, members: &Members) -> bool {
+    let Some(data) = entry.data.as_ref().filter(|_| entry.r#type() == EntryType::EntryNormal) else { return false };
+    with_enough_stack(data, || match LoggedRequest::decode(data) {
+        Ok(LoggedRequest { request: Request::ClusterMemberAttrSet(set), .. }) => {
+            members.get(set.member_id).is_none() && !members.is_removed(set.member_id)
+        }
+        _ => false,
+    })
 }
 
 /// Drops the keys that are back although their lease has ended, and returns their number. They would never expire, and a put

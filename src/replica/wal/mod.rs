@@ -23,6 +23,7 @@
 
 mod record;
 mod recovery;
+mod salvage;
 mod segment;
 pub mod writer;
 
@@ -49,6 +50,7 @@ use self::{
 };
 pub use self::{
     recovery::{Recovered, Repair},
+    salvage::SalvagedLog,
     writer::{Control, WalNotice, Writer},
 };
 
@@ -89,7 +91,8 @@ pub enum Error {
     #[error(
         "the write-ahead log is damaged: segment {}, offset {offset}: {reason}. The log was not changed. \
          Restore the segment or the whole data directory from a copy, or remove this member from the cluster, \
-         delete its data directory and add it again",
+         delete its data directory and add it again. Without an intact member or a backup, see \
+         `actdctl export --skip-damaged`",
         segment.display()
     )]
     Damaged { segment: PathBuf, offset: u64, reason: String },

@@ -121,7 +121,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<OpenedLog> {
 }
 
 /// Opens and locks the segments in `dir`, in order.
-fn open_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Segment>> {
+pub(super) fn open_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Segment>> {
     let mut names = Vec::new();
     for text in disk.list(dir).map_err(Error::io("list", dir))? {
         match SegmentName::parse(&text) {
@@ -298,7 +298,7 @@ impl SecondPass {
 // flipped bit in the type could turn an entry into a hard state, or a hard state into an entry. The following functions
 // detect such records.
 
-fn decode_state(record: &Record) -> std::result::Result<raftpb::HardState, String> {
+pub(super) fn decode_state(record: &Record) -> std::result::Result<raftpb::HardState, String> {
     let state = raftpb::HardState::decode(record.data).map_err(|error| decode_error("state", &error))?;
     let is_state = state.encoded_len() == record.data.len();
     let is_possible = state.term() > 0 || (state.vote() == 0 && state.commit() == 0);
@@ -308,7 +308,7 @@ fn decode_state(record: &Record) -> std::result::Result<raftpb::HardState, Strin
     Ok(raftpb::HardState { term: Some(state.term()), vote: Some(state.vote()), commit: Some(state.commit()) })
 }
 
-fn decode_entry(record: &Record) -> std::result::Result<raftpb::Entry, String> {
+pub(super) fn decode_entry(record: &Record) -> std::result::Result<raftpb::Entry, String> {
     // Copy the record once. The data of the decoded entry is then a slice of this copy.
     let entry =
         raftpb::Entry::decode(Bytes::copy_from_slice(record.data)).map_err(|error| decode_error("entry", &error))?;

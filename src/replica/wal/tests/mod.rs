@@ -5,6 +5,7 @@ mod damage;
 mod faults;
 mod files;
 mod recovery;
+mod salvage;
 
 use std::path::Path;
 
