@@ -63,6 +63,21 @@ fn the_audit_log_contains_logins_refusals_and_writes_but_no_values() {
 }
 
 #[test]
+fn a_denied_renewal_of_a_lease_is_logged() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let path = dir.path().join("audit.log");
+    let mut server = start(&[&format!("--audit-log={}", path.display())]);
+    let lease = block_on(async { Client::connect(&server).await.grant(600).await });
+    run_successfully(&server, &format!("put forbidden v --lease={lease:x}"));
+    enable_auth(&server);
+    assert!(!run(&server, &format!("--user=alice:pw lease keep-alive --once {lease:x}")).status.success());
+    server.terminate();
+    let denials = read_events(&path).into_iter().filter(|event| event["event"] == "denied");
+    let denials: Vec<_> = denials.map(|event| json!([event["request"], event["user"], event["error"]])).collect();
+    assert_eq!(denials, [json!(["LeaseKeepAlive", "alice", "etcdserver: permission denied"])]);
+}
+
+#[test]
 fn only_selected_users_are_logged_and_keys_can_be_hashed() {
     let dir = tempfile::tempdir().expect("create a directory");
     let path = dir.path().join("audit.log");
