@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::{DefragmentRequest, SnapshotRequest};
+use actd_client::pb::etcdserverpb::{DefragmentRequest, RangeRequest, SnapshotRequest, StatusRequest};
 use bytes::Bytes;
 use common::{
     Client, Server,
-    calls::{delete, put},
+    calls::{delete, get, put, refusal},
     disk::SmallFileSystem,
     eventually, eventually_async, http_get,
 };
@@ -219,4 +219,28 @@ fn a_follower_without_room_for_a_snapshot_says_so_and_the_leader_waits() {
     disk.grow(2_000);
     eventually("the follower catches up", || http_get(servers[2].client_port, "/health"));
     eventually("the problem ends", || !has_problem(&servers[2], "no_room_for_snapshot", "critical"));
+}
+
+#[tokio::test]
+async fn a_member_that_starts_with_a_full_disk_serves_no_old_keys() {
+    let full_disk = [format!("--disk-reserve-bytes={}", i64::MAX)];
+    let read = RangeRequest { serializable: true, ..get("k") };
+    let mut servers = common::start_cluster(&common::server_under_test(), 3);
+    servers[2].terminate();
+    let mut client = Client::connect(&servers[0]).await;
+    eventually_async(async || client.put(put("k", "")).await).await;
+    servers[..2].iter_mut().for_each(Server::kill);
+    servers[2].add_flags(&full_disk);
+    servers[2].restart_without_health_check();
+    let mut client = Client::connect(&servers[2]).await;
+    let (code, text) = refusal(client.range(read.clone()).await);
+    assert!(code == tonic::Code::Unavailable && text.contains("has not caught up"), "{code}: {text}");
+    client.maintenance.status(StatusRequest {}).await.expect("other requests are answered");
+
+    let mut sole = Server::start(&common::server_under_test(), &[]);
+    Client::connect(&sole).await.set("k", "").await;
+    sole.terminate();
+    sole.add_flags(&full_disk);
+    sole.restart_without_health_check();
+    assert_eq!(Client::connect(&sole).await.range(read).await.expect("a sole member has all keys").count, 1);
 }

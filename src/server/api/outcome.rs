@@ -14,7 +14,7 @@ const PATIENCE_MIN: Duration = Duration::from_millis(950);
 
 /// The outcome of an error, by a part of its text. The first match counts. The status code is not enough: etcd also uses
 /// `Unknown` for a lost election, and `ResourceExhausted` for a request that is too large.
-const ERRORS: [(&str, Option<Outcome>); 10] = [
+const ERRORS: [(&str, Option<Outcome>); 11] = [
     ("more than its share of the memory", None),
     ("etcdserver: too many requests", Some(Outcome::Overload)),
     ("etcdserver: too many long responses", Some(Outcome::Overload)),
@@ -23,6 +23,7 @@ const ERRORS: [(&str, Option<Outcome>); 10] = [
     ("etcdserver: leader changed", Some(Outcome::NoLeader)),
     ("raft proposal dropped", Some(Outcome::NoLeader)),
     ("database space exceeded", Some(Outcome::NoSpace)),
+    ("its disk is almost full", Some(Outcome::NoSpace)),
     ("etcdserver: corrupt cluster", Some(Outcome::InternalError)),
     ("etcdserver: server stopped", Some(Outcome::InternalError)),
 ];

@@ -56,6 +56,7 @@ impl From<node::Error> for Status {
             Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
             // etcd does not assign a code to this error (G-2).
             NotEnoughStarted => Code::Unknown,
+            NotCaughtUp => return Status::unavailable(e.to_string()),
             NotPrimaryLessor => return Status::unknown(e.to_string()),
             TooManyKeys { .. } | NoRoomForDeletion { .. } => return Status::resource_exhausted(e.to_string()),
         };

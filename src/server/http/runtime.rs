@@ -472,8 +472,8 @@ pub(crate) fn is_about_state(path: &str) -> bool {
     pages.contains(&first_part)
 }
 
-/// Waits until the member has joined its cluster. A member whose disk is almost full may never join, so its clients get an
-/// error instead.
+/// Waits until the member has joined its cluster. A member whose disk is almost full may never join, so its requests do not
+/// wait. It refuses writes and serializable reads (`node::read`) instead.
 async fn wait_until_joined(node: &Node) {
     while !node.has_joined.initialized() && !node.health().is_disk_full {
         let _ = tokio::time::timeout(JOIN_CHECK_INTERVAL, node.has_joined.wait()).await;

@@ -37,6 +37,11 @@ pub enum Error {
     TimeoutConnectionLost,
     #[error("no leader")]
     NoLeader,
+    #[error(
+        "cannot serve a serializable read: this member has not caught up since its start, and its disk is almost full; use \
+         another member, or free space on the disk"
+    )]
+    NotCaughtUp,
     /// This member does not lead or cannot confirm that it leads. Only the leader has the deadlines of leases.
     #[error("not a primary lessor")]
     NotPrimaryLessor,

@@ -107,7 +107,7 @@ pub struct Node {
     /// Set when this member has been removed from its cluster, so that it stops.
     pub removed: Arc<SetOnce<()>>,
     /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others wait.
-    pub has_joined: SetOnce<()>,
+    pub has_joined: Arc<SetOnce<()>>,
 }
 
 /// A response of `/cluster`.
@@ -158,6 +158,7 @@ impl Node {
     pub fn new(handles: Handles, wiring: Wiring) -> Self {
         let Handles { leases, snapshotter, store_writer, removed, registry, .. } = handles;
         let Wiring { apply, hubs, tracing, .. } = wiring;
+        let has_joined = Arc::new(SetOnce::new());
         let replica = Arc::new(Replica {
             settings: handles.settings,
             view: handles.view,
@@ -169,6 +170,7 @@ impl Node {
             monitor: handles.monitor,
             is_stopping: handles.is_stopping,
             removed: removed.clone(),
+            has_joined: has_joined.clone(),
             metrics: handles.metrics,
             limits: wiring.limits,
             accounts: wiring.accounts,
@@ -197,7 +199,7 @@ impl Node {
             snapshotter,
             registry,
             tracing,
-            has_joined: SetOnce::new(),
+            has_joined,
             removed,
         }
     }

@@ -23,12 +23,21 @@ impl Replica {
     /// linearizable request, the view contains all writes that were acknowledged before the call.
     pub(crate) async fn view_for(&self, caller: &Caller, serializable: bool) -> Result<Arc<View>, Error> {
         if serializable {
-            Ok(self.view.load_full())
+            self.serializable_view()
         } else if self.raft_status.read().is_learner {
             Err(Error::Learner)
         } else {
             self.linearizable_view(caller).await
         }
+    }
+
+    /// Returns the newest view, unless this member has not caught up since its start. Requests arrive that early only if
+    /// its disk is almost full. The only voter cannot have missed a write.
+    fn serializable_view(&self) -> Result<Arc<View>, Error> {
+        let view = self.view.load_full();
+        let voters = || view.members.iter().filter(|member| !member.is_learner).map(|member| member.id);
+        let is_only_voter = || voters().eq([self.settings.member_id]);
+        if self.has_joined.initialized() || is_only_voter() { Ok(view) } else { Err(Error::NotCaughtUp) }
     }
 
     /// Returns a view that contains all writes that were acknowledged before the call (D-8).

@@ -103,6 +103,7 @@ pub struct Replica {
     /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
     pub(super) is_stopping: Arc<AtomicBool>,
     pub(super) removed: Arc<tokio::sync::SetOnce<()>>,
+    pub(super) has_joined: Arc<tokio::sync::SetOnce<()>>,
     pub(super) metrics: Metrics,
 }
 
