@@ -107,6 +107,29 @@ fn a_member_from_before_a_restore_does_not_mix_with_the_restored_ones() {
 }
 
 #[test]
+fn an_identity_that_no_member_has_saved_is_found_again() {
+    let path = |server: &common::Server| server.data_dir().join("member/identity.json");
+    let read = |path: PathBuf| serde_json::from_slice::<serde_json::Value>(&std::fs::read(path).unwrap()).unwrap();
+    for member_count in [1, 3] {
+        let mut servers = common::start_cluster(&common::server_under_test(), member_count);
+        let saved = |server: &common::Server| {
+            let random = || read(path(server))["content"]["random"].as_u64().filter(|random| *random != 0);
+            common::eventually("the identity is saved", random)
+        };
+        let identity = saved(&servers[0]);
+        // The files after a crash between the first checkpoint and the write of the identity.
+        for server in &mut servers {
+            server.terminate();
+            let mut file = read(path(server));
+            file["content"]["random"] = 0.into();
+            std::fs::write(path(server), file.to_string()).unwrap();
+        }
+        common::start_all(&mut servers);
+        servers.iter().for_each(|server| assert_eq!(saved(server), identity));
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_cluster_from_an_older_release_gets_an_identity_that_a_restore_does_not_share() {
     run(|| async {

@@ -6,7 +6,8 @@
 //!
 //! **Where it comes from.**
 //! - The first entry in which a member publishes its name has a random request id. The initial members take it as the
-//!   identity. So they agree on it through the log, without an entry that etcd does not know.
+//!   identity. So they agree on it through the log, without an entry that etcd does not know. A member that has crashed
+//!   before it saved the identity finds the entry in its log at the next start.
 //! - Until then, the first revision distinguishes a restored member from an empty or an old one. Two restores of the
 //!   same data have the same revision, so a restored member first waits until no member of an earlier restore runs.
 //! - Later members copy the identity when they join, or from their leader.

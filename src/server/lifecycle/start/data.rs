@@ -20,7 +20,7 @@ use actd_store::{
     cluster::{Change, Member, Members, bootstrap, identity::Identity, ids::hex, version::ETCD_VERSION},
     lease,
     mvcc::saved_index::{self, SavedIndex},
-    request::CommittedEntry,
+    request::{CommittedEntry, LoggedRequest, Request, log_format::with_enough_stack},
     storage::{CurrentStore, FjallStorage, Options, WriteBatch, layout::StoreDir},
 };
 use anyhow::{Context, bail, ensure};
@@ -242,6 +242,22 @@ fn decide(identity: Option<&Identity>, last_term: u64, had_log: bool, force_new_
     }
 }
 
+/// Returns the id of the first request in which a member has published its name. Returns `None` if the store does not
+/// contain that request yet, or if the log was truncated.
+fn first_request_id(log: &wal::Recovered, applied: u64) -> Option<u64> {
+    if log.snapshot.term() > bootstrap::FIRST_TERM {
+        return None;
+    }
+    let requests =
+        log.entries.iter().filter(|entry| entry.index() <= applied && entry.r#type() == EntryType::EntryNormal);
+    requests.filter_map(|entry| entry.data.as_ref()).find_map(|data| {
+        with_enough_stack(data, || {
+            let LoggedRequest { header, request, .. } = LoggedRequest::decode(data).ok()?;
+            matches!(request, Request::ClusterMemberAttrSet(_)).then_some(header.id)
+        })
+    })
+}
+
 /// Opens the log for writing, which truncates a torn end, and carries out `plan`. A request of `actdctl recover` is read only
 /// now, because it must match the end of the opened log.
 fn write(
@@ -257,6 +273,14 @@ fn write(
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
     if plan.records_first_revision {
         identity.first_revision = apply_core.view().kv.revision;
+        identity_file::write(&config.member_path(), identity)?;
+    }
+    // After a crash, a checkpoint may contain the first request although its identity was not saved. The applier does not
+    // report that request again.
+    if identity.random == 0
+        && let Some(found) = first_request_id(&recovered_log, applied).and_then(|id| identity.after_first_request(id))
+    {
+        *identity = found;
         identity_file::write(&config.member_path(), identity)?;
     }
     // IMPORTANT: save the identity before changing the log. Otherwise a crash could leave two clusters with one
