@@ -1,6 +1,7 @@
 //! Tests how a member starts after a crash, after a power loss, and with damaged or lost data.
 
 mod damaged_data;
+mod deleted_data;
 mod deletions;
 mod hanging_store;
 mod imported;

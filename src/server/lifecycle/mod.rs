@@ -10,7 +10,8 @@
 //! - **Panic in an actor.** Ends the process, so that no member goes on without a part of its work. Only the compactor
 //!   is restarted.
 //! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the log writer,
-//!   the applier and the store writer end, one after the other.
+//!   the applier and the store writer end, one after the other. If the data directory was deleted, the stop saves no
+//!   incidents, checkpoint or index. A deletion that runs at the same time can still meet new files.
 //! - **Clients of a member that stops** get an HTTP/2 GOAWAY, and their writes in progress are answered
 //!   (`web::clients`). So they change to another member without an error. Watches and long reads are cut off when no
 //!   write is in progress. Clients can repeat them safely.
@@ -20,6 +21,7 @@ mod joining;
 mod start;
 
 use std::{
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -128,6 +130,7 @@ pub struct RunningMember {
     peer_port: ListenerGuard,
     backup: Option<BackupSender>,
     membership: RunningMembership,
+    member_dir: PathBuf,
 }
 
 /// Opens the data directory and starts everything. Returns when this member serves clients.
@@ -224,6 +227,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         peer_port,
         backup,
         membership,
+        member_dir: config.member_path(),
     };
     if !is_removed {
         return Ok(member);
@@ -440,7 +444,7 @@ impl RunningMember {
         tracing::info!(connections = self.runtimes.connection_count(), "stopping");
         self.node.members.hand_over_leadership().await;
         self.clients.drain(STOP_TIMEOUT, || self.node.replica.has_proposals()).await;
-        let RunningMember { node, actor_threads, wal, monitor, transport, peer_port, backup, .. } = self;
+        let RunningMember { node, actor_threads, wal, monitor, transport, peer_port, backup, member_dir, .. } = self;
         let finish = async move {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
             // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
@@ -453,6 +457,13 @@ impl RunningMember {
                 return;
             }
             monitor.stop(&node, Instant::now() + STOP_TIMEOUT / 2).await;
+            let stop_store = async {
+                // A missing log does not count as a deletion: the checkpoint is then the only copy of the newest writes.
+                match Worker::default().run(move || storage::layout::has_store(&member_dir)).await {
+                    true => node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT).await,
+                    false => tracing::warn!("the data directory was deleted; stopping without a last checkpoint"),
+                }
+            };
             let stop_others = async {
                 transport.stop();
                 drop(peer_port);
@@ -462,7 +473,7 @@ impl RunningMember {
                 let deadline = Instant::now() + STOP_TIMEOUT;
                 stop_actor(&node.replica.accounts().actor, actd_control::accounts::core::Control::Stop, deadline).await;
             };
-            tokio::join!(node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT), stop_others);
+            tokio::join!(stop_store, stop_others);
             let close = move || {
                 actor_threads.stop();
                 // All calls have ended now, so their spans are complete.

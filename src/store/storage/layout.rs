@@ -198,8 +198,11 @@ impl StoreDir {
 
     /// Records the progress of the current store, which must be synced up to there.
     pub fn record_progress(&self, progress: Progress) -> io::Result<()> {
+        // A checkpoint that ends after the directory was deleted must not make it look as if it had a store.
+        let may_create = self.root.join(CURRENT_FILE).exists();
         // This is a single write to one sector, so a power loss cannot leave a mix of the old and the new text.
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(self.root.join(PROGRESS_FILE))?;
+        let file =
+            OpenOptions::new().create(may_create).truncate(false).write(true).open(self.root.join(PROGRESS_FILE))?;
         file.write_all_at(encode_progress(progress).as_bytes(), 0)
     }
 

@@ -1,6 +1,7 @@
 //! Starts the actor `monitor`, and carries out its effects. The design is in [`actd_control::monitor`].
 
 use std::{
+    path::PathBuf,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -39,7 +40,7 @@ use actd_store::{
     cluster::ids::hex,
     mvcc::growth,
     request::stages::Class,
-    storage::{Backlog, Storage},
+    storage::{Backlog, Storage, layout::has_store},
     watch::HubClient,
 };
 
@@ -50,6 +51,7 @@ use crate::{
 
 /// The running monitor, and the files to save when it stops.
 pub(crate) struct RunningMonitor {
+    member_dir: PathBuf,
     actor: Sender<Message, Control>,
     history_file: Arc<HistoryFile>,
     incidents_file: Arc<IncidentsFile>,
@@ -61,11 +63,14 @@ impl RunningMonitor {
     /// Stops the monitor, and saves what it knows. Must be called before the connections to other members are closed, or the
     /// monitor would record their loss.
     pub(crate) async fn stop(self, node: &Node, deadline: Instant) {
-        let Self { actor, history_file, incidents_file, incidents_worker } = self;
+        let Self { member_dir, actor, history_file, incidents_file, incidents_worker } = self;
         stop_actor(&actor, Control::Stop, deadline).await;
         let health = node.health();
         let save = move || {
-            incidents_file.save(&health.incidents);
+            // A deleted data directory must not get a new file.
+            if has_store(&member_dir) {
+                incidents_file.save(&health.incidents);
+            }
             history_file.save(&health.history);
         };
         // The store must be synced even if these files hang.
@@ -98,6 +103,7 @@ pub(crate) fn start(
     let monitor = Monitor::new(wiring, (history, log), files.read_disks(), Instant::now(), unix_time());
     let (incidents_file, workers) = (Arc::new(incidents_file), Workers::new());
     let running = RunningMonitor {
+        member_dir: config.member_path(),
         actor: handles.monitor.sender.clone(),
         history_file: history_file.clone(),
         incidents_file: incidents_file.clone(),
