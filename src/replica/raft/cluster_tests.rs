@@ -2,6 +2,7 @@
 //! and disks can be slow.
 
 mod failover;
+mod internals;
 mod invalid_messages;
 mod overload;
 mod random_faults;

@@ -144,13 +144,13 @@ fn insert_change_data(raft: &mut Raft<MemLog>, index: u64, data: &Bytes) -> bool
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use raft::Config;
 
     use super::*;
 
     /// Creates the raft-rs node of member 1 in a cluster with these members.
-    fn member(voters: &[u64], learners: &[u64]) -> RawNode<MemLog> {
+    pub(crate) fn member(voters: &[u64], learners: &[u64]) -> RawNode<MemLog> {
         let conf_state = rs::ConfState { voters: voters.into(), learners: learners.into(), ..Default::default() };
         let log = MemLog::new(crate::raft::EntryId::default(), Vec::new(), rs::HardState::default(), conf_state);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -158,7 +158,7 @@ mod tests {
         RawNode::new(&config, log, &logger).unwrap()
     }
 
-    fn new_leader(voters: &[u64], learners: &[u64]) -> RawNode<MemLog> {
+    pub(crate) fn new_leader(voters: &[u64], learners: &[u64]) -> RawNode<MemLog> {
         let mut node = member(voters, learners);
         node.raft.become_candidate();
         node.raft.become_leader();

@@ -62,6 +62,27 @@
 //!    While a new term or vote is not durable, this member sends no messages.
 //! 4. No two read rounds use the same context. The context is the id by which raft-rs reports the result of a round.
 //!
+//! # Where we change raft-rs's state past `RawNode`
+//!
+//! The library promises nothing about these uses. Check each line before an upgrade. Each test fails without its line.
+//!
+//! | place | change | test |
+//! |---|---|---|
+//! | `membership::insert_change_data` | edits the unstable log and the outgoing appends | `a_membership_change_during_an_election_succeeds` |
+//! | `membership::step_down_if_removed` | makes the leader a follower | `removed_leader_steps_down_and_sends_its_commit_index` |
+//! | `membership::send_commit_if_removed` | adds messages with the commit index | the same |
+//! | `candidacy::forget_leader` | forgets the leader, and restores the election timer | `a_follower_that_forgets_its_leader_keeps_its_vote_and_its_timer` |
+//! | `candidacy::repeat_vote_requests` | adds requests for votes | `a_repeated_request_for_a_vote_equals_the_first` |
+//! | `election::set_random_timeout` | replaces the random timeout | `the_seed_decides_the_election_timeout` |
+//! | `windows::adjust` | resizes a follower's window, and sends an append | `a_full_window_that_grows_sends_the_waiting_entries` |
+//! | `core::step` | forgets a leader that has lost entries | `member_does_not_follow_a_leader_that_has_replaced_committed_entries` |
+//! | `core::poll` | drops outgoing messages | `messages_do_not_pile_up_while_the_log_writer_is_full` |
+//! | `core::send_commit` | sends appends to all followers | `followers_learn_the_commit_index_with_the_next_entries` |
+//! | `slow_disk::send_without_sync` | takes messages ahead of their `Ready` | `heartbeats_continue_despite_stuck_disks_and_full_inboxes` |
+//! | `slow_disk::check_disk_of_leader` | makes the leader a follower | `a_leader_with_a_stuck_disk_steps_down_if_its_successor_does_not_take_over` |
+//!
+//! Messages also go straight to `Raft::step`. `convert` refuses the kinds that must not come from the network.
+//!
 //! # Failures
 //!
 //! - **The disk of the leader's log stands still.** The leader commits with the others. It hands over to a voter that has stored
