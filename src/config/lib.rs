@@ -5,7 +5,7 @@
 //! * `validate` checks the settings.
 //! * `gates` contains the feature gates.
 //!
-//! [`load`] depends only on its arguments: it does not open files or read the environment. Each setting takes effect in
+//! [`load()`] depends only on its arguments: it does not open files or read the environment. Each setting takes effect in
 //! the module that uses it.
 
 mod file;

@@ -274,7 +274,7 @@ macro_rules! limit {
     };
 }
 
-/// Turns on the small values of each [`limit`] before the unit tests of this crate begin.
+/// Turns on the small values of each [`limit`](crate::limit) before the unit tests of this crate begin.
 #[macro_export]
 macro_rules! use_small_limits_in_tests {
     () => {

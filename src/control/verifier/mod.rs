@@ -6,7 +6,7 @@
 //! | [`Check::Members`] | on the leader, every `--corrupt-check-time` | raises the CORRUPT alarm |
 //! | [`Check::Compactions`] | on the leader, with the feature gate CompactHashCheck | raises the CORRUPT alarm |
 //! | [`Check::OwnData`] | on each member now and then, if the first two are disabled | ends the process if a quorum disagrees twice |
-//! | [`check_at_start`] | after a restart, with the feature gate InitialCorruptCheck | the start fails |
+//! | `check_at_start` | after a restart, with the feature gate InitialCorruptCheck | the start fails |
 //!
 //! All but the third also exist in etcd, and are disabled by default.
 //!

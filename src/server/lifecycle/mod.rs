@@ -101,7 +101,7 @@ fn rpc_runtime_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// A reason why a member ends by itself, although nothing has failed. [`start`] returns it as an error.
+/// A reason why a member ends by itself, although nothing has failed. [`start()`] returns it as an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum End {
     /// An operator has removed this member: it stops and refuses to start again (C-17). The process exits with success.

@@ -37,7 +37,7 @@ fn block_bytes() -> usize {
 }
 
 /// Saves the index of `view`, and returns its size. `lease_keys` returns all keys that have a lease, and their leases. Keeps
-/// the older file if the index cannot be saved, see [`write`].
+/// the older file if the index cannot be saved, see [`write()`].
 pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<u64> {
     let mut bytes = 0;
     if view.cleaned_revision.is_some() {

@@ -6,7 +6,7 @@
 //! **The raft log is the only journal.** The store has immutable sorted files, and changes in memory.
 //!
 //! - **A commit** adds a batch to the changes in memory, without a lock, and publishes them as a new immutable
-//!   [state](state). The commit itself writes no file. A little later, the applied index is saved in a small file, so that
+//!   [state]. The commit itself writes no file. A little later, the applied index is saved in a small file, so that
 //!   a start after a crash can apply the log up to that index again. When the memory is [full](Backlog), the applier takes no
 //!   more entries.
 //! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB. Then it writes a **manifest**,

@@ -3,7 +3,7 @@
 //!
 //! # Design
 //!
-//! The [core](core) reads the view and the store's [`Backlog`](crate::storage::Backlog), and starts effects. Each of its
+//! The [core] reads the view and the store's [`Backlog`](crate::storage::Backlog), and starts effects. Each of its
 //! three schedules has a file.
 //!
 //! | effect | when | thread |

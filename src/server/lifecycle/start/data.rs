@@ -73,7 +73,7 @@ struct Plan {
     forces_new_cluster: bool,
 }
 
-/// Creates or imports the data at the first start. Then continues with [`read`], [`decide`] and [`write`].
+/// Creates or imports the data at the first start. Then continues with [`read`], [`decide`] and [`write()`].
 pub(crate) async fn open(config: &Config, store_options: &Options, starting: &Starting) -> anyhow::Result<OpenedData> {
     let stores = lock_directory(config)?;
     let mut options = wal::Options::new(config.wal_path());
