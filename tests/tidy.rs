@@ -162,7 +162,6 @@ const TASKS_AND_THREADS: &[Exception] = &[
     // The proxies, the client library and the tool, which have no actors.
     ("server/proxy/gateway.rs", 2, "a task for each connection, and one that checks unreachable members"),
     ("server/proxy/grpc.rs", 4, "a task for each port and each connection; others register the proxy and update its endpoints"),
-    ("server/proxy/kv.rs", 1, "a write must update the cache even if its client disconnects"),
     ("server/proxy/lease.rs", 2, "one task combines the renewals of a lease, and starts a task for each call"),
     ("server/proxy/mod.rs", 1, "the runtime of a proxy"),
     ("server/proxy/watch.rs", 3, "a task for each client's stream, each group of watchers, and each shared watch"),

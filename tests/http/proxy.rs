@@ -11,7 +11,7 @@ use actd_client::{
     pb::{
         etcdserverpb::{
             AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, LeaseGrantRequest,
-            MemberListRequest, RangeRequest, WatchCreateRequest, kv_client::KvClient,
+            LeaseKeepAliveRequest, MemberListRequest, RangeRequest, WatchCreateRequest, kv_client::KvClient,
         },
         v3lockpb::LockRequest,
     },
@@ -19,7 +19,7 @@ use actd_client::{
 use common::{Server, eventually, eventually_async, free_ports, http_get, start_cluster};
 use tonic::{Code, transport::Endpoint};
 
-use crate::support::with_actd_and_etcd;
+use crate::support::{run_successfully, wait_for_proposals, with_actd_and_etcd};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -260,4 +260,31 @@ fn invalid_proxy_arguments_are_explained() {
         let output = Command::new(common::actd()).args(args).output().expect("run the program");
         assert_eq!((output.status.code(), &*String::from_utf8_lossy(&output.stdout)), (Some(1), text), "{args:?}");
     }
+}
+
+#[tokio::test]
+async fn a_renewal_is_not_answered_by_one_that_began_earlier() {
+    let server = [Server::start(common::actd(), &[])];
+    let proxy = Proxy::start("grpc-proxy", &server, &[]);
+    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{}", proxy.port)).expect("the address is valid");
+    let mut client = common::Client::from_channel(endpoint.connect_lazy());
+    let requests = tokio_stream::iter([LeaseKeepAliveRequest { id: client.grant(60).await }; 2]);
+    let mut responses = client.lease.lease_keep_alive(requests).await.expect("a stream").into_inner();
+    while responses.message().await.expect("a renewal").is_some() {}
+    assert_eq!(server[0].metric("etcd_debugging_lease_renewed_total"), Some(2.0));
+}
+
+#[tokio::test]
+async fn a_write_is_canceled_when_its_client_gives_up() {
+    let server = [Server::start(common::actd(), &["--election-timeout=20000"])];
+    let proxy = Proxy::start("grpc-proxy", &server, &[]);
+    let client = proxy.client();
+    run_successfully(&server[0], "limit actor apply state=paused");
+    tokio::select! {
+        result = client.put("k", "") => panic!("the put must wait: {result:?}"),
+        () = wait_for_proposals(&server[0], "slots_used", 1) => {}
+    }
+    let canceled = r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    let is_canceled = eventually_async(async || server[0].metric(canceled) == Some(1.0));
+    tokio::time::timeout(TIMEOUT, is_canceled).await.expect("the proxy cancels its call");
 }

@@ -1,6 +1,7 @@
 //! The cache for responses to reads. A cached response is used for at most one minute. It is removed earlier if a write
 //! through this proxy may have changed one of its keys, or if the full cache needs room for another response. The cache
-//! does not see writes that bypass this proxy, so a cached response can be outdated.
+//! does not see writes that bypass this proxy, or that are applied after their client has given up. So
+//! a cached response can be outdated.
 
 use std::collections::HashMap;
 

@@ -33,7 +33,7 @@ use tonic::{Status, body::Body, metadata::AsciiMetadataValue};
 use super::{
     CommonFlags,
     cache::Cache,
-    kv::{ClearOnDrop, ReadCache, write_and_invalidate},
+    kv::{InvalidateOnDrop, ReadCache, write_and_invalidate},
     lease::{self, Renewal},
     members::{self, ListedProxies},
     start_log,
@@ -235,10 +235,9 @@ impl Proxy {
     ) -> Result<http::Response<Body>, Status> {
         let call = async move { self.client.forward(request).await };
         match (service, method) {
-            // These calls may wait for a long time, so they are canceled when their client disconnects. They may have
-            // changed keys by then, so the cache is cleared in any case.
+            // These calls may wait for a long time, so they get no timeout.
             ("v3lockpb.Lock", "Lock") | ("v3electionpb.Election", "Campaign") => {
-                let _clear_at_end = ClearOnDrop(self.reads);
+                let _clear_at_end = InvalidateOnDrop { reads: &self.reads, invalidate: Cache::clear };
                 call.await
             }
             ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => call.await,

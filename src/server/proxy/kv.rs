@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -37,35 +37,31 @@ impl Default for ReadCache {
     }
 }
 
-/// Timeout for writes. If the client disconnects earlier, the proxy still waits for the result of the write, and then
-/// updates the cache.
+/// Timeout for writes whose client waits for ever.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Executes a write, then calls `invalidate` to remove outdated reads from the cache. Calls `invalidate` even after an
-/// error, because the write may have been executed.
-pub(crate) async fn write_and_invalidate<T: Send + 'static, E: Into<Status> + Send + 'static>(
-    reads: &Arc<ReadCache>,
-    write: impl Future<Output = Result<T, E>> + Send + 'static,
-    invalidate: impl FnOnce(&mut Cache) + Send + 'static,
+/// Executes a write, then calls `invalidate` to remove outdated reads from the cache.
+///
+/// If the client gives up, the write is canceled, too. Otherwise it could undo what the client does next.
+pub(crate) async fn write_and_invalidate<T, E: Into<Status>>(
+    reads: &ReadCache,
+    write: impl Future<Output = Result<T, E>>,
+    invalidate: impl Fn(&mut Cache),
 ) -> Result<Response<T>, Status> {
-    let reads = reads.clone();
-    let task = tokio::spawn(async move {
-        let result = timeout(WRITE_TIMEOUT, write).await;
-        invalidate(&mut reads.cache());
-        match result {
-            Ok(result) => result.map_err(Into::into),
-            Err(_) => Err(Status::deadline_exceeded("the cluster does not answer")),
-        }
-    });
-    task.await.map_err(|e| Status::internal(e.to_string()))?.map(Response::new)
+    let _at_end = InvalidateOnDrop { reads, invalidate };
+    let result = timeout(WRITE_TIMEOUT, write).await;
+    result.map_err(|_| Status::deadline_exceeded("the cluster does not answer"))?.map(Response::new).map_err(Into::into)
 }
 
-/// Removes all cached reads when it is dropped: at the end of a call, or when the client disconnects.
-pub(crate) struct ClearOnDrop(pub Arc<ReadCache>);
+/// Removes cached reads at the end of a call. Even if the call fails or is canceled, it may have been executed.
+pub(crate) struct InvalidateOnDrop<'a, F: Fn(&mut Cache)> {
+    pub reads: &'a ReadCache,
+    pub invalidate: F,
+}
 
-impl Drop for ClearOnDrop {
+impl<F: Fn(&mut Cache)> Drop for InvalidateOnDrop<'_, F> {
     fn drop(&mut self) {
-        self.0.cache().clear();
+        (self.invalidate)(&mut self.reads.cache());
     }
 }
 
@@ -122,10 +118,7 @@ impl Proxy {
     pub(super) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let ((client, _), put) = (self.client_for(&request), request.into_inner());
         let key = put.key.clone();
-        write_and_invalidate(&self.reads, async move { client.put_with(put).await }, move |cache| {
-            cache.on_write(&key, b"")
-        })
-        .await
+        write_and_invalidate(&self.reads, client.put_with(put), move |cache| cache.on_write(&key, b"")).await
     }
 
     pub(super) async fn delete_range(
@@ -134,19 +127,13 @@ impl Proxy {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let ((client, _), delete) = (self.client_for(&request), request.into_inner());
         let (key, end) = (delete.key.clone(), delete.range_end.clone());
-        write_and_invalidate(&self.reads, async move { client.delete_range(delete).await }, move |cache| {
-            cache.on_write(&key, &end)
-        })
-        .await
+        write_and_invalidate(&self.reads, client.delete_range(delete), move |cache| cache.on_write(&key, &end)).await
     }
 
     pub(super) async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let ((client, _), txn) = (self.client_for(&request), request.into_inner());
         let executed_txn = txn.clone();
-        write_and_invalidate(&self.reads, async move { client.txn(txn).await }, move |cache| {
-            on_txn(cache, &executed_txn)
-        })
-        .await
+        write_and_invalidate(&self.reads, client.txn(txn), move |cache| on_txn(cache, &executed_txn)).await
     }
 
     pub(super) async fn compact(
@@ -155,6 +142,6 @@ impl Proxy {
     ) -> Result<Response<CompactionResponse>, Status> {
         let ((client, _), compaction) = (self.client_for(&request), request.into_inner());
         let invalidate = move |cache: &mut Cache| cache.on_compaction(compaction.revision);
-        write_and_invalidate(&self.reads, async move { client.compact(compaction).await }, invalidate).await
+        write_and_invalidate(&self.reads, client.compact(compaction), invalidate).await
     }
 }

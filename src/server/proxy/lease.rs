@@ -1,5 +1,5 @@
-//! The Lease service of the gRPC proxy. If several clients renew the same lease at the same time, the proxy sends only
-//! one request to the cluster, and all clients receive its response.
+//! The Lease service of the gRPC proxy. For each lease, only one renewal is on its way to the cluster. The requests that
+//! arrive meanwhile share the next one. They must not share the running one, whose TTL may have begun before they were sent.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -36,32 +36,48 @@ pub(crate) struct Renewal {
     reply: oneshot::Sender<RenewalResult>,
 }
 
+type LeaseAndToken = (i64, Vec<u8>);
+
+impl Renewal {
+    fn lease_and_token(&self) -> LeaseAndToken {
+        (self.id, self.token.clone())
+    }
+}
+
 /// Starts the actor that renews leases. Returns the sender for its inbox.
 pub(crate) fn start_renewer() -> mpsc::Sender<Renewal> {
     let (requests, mut queue) = mpsc::channel::<Renewal>(1024);
     spawn_task(async move {
-        let mut pending_replies: HashMap<(i64, Vec<u8>), Vec<oneshot::Sender<RenewalResult>>> = HashMap::new();
+        // Has an entry for each renewal that runs.
+        let mut queued: HashMap<LeaseAndToken, Vec<Renewal>> = HashMap::new();
         let mut running_renewals = JoinSet::new();
         loop {
-            tokio::select! {
+            let batch = tokio::select! {
                 request = queue.recv() => {
-                    let Some(Renewal { client, token, id, reply }) = request else { return };
-                    let id_and_token = (id, token);
-                    let replies = pending_replies.entry(id_and_token.clone()).or_default();
-                    replies.push(reply);
-                    if replies.len() == 1 {
-                        running_renewals.spawn(async move { (id_and_token, renew_lease(&client, id).await) });
+                    let Some(request) = request else { return };
+                    if let Some(waiting) = queued.get_mut(&request.lease_and_token()) {
+                        waiting.push(request);
+                        continue;
                     }
+                    vec![request]
                 }
-                Some(Ok((id_and_token, renewed))) = running_renewals.join_next() => {
-                    for reply in pending_replies.remove(&id_and_token).unwrap_or_default() {
-                        let _ = reply.send(renewed.clone());
-                    }
-                }
+                Some(Ok(ended)) = running_renewals.join_next() => queued.remove(&ended).unwrap_or_default(),
+            };
+            if let Some(first) = batch.first() {
+                queued.insert(first.lease_and_token(), Vec::new());
+                running_renewals.spawn(renew_batch(batch));
             }
         }
     });
     requests
+}
+
+/// Answers all requests of `batch` with one renewal. They have the same lease and token.
+async fn renew_batch(batch: Vec<Renewal>) -> LeaseAndToken {
+    let lease_and_token = batch[0].lease_and_token();
+    let renewed = renew_lease(&batch[0].client, batch[0].id).await;
+    batch.into_iter().for_each(|request| _ = request.reply.send(renewed.clone()));
+    lease_and_token
 }
 
 async fn renew_lease(client: &Client, id: i64) -> RenewalResult {
@@ -100,7 +116,7 @@ impl Proxy {
         let ((client, _), revocation) = (self.client_for(&request), request.into_inner());
         // The revocation deletes the keys of the lease. The proxy does not know these keys, so it clears the whole
         // cache.
-        write_and_invalidate(&self.reads, async move { client.lease_revoke(revocation).await }, Cache::clear).await
+        write_and_invalidate(&self.reads, client.lease_revoke(revocation), Cache::clear).await
     }
 
     pub(super) async fn lease_keep_alive(
