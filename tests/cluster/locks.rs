@@ -162,6 +162,22 @@ fn a_call_that_times_out_in_its_first_transaction_leaves_no_key() {
 }
 
 #[test]
+fn a_member_that_stops_withdraws_the_keys_of_its_waiters() {
+    run(|| async {
+        let Scene { mut cluster, leader_index, leader, follower } = Scene::start().await;
+        Service::Lock.acquire(&leader, grant(&leader).await).await.unwrap();
+        let lease = grant(&leader).await;
+        let stop = async {
+            eventually_async(async || key_count(&follower).await == 2).await;
+            cluster.members[(leader_index + 1) % 3].terminate().await;
+        };
+        let (result, ()) = tokio::join!(Service::Lock.acquire(&follower, lease), stop);
+        assert_eq!(key_count(&leader).await, 1);
+        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+    });
+}
+
+#[test]
 fn a_write_that_is_canceled_while_there_is_no_leader_has_no_effect() {
     run(|| async {
         let scene = Scene::start().await;

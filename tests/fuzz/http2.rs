@@ -27,7 +27,7 @@ struct Frame {
 impl Frame {
     fn generate(input: &mut Input) -> Self {
         let other_kind = input.below(10) as u8;
-        let kind = input.choose(&[DATA, DATA, DATA, HEADERS, PING, other_kind]);
+        let kind = input.choose(&[DATA, DATA, DATA, HEADERS, PING, PING, other_kind]);
         let mut payload = match kind {
             HEADERS => [&[0x83, 0x86, input.choose(&[0x41, 0x01])][..], input.choose(&AUTHORITIES)].concat(),
             _ if input.one_in(50) => vec![7; (16 << 10) + 2 - input.below(20)],

@@ -79,7 +79,7 @@ impl From<recipes::Error> for Status {
     fn from(e: recipes::Error) -> Status {
         let inner = match e {
             recipes::Error::Node(inner) => inner,
-            recipes::Error::KeyDeleted => return Status::unavailable(e.to_string()),
+            recipes::Error::KeyDeleted | recipes::Error::Stopping => return Status::unavailable(e.to_string()),
             _ => return Status::unknown(e.to_string()),
         };
         if let node::Error::PrefixFull { prefix } = &inner {

@@ -188,7 +188,12 @@ impl Node {
             incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),
             users: Users { replica: replica.clone() },
             maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, store_writer },
-            recipes: Arc::new(Recipes { keys: keys.clone(), leases: leases.clone(), watches: watches.clone() }),
+            recipes: Arc::new(Recipes {
+                keys: keys.clone(),
+                leases: leases.clone(),
+                watches: watches.clone(),
+                stopping: SetOnce::new(),
+            }),
             v2: V2Keys::new(replica.clone()),
             traffic,
             replica,

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use actd_store::request::{self, Response};
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use tokio::runtime::Handle;
 
 use super::steps;
@@ -36,6 +37,12 @@ impl Cleanup {
         self.create_revision = None;
     }
 
+    /// Returns the work that a drop starts. It does no harm to do it twice.
+    pub(super) fn run(&self) -> OptionFuture<impl Future<Output = ()> + use<>> {
+        let Self { replica, caller, name, lease, create_revision } = self;
+        create_revision.map(|revision| withdraw(replica.clone(), caller.clone(), name.clone(), *lease, revision)).into()
+    }
+
     /// For a call that is canceled in its first transaction. If it has only adopted the key, an earlier call withdraws it.
     pub(super) fn after_late_response(self) -> OnLateResponse {
         Box::new(move |response| {
@@ -59,11 +66,10 @@ impl Cleanup {
 impl Drop for Cleanup {
     fn drop(&mut self) {
         // If there is no runtime, the member is stopping. The key then remains until its lease ends.
-        if let Some(create_revision) = self.create_revision
+        if self.create_revision.is_some()
             && let Ok(runtime) = Handle::try_current()
         {
-            let Self { replica, caller, name, lease, .. } = self;
-            runtime.spawn(withdraw(replica.clone(), caller.clone(), name.clone(), *lease, create_revision));
+            runtime.spawn(self.run());
         }
     }
 }

@@ -40,7 +40,7 @@ impl Recipes {
             })?;
         }
         if !candidate.is_first {
-            self.wait_until_first(caller, &key.name, &candidate).await?;
+            self.wait_until_first(caller, &key.name, &candidate, &cleanup).await?;
         }
         cleanup.keep_key();
         Ok(CampaignResponse { header: candidate.header, leader: Some(key) })

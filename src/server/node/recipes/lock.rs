@@ -19,7 +19,7 @@ impl Recipes {
         let (candidate, cleanup) = self.compete(caller, &name, lease, Bytes::new()).await?;
         let header = match candidate.is_first {
             true => candidate.header,
-            false => self.wait_until_first(caller, &name, &candidate).await?,
+            false => self.wait_until_first(caller, &name, &candidate, &cleanup).await?,
         };
         cleanup.keep_key();
         Ok(LockResponse { header, key: candidate.record.key })

@@ -29,13 +29,14 @@
 //! |---|---|
 //! | it was adopted, and is the oldest when its last caller gives up | stays until the client calls again or its lease ends |
 //! | the caller's token or permission ends during the wait | is deleted, because the cleanup runs as root |
+//! | its member stops in an orderly way | is deleted before the call fails |
 //! | the call is canceled in its first transaction | is deleted when the member learns that this transaction has created it |
 //! | the same, but the result stays unknown, or a member may ignore rule 1 | stays |
 //!
 //! etcd and release 0.2.0 ignore both rules, so beside them a lock can have two holders.
 //!
-//! `Unlock` and `Resign` can be late, too. They delete only the mod revision that they have seen while their client waited.
-//! By rule 1, the next call with the same lease changes it.
+//! `Unlock` and `Resign` can be late, too. They delete only the mod revision that they have seen before their call ended.
+//! By rule 1, the next call with the same lease changes it. This cannot help while the member believes that the client still waits.
 
 mod cleanup;
 mod election;
@@ -55,6 +56,7 @@ use actd_kit::sim::{self, Bug};
 use actd_store::watch;
 use bytes::Bytes;
 use prost::Message;
+use tokio::sync::SetOnce;
 use tokio_stream::StreamExt;
 
 use self::{cleanup::Cleanup, steps::Candidate};
@@ -79,6 +81,8 @@ pub enum Error {
         "the key of this call was deleted while it waited, for example by an earlier call with the same lease; call again"
     )]
     KeyDeleted,
+    #[error("this member stops; call again on another one")]
+    Stopping,
     #[error("lost watcher waiting for delete")]
     WatchEnded,
     #[error("election: not leader")]
@@ -100,9 +104,15 @@ pub struct Recipes {
     pub(super) keys: Keys,
     pub(super) leases: Arc<Leases>,
     pub(super) watches: Arc<Watches>,
+    pub(super) stopping: SetOnce<()>,
 }
 
 impl Recipes {
+    /// Ends the calls that wait, so that they withdraw their keys while this member can still write.
+    pub(crate) fn stop(&self) {
+        let _ = self.stopping.set(());
+    }
+
     /// Returns `lease`, or grants a new lease if it is 0.
     async fn lease_or_new(&self, caller: &Caller, lease: i64) -> Result<i64, Error> {
         match lease {
@@ -138,11 +148,20 @@ impl Recipes {
         caller: &Caller,
         name: &[u8],
         candidate: &Candidate,
+        cleanup: &Cleanup,
     ) -> Result<Option<ResponseHeader>, Error> {
         while let Some(deletion) =
             steps::watch_deletion_request(self.keys.range(caller, candidate.older_key_request(name)).await?)?
         {
-            self.watch(caller, deletion).await?.next().await?;
+            let mut deletion = self.watch(caller, deletion).await?;
+            tokio::select! {
+                deleted = deletion.next() => drop(deleted?),
+                _ = self.stopping.wait() => {
+                    // Boxed, so that a call that waits stays small.
+                    Box::pin(cleanup.run()).await;
+                    return Err(Error::Stopping);
+                }
+            }
         }
         let own_key = self.keys.range(caller, candidate.own_key_request()).await?;
         if own_key.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
