@@ -199,24 +199,33 @@ fn an_error_at_any_sync_of_a_checkpoint_or_a_rewrite_loses_nothing() {
             let mut client = Client::connect(&server).await;
             client.set("kept", OLD_VALUE).await;
             client.set("k", OLD_VALUE).await;
-            client.maintenance.defragment(DefragmentRequest::default()).await.expect("the first piece is written");
+            // The stop writes both rows to a piece.
+            server.terminate();
+            let tables = server.data_dir().join("member/store/0/rows/keyspaces/1/tables");
+            let old_pieces: Vec<_> = fs::read_dir(tables).unwrap().map(|file| file.unwrap().path()).collect();
+            server.restart();
+            let mut client = Client::connect(&server).await;
+            let revision = client.set("k", "new").await;
 
             let effect = format!("error=EIO:when={failing_sync}");
             let fault = DiskFault::start(&strace, server.pid(), ("fsync", &effect));
-            let revision = client.set("k", "new").await;
-            // If the member goes on after the error, the second attempt writes further lists.
             let _ = client.compact(revision, true).await;
-            for _ in 0..2 {
-                let _ = client.maintenance.defragment(DefragmentRequest::default()).await;
-            }
+            let _ = client.maintenance.defragment(DefragmentRequest::default()).await;
+            let has_failed = eventually("the rewrite ends", || {
+                let has_failed = server.log().contains("Input/output error");
+                (has_failed || old_pieces.iter().any(|piece| !piece.exists())).then_some(has_failed)
+            });
             drop(fault);
 
+            // If the member has gone on after the error, its stop writes further lists.
+            let _ = client.put(put("k", "new")).await;
+            server.terminate();
             server.restart();
             let found = Client::connect(&server).await.range(get_all()).await.expect("a read");
             let values: Vec<_> = records(&found.kvs).into_iter().map(|record| record.value).collect();
             assert_eq!(values, ["new", OLD_VALUE], "after an error at sync {failing_sync}");
-            if !server.log().contains("Input/output error") {
-                assert!(failing_sync > 30, "the error at sync {failing_sync} was not reported");
+            if !has_failed {
+                assert!(failing_sync > 25, "the error at sync {failing_sync} was not reported");
                 return println!("{} syncs have failed", failing_sync - 1);
             }
         }
