@@ -4,7 +4,7 @@
 use tonic::Status;
 
 use super::{
-    Client, Error, Session,
+    Client, Error, Event, Session,
     candidate::Candidate,
     requests::{events_of, first_by_creation, first_key, session_key, wait_for_event},
 };
@@ -127,7 +127,9 @@ impl Observer {
             if response.canceled {
                 return Ok(None);
             }
-            let Some(event) = events_of(&response)?.into_iter().next() else { continue };
+            // A repeated campaign puts the key again, with the same value.
+            let is_news = |event: &Event| event.value.as_ref().is_none_or(|kv| kv.value != leader.value);
+            let Some(event) = events_of(&response)?.into_iter().find(is_news) else { continue };
             let Some(kv) = event.value else { return Ok(None) };
             self.next_revision = kv.mod_revision + 1;
             self.leader = Some(kv.clone());

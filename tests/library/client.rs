@@ -148,11 +148,11 @@ async fn a_candidate_that_cannot_write_its_new_value_gives_up() {
     let session = expect_in_time("a session", Session::new(&client, TTL)).await.expect("a session");
     let mut candidate = Election::new(&session, "e");
     let find_candidates = || async { client.list(RangeRequest::prefix("e/")).await.expect("an answer") };
-    for _ in 0..2 {
+    for campaigns in 1..=2 {
         candidate.campaign(b"one").await.expect("the candidate is elected");
-        assert_eq!(find_candidates().await[0].version, 1, "the same value was written again");
+        assert_eq!(find_candidates().await[0].version, campaigns, "each campaign with the same value is one put");
     }
-    // The client sends the new value twice. The first request only finds the candidate's existing key. The second one
+    // The client sends the new value twice. The first request only adopts the candidate's existing key. The second one
     // would write the new value, but the proxy closes the connection.
     expect_in_time("an error", candidate.campaign(b"two")).await.expect_err("the new value cannot be written");
     assert_eq!((candidate.key(), find_candidates().await.len()), (None, 0));
