@@ -50,7 +50,8 @@ pub fn run(options: &Options) {
 /// Each checkpoint replaces the only row, so nothing should grow.
 fn measure_checkpoints(count: u64) {
     let dir = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");
-    let settings = storage::Options { value_cache_bytes: 0, ..Default::default() };
+    // Without caches, because a cache that fills slowly looks like a leak.
+    let settings = storage::Options { value_cache_bytes: 0, block_cache_bytes: 0, ..Default::default() };
     let store = FjallStorage::create(dir.path(), &settings).expect("create a store");
     let title = format!("{count} checkpoints");
     let mut results = Results::begin(&title);

@@ -144,7 +144,7 @@ fn run_as(tool: &'static Command, args: &[OsString]) -> ExitCode {
         Ok(ParsedCommandLine::Run(run)) => run,
         Err(exit) => return report_result(Err(exit)),
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = actd_kit::actor::jobs::start_runtime(tokio::runtime::Builder::new_multi_thread().enable_all());
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(e) => return report_result(Err(Exit::failed(format!("cannot start: {e}")))),

@@ -98,6 +98,8 @@ pub fn fill_random(bytes: &mut [u8]) {
     let mut rng = StdRng::seed_from_u64(RANDOM_STATE.load(Relaxed));
     RANDOM_STATE.store(rng.next_u64(), Relaxed);
     rng.fill_bytes(bytes);
+    // If a thread runs outside the scheduler, this is often its first trace.
+    trace::record("random", (), bytes);
 }
 
 /// Seeds hash maps, the choices of `select!`, and the identities of clusters.

@@ -50,6 +50,20 @@ pub async fn run_in_pool<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
     }
 }
 
+/// Starts a runtime with worker threads.
+///
+/// A worker draws random numbers when it starts. So in the simulation there is only one, and this function waits until it runs.
+pub fn start_runtime(builder: &mut tokio::runtime::Builder) -> io::Result<tokio::runtime::Runtime> {
+    if sim::machine().is_none() {
+        return builder.build();
+    }
+    let runtime = builder.worker_threads(1).build()?;
+    let (started_tx, started) = flume::bounded(1);
+    runtime.spawn(async move { started_tx.send(()) });
+    started.recv().map_err(io::Error::other)?;
+    Ok(runtime)
+}
+
 /// Runs two jobs at the same time, and waits for both. For the start of a member, before it has actors.
 pub fn join<A: Send, B>(first: impl FnOnce() -> A + Send, second: impl FnOnce() -> B) -> (A, B) {
     if sim::machine().is_some() {

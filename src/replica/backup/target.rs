@@ -39,7 +39,7 @@ const INCOMPLETE_UPLOAD_AGE_MAX: Duration = Duration::from_secs(3600);
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(1).max_blocking_threads(4).thread_name("backup-io").enable_all();
-    builder.build().expect("the system can start a thread")
+    actd_kit::actor::jobs::start_runtime(&mut builder).expect("the system can start a thread")
 });
 
 #[derive(Clone)]
