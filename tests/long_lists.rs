@@ -369,9 +369,8 @@ async fn unread_responses_are_cancelled_if_memory_is_needed() {
     let used = |server: &Server| gate_metric(server, "answers_whole", "actd_gate_bytes_used");
     // A response to a slow client is kept as long as no other request needs the memory.
     let mut slow = start_range(channel(&server).await, &get_all_descending()).await.expect("the response begins");
-    // The response is larger than the limit, so the server admits it only while no other response uses the memory.
     let reserved = used(&server);
-    assert!(reserved > 96 << 20, "only {reserved} bytes are reserved while the response is not sent completely");
+    assert!(reserved > 48 << 20, "only {reserved} bytes are reserved while the response is not sent completely");
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(used(&server), reserved, "the response must be kept while no other request needs the memory");
     let message = slow.message().await.expect("a response").expect("the stream contains a message");
@@ -381,16 +380,13 @@ async fn unread_responses_are_cancelled_if_memory_is_needed() {
     let before = read_memory_kib(&server, "VmRSS");
     let mut unread = Vec::new();
     for _ in 0..CLIENTS {
-        // Each response starts when the server has cancelled the previous one, which releases the memory.
+        // Each response starts when the server has closed the previous connection, which releases the memory.
         unread.push(start_range(channel(&server).await, &get_all_descending()).await.expect("the response begins"));
     }
     let sorted = tokio::time::timeout(READ_TIMEOUT, read_range(channel(&server).await, &get_all_descending())).await;
     assert_eq!(sorted.expect("timed out").expect("a response").kvs.len(), KEYS);
     for mut stream in unread {
-        let error = stream.message().await.expect_err("an incomplete response");
-        // The server ends the response with `Unavailable`. The client may report `Internal` instead, because the stream
-        // ends within a message.
-        assert!(matches!(error.code(), Code::Unavailable | Code::Internal), "{error}");
+        stream.message().await.expect_err("the server has closed the connection");
     }
     let grown = read_memory_kib(&server, "VmHWM").saturating_sub(before) >> 10;
     assert!(grown < GROWTH_MIB_MAX, "grew by {grown} MiB");

@@ -11,6 +11,7 @@ mod differential;
 mod formats;
 mod http;
 mod interop;
+mod large_events;
 mod library;
 mod limits;
 mod long_lists;

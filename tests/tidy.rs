@@ -85,7 +85,9 @@ const LOCKS: &[Exception] = &[
     ("kit/logs.rs", 5, "each thread writes whole lines to the outputs; log limits keep a list of causes; tests log to memory"),
     ("kit/metrics/times.rs", 1, "finds or creates the histogram for a set of labels; a sample takes no lock"),
     ("kit/profile/unwinder.rs", 2, "a signal handler takes working memory that is free, and never waits"),
-    ("kit/web/clients.rs", 4, "the open connections and their tasks, so that any thread can close one to make room"),
+    ("kit/weak_map.rs", 1, "threads find the large event or row that they share; small ones never come here"),
+    ("kit/web/clients/unread.rs", 4, "a response that waits for memory finds the connections that hold it; small responses never come here"),
+    ("kit/web/clients/mod.rs", 4, "the open connections and their tasks, so that any thread can close one to make room"),
     ("kit/web/refusals.rs", 2, "counts refused requests by a text that is not known in advance"),
     // The store, and the handles through which requests use an actor's state.
     ("store/storage/pieces.rs", 2, "refuses a second thread that writes files; nobody waits for this lock"),
@@ -98,7 +100,7 @@ const LOCKS: &[Exception] = &[
     ("replica/peer/transport.rs", 2, "the requests of one snapshot find its reception, which outlives a connection that breaks"),
     ("replica/peer/wire.rs", 1, "all connections share the limits on log lines about refusals"),
     // The server.
-    ("server/api/long_response.rs", 2, "a body travels in the extensions of a response, which must be `Clone` and `Sync`"),
+    ("server/api/body.rs", 2, "a body travels in the extensions of a response, which must be `Clone` and `Sync`"),
     ("server/api/metered.rs", 3, "a task frees the body of an interrupted stream that hyper no longer polls"),
     ("server/gateway/request.rs", 1, "each runtime converts one long JSON object at a time, which limits the memory"),
     ("server/http/write_buffer.rs", 2, "hyper and the connection share a socket within one task, so neither waits"),
@@ -124,7 +126,7 @@ const LOCKS: &[Exception] = &[
 #[rustfmt::skip]
 const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
-    ("kit/actor/jobs.rs", 10, "implements jobs and workers"),
+    ("kit/actor/jobs.rs", 11, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
     ("kit/actor/threads.rs", 1, "an empty task measures how long a thread lets new work wait"),
@@ -150,7 +152,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/http/runtime.rs", 5, "the RPC threads (tasks in the simulation), each with a task for answers and its hub; a task for each connection and TLS handshake"),
     ("server/http/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
     ("server/admin/pprof.rs", 2, "a request waits while the thread pool finishes a profile or looks up symbols"),
-    ("server/api/long_response.rs", 3, "reads a long answer in the thread pool, sends it as its client reads, and releases its permit"),
+    ("server/api/long_response.rs", 2, "reads a long answer in the thread pool, and releases its permit"),
     ("server/api/metered.rs", 1, "waits for the interrupt of a stream that hyper may no longer poll"),
     ("server/api/watch.rs", 1, "reads the requests of a watch stream until it ends"),
     ("server/gateway/request.rs", 1, "a request waits while the thread pool converts long JSON"),

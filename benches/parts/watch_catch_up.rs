@@ -114,13 +114,18 @@ fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create:
     let before = cpu_time();
     loop {
         let start = Instant::now();
-        let has_more = hub.catch_up(1, &mut history, &mut out);
+        hub.catch_up(1, &mut history, &mut out);
+        for load in hub.take_loads() {
+            if let actd_store::watch::Load::Start { watcher, events, .. } = load {
+                hub.on_loaded(watcher, events.encode(&mut history).map_err(Arc::new), &mut out);
+            }
+        }
         longest_step = longest_step.max(start.elapsed());
         for sent in std::mem::take(&mut out) {
-            events += sent.response.events.len();
+            events += sent.response.events().count();
             hub.on_dequeued(sent.stream, sent.bytes, &mut out);
         }
-        if !has_more {
+        if hub.stats().behind == 0 {
             break;
         }
     }

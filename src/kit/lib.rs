@@ -22,4 +22,5 @@ pub mod metrics;
 pub mod profile;
 pub mod random;
 pub mod sim;
+pub mod weak_map;
 pub mod web;

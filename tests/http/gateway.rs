@@ -338,7 +338,7 @@ fn lease_renewals_are_answered_before_the_request_ends() {
 }
 
 /// Opens a WebSocket. `Sec-WebSocket-Key` and the expected `Sec-WebSocket-Accept` are the example in RFC 6455.
-async fn open_websocket(server: &Server, path: &str) -> WebSocketStream<TcpStream> {
+pub async fn open_websocket(server: &Server, path: &str) -> WebSocketStream<TcpStream> {
     let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).await.expect("the port answers");
     let head = format!(
         "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\

@@ -3,10 +3,10 @@
 pub mod actors;
 mod bad_input;
 mod endpoints;
-mod gateway;
+pub mod gateway;
 mod history;
 mod listeners;
-mod proxy;
+pub mod proxy;
 mod reflection;
 mod starting;
 mod web_pages;

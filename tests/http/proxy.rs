@@ -23,14 +23,14 @@ use crate::support::{run_successfully, wait_for_proposals, with_actd_and_etcd};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Proxy {
-    child: Child,
-    port: u16,
+pub struct Proxy {
+    pub child: Child,
+    pub port: u16,
 }
 
 impl Proxy {
     /// Starts `actd gateway` or `actd grpc-proxy`, and waits until it accepts connections.
-    fn start(kind: &str, servers: &[Server], flags: &[&str]) -> Self {
+    pub fn start(kind: &str, servers: &[Server], flags: &[&str]) -> Self {
         let [port] = free_ports();
         let endpoints: Vec<String> = servers.iter().map(Server::endpoint).collect();
         let mut command = Command::new(common::actd());

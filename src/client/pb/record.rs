@@ -82,7 +82,8 @@ macro_rules! raw_message {
 
         impl Message for $name {
             fn encode_raw(&self, buf: &mut impl BufMut) {
-                buf.put_slice(&self.0);
+                // A buffer may keep a clone instead of a copy. For a few bytes, the copy is cheaper.
+                if self.0.len() < 1 << 10 { buf.put_slice(&self.0) } else { buf.put(self.0.clone()) }
             }
 
             fn encoded_len(&self) -> usize {
@@ -153,22 +154,38 @@ impl RawKeyValue {
 impl RawEvent {
     /// Encodes an event from encoded records.
     pub fn new(delete: bool, kv: &RawKeyValue, prev_kv: Option<&RawKeyValue>) -> Self {
-        use prost::encoding::{message, uint32};
-        let mut buf = Vec::with_capacity(kv.0.len() + prev_kv.map_or(0, |p| p.0.len()) + 16);
-        if delete {
-            uint32::encode(1, &1, &mut buf);
-        }
-        message::encode(2, kv, &mut buf);
-        if let Some(prev) = prev_kv {
-            message::encode(3, prev, &mut buf);
-        }
+        let mut buf = Vec::with_capacity(Self::len_of(delete, kv, prev_kv));
+        Self::write(delete, kv, prev_kv, &mut buf);
         Self(buf.into())
+    }
+
+    /// Like [`Self::new`], but appends the event to `buf`.
+    pub fn write(delete: bool, kv: &RawKeyValue, prev_kv: Option<&RawKeyValue>, buf: &mut Vec<u8>) {
+        if delete {
+            encoding::uint32::encode(1, &1, buf);
+        }
+        encoding::message::encode(2, kv, buf);
+        if let Some(prev) = prev_kv {
+            encoding::message::encode(3, prev, buf);
+        }
+    }
+
+    /// Returns the size of the event that [`Self::new`] creates.
+    pub fn len_of(delete: bool, kv: &RawKeyValue, prev_kv: Option<&RawKeyValue>) -> usize {
+        let type_len = if delete { encoding::uint32::encoded_len(1, &1) } else { 0 };
+        let prev_len = prev_kv.map_or(0, |prev| encoding::message::encoded_len(3, prev));
+        type_len + encoding::message::encoded_len(2, kv) + prev_len
     }
 
     /// Returns the key of an event that [`Self::new`] has encoded, without decoding the rest.
     pub fn key(&self) -> Option<&[u8]> {
+        Self::key_in(&self.0)
+    }
+
+    /// Like [`Self::key`], for the bytes of an event.
+    pub fn key_in(event: &[u8]) -> Option<&[u8]> {
         // Skip the event type (only a delete has one), then the tags and lengths of the record and of its key.
-        let event = self.0.strip_prefix(&[0x08, 1]).unwrap_or(&self.0);
+        let event = event.strip_prefix(&[0x08, 1]).unwrap_or(event);
         let mut record = event.strip_prefix(&[0x12])?;
         decode_varint(&mut record).ok()?;
         let mut key = record.strip_prefix(&[0x0a])?;

@@ -352,6 +352,13 @@ impl Gate {
         self.try_take_within(bytes, usize::MAX, usize::MAX).then(|| Permit { gate: self.clone(), bytes })
     }
 
+    /// Takes a permit even if the gate is full. For memory that is already in use.
+    pub fn take(&self, bytes: usize) -> Permit {
+        self.0.slots.used.fetch_add(1, SeqCst);
+        self.0.bytes.used.fetch_add(bytes, SeqCst);
+        Permit { gate: self.clone(), bytes }
+    }
+
     /// Runs blocking `work` on a new thread as soon as a slot is free, so the number of slots limits the threads for
     /// this kind of work. Once started, the work runs to its end and keeps its slot until then, even if its caller is
     /// cancelled.

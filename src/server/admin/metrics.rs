@@ -385,8 +385,10 @@ fn update_prefix_metrics(readings: &Readings, node: &Node) {
 fn update_memory_metrics(readings: &Readings, node: &Node) {
     let storage = node.replica.storage().load();
     let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
-    let responses =
-        node.replica.limits().answer_chunks.byte_usage().used + node.replica.limits().whole_answers.byte_usage().used;
+    let gates = node.registry.gates();
+    // The gate `answers_unread` also counts the chunks of lists.
+    let response_gates = gates.iter().filter(|gate| ["answers_unread", "answers_whole"].contains(&gate.name()));
+    let responses: usize = response_gates.map(|gate| gate.byte_usage().used).sum();
     for (part, bytes) in [
         ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
         ("value_cache", storage.value_cache_bytes() as f64),

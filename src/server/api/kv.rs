@@ -18,7 +18,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Handler, headers,
+    Handler, body,
     long_response::{self, SHORT_READ, short_read_timer},
     prefixes::LongRead,
     status::to_status,
@@ -64,8 +64,7 @@ impl Handler {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<long_response::PlaceholderStream<RangeStreamResponse>>, Status> {
-        let is_compressed =
-            request.metadata().as_ref().get(headers::ENCODING).is_some_and(|encoding| encoding == "gzip");
+        let is_compressed = body::is_compressed(&request);
         range_stream(&self.node.replica, &self.range_caller(&request), request.into_inner(), is_compressed).await
     }
 
@@ -119,7 +118,7 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
         true => range::range(&view.kv, &**replica.storage(), &request),
         false => range::range_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request),
     };
-    let short_read = replica.read(view.clone(), read);
+    let mut short_read = replica.read(view.clone(), read);
     let is_list = match &short_read {
         Ok((_, response)) => response.kvs.len() >= LIST_ROWS_MIN,
         Err(e) => matches!(e, mvcc::Error::TooLong),
@@ -130,6 +129,8 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
     if is_large(&short_read, load::row_bytes) {
         Box::pin(replica.admit_large_response(caller, &request.key)).await?;
+        short_read =
+            Box::pin(with_memory(caller, short_read, || replica.read(view.clone(), read), load::row_bytes)).await?;
     }
     let result = match short_read {
         Err(mvcc::Error::TooLong) => Box::pin(send_long_range(replica, caller, view, request)).await,
@@ -238,11 +239,13 @@ async fn read_only_txn(
     let read = |view: &View| {
         txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request)
     };
-    let short_read = replica.read(view.clone(), read);
-    if is_large(&short_read, |(response, _)| response.encoded_len()) {
+    let mut short_read = replica.read(view.clone(), read);
+    let bytes = |(response, _): &(TxnResponse, u64)| response.encoded_len();
+    if is_large(&short_read, bytes) {
         let mut first_key = None;
         KeyUse::of_txn(&request, load::Branches::Expected, &mut |range| _ = first_key.get_or_insert(range.key));
         Box::pin(replica.admit_large_response(caller, first_key.unwrap_or_default())).await?;
+        short_read = Box::pin(with_memory(caller, short_read, || replica.read(view.clone(), read), bytes)).await?;
     }
     let result = match short_read {
         Err(mvcc::Error::TooLong) => {
@@ -284,8 +287,28 @@ async fn read_only_txn(
     Ok(response)
 }
 
+/// The result of a read on the connection's thread, with the view that was read.
+type ShortRead<T> = Result<(Arc<View>, T), mvcc::Error>;
+
+/// Returns a large response when there is memory for it. If it must wait, it is dropped, and read again afterwards.
+async fn with_memory<T>(
+    caller: &Caller,
+    read: ShortRead<T>,
+    read_again: impl FnOnce() -> ShortRead<T>,
+    bytes: impl FnOnce(&T) -> usize,
+) -> Result<ShortRead<T>, Status> {
+    let Ok((_, response)) = &read else { return Ok(read) };
+    let bytes = bytes(response);
+    if caller.memory().all().response_gate().try_enter(bytes).is_some() {
+        return Ok(read);
+    }
+    drop(read);
+    let _reserved = long_response::reserve_unread(caller, bytes).await?;
+    Ok(read_again())
+}
+
 /// Returns whether a short read has shown that its response is large, or may be.
-fn is_large<T>(read: &Result<(Arc<View>, T), mvcc::Error>, bytes: impl Fn(&T) -> usize) -> bool {
+fn is_large<T>(read: &ShortRead<T>, bytes: impl Fn(&T) -> usize) -> bool {
     match read {
         Ok((_, response)) => bytes(response) >= LARGE_BYTES,
         Err(e) => matches!(e, mvcc::Error::TooLong),

@@ -5,11 +5,11 @@
 //! A response is sent in one of two ways:
 //! * **In chunks**: ranges in key order without filters. The next rows are read when the client has received the
 //!   previous ones. A chunk has up to 1 MiB if the gate `answer_chunks` (64 MiB for all chunks) has room. Otherwise it
-//!   has up to 32 KiB and needs no permit, so no request waits for memory.
+//!   has up to 32 KiB and needs no permit, so it waits only while unread responses use all their memory.
 //! * **Whole**: all other responses, such as sorted ranges and transactions. All rows are read at once. Before that,
 //!   the request waits for memory at the gate `answers_whole`, at most for the request timeout. This gate has 64 MiB
 //!   for all whole responses, and admits a larger response only while there is no other. If the client reads too slowly
-//!   while other requests wait for memory, the response is canceled.
+//!   while other requests wait for memory, its connection is closed.
 //!
 //! The HTTP/2 library requests the next chunk before it has sent all of the previous one. So up to two chunks of a
 //! response are in memory. The permit of a chunk is released when the chunk has been sent.
@@ -21,8 +21,7 @@
 use std::{
     cell::OnceCell,
     convert::Infallible,
-    io::Write,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -30,7 +29,7 @@ use actd_client::pb::{
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
     record::RawKeyValue,
 };
-use actd_kit::actor::{Gate, Permit};
+use actd_kit::{actor::Permit, web::clients::Client};
 use actd_store::{
     apply::View,
     mvcc::{
@@ -39,18 +38,16 @@ use actd_store::{
     },
     request,
 };
-use bytes::{BufMut, Bytes, BytesMut};
-use flate2::{Compression, write::GzEncoder};
+use bytes::BufMut;
 use futures_util::stream;
-use http::HeaderMap;
-use http_body::Frame;
-use http_body_util::StreamBody;
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
-use tonic::{Response, Status, body::Body};
+use tokio::sync::oneshot;
+use tonic::{Response, Status};
 
-use super::status::to_status;
+use super::{
+    body::{self, Encoded},
+    status::to_status,
+};
 use crate::node::{Caller, Replica};
 
 /// Limits for a read on the connection's thread. A read within these limits does not delay other requests noticeably.
@@ -65,63 +62,8 @@ const SMALL_CHUNK_BYTES: usize = 32 << 10;
 const ROW_COST: usize = 128;
 /// Maximum time for which a chunk counts towards the gate `lists` after it was read.
 const SEND_TIME_MAX: Duration = Duration::from_millis(20);
-/// A whole response is passed to the HTTP/2 library in slices of this size.
-const SLICE_BYTES: usize = 64 << 10;
-/// Limits for slow clients of whole responses. They apply only while other requests wait for memory. A response is
-/// canceled if its client reads nothing for `STALL_TIMEOUT`, or if it reads fewer than `BYTES_PER_SECOND_MIN` bytes per
-/// second on average. The average does not include the first `STALL_TIMEOUT`.
-const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-const BYTES_PER_SECOND_MIN: usize = 1 << 20;
-/// Size limit for sent messages. It is the same as in etcd's gRPC library.
-const MESSAGE_BYTES_MAX: u64 = i32::MAX as u64;
-/// A gRPC message begins with one byte that tells whether it is compressed, and its length in 4 bytes.
-pub(super) const MESSAGE_HEAD_BYTES: usize = 5;
 /// Maximum number of keys in the first part of a `RangeStream` response (KV-34).
 const FIRST_PART_KEYS_MAX: usize = 10;
-
-/// A function that creates the body of a response, in place of the body from tonic. A handler stores it in the
-/// extensions of its response. Extensions must implement `Clone`, so the function is in an `Arc`.
-#[derive(Clone)]
-struct BodyReplacement(Arc<Mutex<Option<MakeBody>>>);
-
-type MakeBody = Box<dyn FnOnce() -> Body + Send>;
-
-/// Creates a response whose body consists of `chunks`. `message` is not sent: tonic only needs a value of its type.
-fn response_with_body<T>(
-    message: T,
-    chunks: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
-) -> Response<T> {
-    let frames = stream::unfold(Some(Box::pin(chunks)), |chunks| async {
-        let mut chunks = chunks?;
-        Some(match chunks.next().await {
-            Some(Ok(chunk)) => (Frame::data(chunk), Some(chunks)),
-            Some(Err(status)) => (trailers(&status), None),
-            None => (trailers(&Status::ok("")), None),
-        })
-    });
-    let body = || Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)));
-    let mut response = Response::new(message);
-    response.extensions_mut().insert(BodyReplacement(Arc::new(Mutex::new(Some(Box::new(body))))));
-    response
-}
-
-fn trailers(status: &Status) -> Frame<Bytes> {
-    let mut trailers = HeaderMap::new();
-    let _ = status.add_header(&mut trailers);
-    Frame::trailers(trailers)
-}
-
-/// If the handler has stored a [`BodyReplacement`] in its response, replaces the body of the response with it.
-pub(crate) fn replace_body(response: http::Response<Body>) -> http::Response<Body> {
-    let Some(BodyReplacement(make_body)) = response.extensions().get::<BodyReplacement>().cloned() else {
-        return response;
-    };
-    let make_body = make_body.lock().unwrap_or_else(PoisonError::into_inner).take();
-    match make_body {
-        Some(make_body) => response.map(|_| make_body()),
-        None => response,
-    }
-}
 
 /// Returns a function that tells whether a read must move to a reader thread. The time counts from its first call.
 pub(super) fn short_read_timer() -> impl Fn() -> bool {
@@ -137,37 +79,6 @@ pub(super) async fn run_on_reader_thread<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(read).await.map_err(|e| Status::internal(e.to_string()))
-}
-
-/// Returns a buffer with the head of a gRPC message of `length` bytes, and with room for `capacity` more bytes.
-fn message_head(length: u64, capacity: usize) -> Result<BytesMut, Status> {
-    if length > MESSAGE_BYTES_MAX {
-        let text = format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_BYTES_MAX})");
-        return Err(Status::resource_exhausted(text));
-    }
-    let mut message = BytesMut::with_capacity(MESSAGE_HEAD_BYTES + capacity);
-    message.put_u8(0);
-    message.put_u32(length as u32);
-    Ok(message)
-}
-
-/// Encodes a message with its head.
-pub(super) fn encode_message<M: Message>(message: &M) -> Result<BytesMut, Status> {
-    let length = message.encoded_len();
-    let mut bytes = message_head(length as u64, length)?;
-    message.encode(&mut bytes).expect("a buffer with room");
-    Ok(bytes)
-}
-
-/// Compresses an encoded message with gzip.
-fn compress_message(message: &[u8]) -> BytesMut {
-    let mut gzip = GzEncoder::new(BytesMut::zeroed(MESSAGE_HEAD_BYTES).writer(), Compression::default());
-    let packed = gzip.write_all(&message[MESSAGE_HEAD_BYTES..]).and_then(|()| gzip.finish());
-    let mut packed = packed.expect("writing to memory cannot fail").into_inner();
-    let length = packed.len() - MESSAGE_HEAD_BYTES;
-    packed[0] = 1;
-    packed[1..MESSAGE_HEAD_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
-    packed
 }
 
 /// Waits for a memory permit, then reads the whole response and sends it. The read visits `rows` rows. `estimate` returns
@@ -193,18 +104,19 @@ pub(crate) async fn send_whole<T: Message + Default + 'static, X: Send + 'static
         let (view, result) = replica_clone.read(view, read).map_err(to_status)?;
         let (response, extra) = result;
         view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
-        Ok((encode_message(&response)?.freeze(), extra))
+        Ok((Encoded::of(&response)?, extra))
     };
     let (encoded, permit) = run_with_permit(permit, read).await?;
     let (message, extra) = encoded;
-    Ok((send_encoded(replica, message, permit), extra))
+    Ok((send_encoded(replica, caller, message, permit), extra))
 }
 
 /// Waits for the memory for a whole response of about `bytes` bytes.
 pub(super) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usize) -> Result<Permit, Status> {
     let timeout = replica.settings().request_timeout;
-    // Twice the estimated size: the rows and their encoded form are in memory at the same time.
-    let memory = replica.limits().whole_answers.enter_from(caller.source(), bytes.saturating_mul(2));
+    let gate = &replica.limits().whole_answers;
+    // Twice the estimated size: small rows and their encoded form are in memory at the same time.
+    let memory = caller.memory().wait_at(gate, gate.enter_from(caller.source(), bytes.saturating_mul(2)));
     let permit = tokio::time::timeout(timeout, memory).await.map_err(|_| {
         Status::resource_exhausted(format!(
             "etcdserver: too many long responses at once; the limit for their memory was reached for {timeout:?}"
@@ -216,18 +128,23 @@ pub(super) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usi
 /// Sends a whole response whose rows are already read. `permit` stands for its memory.
 pub(super) async fn encode_and_send<T: Message + Default + 'static>(
     replica: &Replica,
+    caller: &Caller,
     response: T,
     permit: Permit,
 ) -> Result<Response<T>, Status> {
-    let (message, mut permit) = run_with_permit(permit, move || encode_message(&response)).await?;
-    permit.shrink_to(message.len());
-    Ok(send_encoded(replica, message.freeze(), permit))
+    let (message, permit) = run_with_permit(permit, move || Encoded::of(&response)).await?;
+    Ok(send_encoded(replica, caller, message, permit))
 }
 
-fn send_encoded<T: Default>(replica: &Replica, message: Bytes, permit: Permit) -> Response<T> {
-    let (slices, receiver) = mpsc::channel(1);
-    tokio::spawn(send_slices(message, permit, replica.limits().whole_answers.clone(), slices));
-    response_with_body(T::default(), ReceiverStream::new(receiver))
+fn send_encoded<T: Default>(replica: &Replica, caller: &Caller, message: Encoded, mut permit: Permit) -> Response<T> {
+    permit.shrink_to(message.len());
+    let claim = caller.memory().claim(&replica.limits().whole_answers, permit.bytes());
+    body::response(T::default(), tokio_stream::once(Ok(message.holding((permit, claim)))))
+}
+
+/// Waits until unread responses leave room for `bytes` more.
+pub(super) async fn reserve_unread(caller: &Caller, bytes: usize) -> Result<Permit, Status> {
+    caller.memory().reserve_response(caller.source(), bytes).await.map_err(request::Error::from).map_err(to_status)
 }
 
 /// Runs `read` on a reader thread. The permit is held until `read` has ended, even if the request is canceled, because
@@ -250,45 +167,22 @@ async fn run_with_permit<T: Send + 'static>(
     result
 }
 
-/// Returns whether a client that has read `sent` bytes in the time `elapsed` is too slow.
-fn is_slow(sent: usize, elapsed: Duration) -> bool {
-    (sent as f64) < elapsed.saturating_sub(STALL_TIMEOUT).as_secs_f64() * BYTES_PER_SECOND_MIN as f64
-}
-
-/// Sends a message in slices, as fast as the client reads them. Stops if the client disconnects, or if the client is
-/// slow while other requests wait at `gate`.
-async fn send_slices(message: Bytes, permit: Permit, gate: Gate, slices: mpsc::Sender<Result<Bytes, Status>>) {
-    let began = Instant::now();
-    let mut sent = 0;
-    for slice in message.chunks(SLICE_BYTES) {
-        let slot = loop {
-            let slot = match tokio::time::timeout(STALL_TIMEOUT, slices.reserve()).await {
-                Ok(Ok(slot)) => Some(slot),
-                Ok(Err(_)) => return,
-                Err(_) => None,
-            };
-            let is_stalled = slot.is_none();
-            let must_cancel = gate.waiting() > 0 && (is_stalled || is_slow(sent, began.elapsed()));
-            if must_cancel {
-                drop((message, permit, slot));
-                let text = "etcdserver: the client read the response too slowly while others waited for memory";
-                let _ = slices.send(Err(Status::unavailable(text))).await;
-                return;
-            }
-            if let Some(slot) = slot {
-                break slot;
-            }
-        };
-        sent += slice.len();
-        // Copy the slice: a reference would keep the whole message in memory after the permit is released.
-        slot.send(Ok(Bytes::copy_from_slice(slice)));
-    }
-}
-
 /// Waits until the caller may visit `rows` rows, and hold `bytes` bytes of them.
 async fn enter_lists(replica: &Replica, caller: &Caller, rows: usize, bytes: usize) -> Result<Permit, Status> {
     let permit = replica.limits().lists.enter_from(caller.source(), rows * ROW_COST + bytes).await;
     permit.map_err(request::Error::from).map_err(to_status)
+}
+
+/// Waits until the caller may read a chunk of about `rows` rows. Returns its permits of the gates `lists` and `answers_unread`.
+async fn begin_chunk(replica: &Replica, caller: &Caller, rows: usize) -> Result<(Permit, Permit), Status> {
+    // In this order, the many lists that wait for their turn hold no memory.
+    let list_permit = enter_lists(replica, caller, rows, CHUNK_BYTES).await?;
+    if let Some(reserved) = caller.memory().all().response_gate().try_enter(CHUNK_BYTES) {
+        return Ok((list_permit, reserved));
+    }
+    drop(list_permit);
+    let reserved = reserve_unread(caller, CHUNK_BYTES).await?;
+    Ok((enter_lists(replica, caller, rows, CHUNK_BYTES).await?, reserved))
 }
 
 /// Releases the permit of the gate `lists` when the returned sender is dropped, or after [`SEND_TIME_MAX`].
@@ -301,42 +195,31 @@ fn release_when_sent(list_permit: Permit) -> oneshot::Sender<Infallible> {
     sender
 }
 
-/// Bytes that hold permits until they are sent.
-struct BytesWithPermit {
-    bytes: Bytes,
-    _memory: Permit,
-    _unsent: oneshot::Sender<Infallible>,
+/// The memory for the next chunk.
+struct ChunkMemory {
+    /// A permit of the gate `answer_chunks`. Without it, the chunk must be small.
+    for_large_chunk: Option<Permit>,
+    /// A permit of the gate `answers_unread`, until the size of the chunk is known.
+    _reserved: Permit,
 }
-
-impl AsRef<[u8]> for BytesWithPermit {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
-/// The memory permit for the next chunk. Without a permit, the chunk must be small.
-struct ChunkMemory(Option<Permit>);
 
 impl ChunkMemory {
-    fn reserve(replica: &Replica) -> Self {
-        Self(replica.limits().answer_chunks.try_enter(CHUNK_BYTES))
+    fn new(replica: &Replica, reserved: Permit) -> Self {
+        Self { for_large_chunk: replica.limits().answer_chunks.try_enter(CHUNK_BYTES), _reserved: reserved }
     }
 
     fn bytes_max(&self) -> usize {
-        if self.0.is_some() { CHUNK_BYTES } else { SMALL_CHUNK_BYTES }
+        if self.for_large_chunk.is_some() { CHUNK_BYTES } else { SMALL_CHUNK_BYTES }
     }
 
-    /// Reduces the memory permit to the size of the chunk. This permit and `list_permit` are held until the returned
-    /// bytes are dropped. A small chunk needs neither of them.
-    fn attach_to(self, chunk: BytesMut, list_permit: Permit) -> Bytes {
-        let bytes = chunk.freeze();
-        match self.0 {
-            Some(mut memory) if bytes.len() > SMALL_CHUNK_BYTES => {
-                memory.shrink_to(bytes.len());
-                Bytes::from_owner(BytesWithPermit { bytes, _memory: memory, _unsent: release_when_sent(list_permit) })
-            }
-            _ => bytes,
-        }
+    /// Counts the chunk for `client` until it is sent. A large chunk also keeps its permits until then.
+    fn attach_to(self, chunk: Encoded, client: &Client, list_permit: Permit) -> Encoded {
+        let bytes = chunk.len();
+        let permits = self.for_large_chunk.filter(|_| bytes > SMALL_CHUNK_BYTES).map(|mut permit| {
+            permit.shrink_to(bytes);
+            (permit, release_when_sent(list_permit))
+        });
+        chunk.holding((client.hold_response(bytes), permits))
     }
 }
 
@@ -374,12 +257,11 @@ impl RangeReader {
 
     /// Reads up to `keys` further rows.
     async fn next(&mut self, keys: usize) -> Result<RangePart, Status> {
-        let list_permit = enter_lists(&self.replica, &self.caller, self.previous_rows, CHUNK_BYTES).await?;
+        let (list_permit, reserved) = begin_chunk(&self.replica, &self.caller, self.previous_rows).await?;
         let replica = self.replica.clone();
         let mut cursor = self.cursor.clone();
         let read = move || {
-            // Reserve the memory only now, so that a request that waits for a thread holds none.
-            let memory = ChunkMemory::reserve(&replica);
+            let memory = ChunkMemory::new(&replica, reserved);
             let next = |view: &View| cursor.next_chunk(&view.kv, &**replica.storage(), keys, memory.bytes_max());
             let (_, rows) = replica.read(replica.view().load_full(), next).map_err(to_status)?;
             Ok((cursor, rows, memory))
@@ -405,11 +287,11 @@ pub(crate) async fn send_in_chunks(
     let keys = view.kv.index.summary(KeyRange::new(&req.key, &req.range_end)).keys;
     let limit = usize::try_from(req.limit).ok().filter(|limit| *limit > 0);
     let rows = limit.map_or(keys, |limit| keys.min(limit));
-    let list_permit = enter_lists(replica, caller, rows, CHUNK_BYTES).await?;
+    let (list_permit, reserved) = begin_chunk(replica, caller, rows).await?;
     let checked_auth_revision = view.auth.revision_if_enabled();
     let replica_clone = replica.clone();
     let read_first = move || {
-        let memory = ChunkMemory::reserve(&replica_clone);
+        let memory = ChunkMemory::new(&replica_clone, reserved);
         // Read the length and the first chunk from the same view, so that a compaction cannot interrupt a response that
         // has only one chunk.
         let first_read = replica_clone.read(view, |view| {
@@ -429,15 +311,15 @@ pub(crate) async fn send_in_chunks(
     // are one valid protobuf message.
     let head = RangeResponse { header: Some(replica.header_of(&view)), ..Default::default() };
     let tail = RangeResponse { count: cursor.count(), more: cursor.more(), ..Default::default() }.encode_to_vec();
-    let length = head.encoded_len() as u64 + row_bytes + tail.len() as u64;
-    let mut chunk = message_head(length, head.encoded_len())?;
-    head.encode(&mut chunk).expect("the buffer grows");
-    let caller = caller.clone();
+    let mut chunk = Encoded::default();
+    chunk.push_head(head.encoded_len() + row_bytes as usize + tail.len())?;
+    head.encode_raw(&mut chunk);
     let previous_rows = first.kvs.len();
     caller.count_rows(previous_rows);
-    let range_reader = RangeReader { replica: replica.clone(), caller, cursor, checked_auth_revision, previous_rows };
+    let range_reader =
+        RangeReader { replica: replica.clone(), caller: caller.clone(), cursor, checked_auth_revision, previous_rows };
     let mut message = SplitMessage { range_reader, unsent_row_bytes: row_bytes, tail };
-    let first = memory.attach_to(message.append_rows(chunk, first.kvs)?, list_permit);
+    let first = memory.attach_to(message.append_rows(chunk, first.kvs)?, caller.memory(), list_permit);
     let chunks = stream::try_unfold((message, Some(first)), |(mut message, first)| async move {
         let chunk = match first {
             Some(first) => Some(first),
@@ -445,7 +327,7 @@ pub(crate) async fn send_in_chunks(
         };
         Ok(chunk.map(|chunk| (chunk, (message, None))))
     });
-    Ok(response_with_body(RangeResponse::default(), chunks))
+    Ok(body::response(RangeResponse::default(), chunks))
 }
 
 struct BegunResponse {
@@ -475,17 +357,17 @@ struct SplitMessage {
 
 impl SplitMessage {
     /// Reads and encodes the next chunk. Returns `None` after the last one.
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn next(&mut self) -> Result<Option<Encoded>, Status> {
         if self.range_reader.cursor.is_done() {
             return self.range_reader.check_auth_unchanged().map(|()| None);
         }
         let RangePart { rows, memory, list_permit } = self.range_reader.next(usize::MAX).await?;
-        let chunk = self.append_rows(BytesMut::new(), rows.kvs)?;
-        Ok(Some(memory.attach_to(chunk, list_permit)))
+        let chunk = self.append_rows(Encoded::default(), rows.kvs)?;
+        Ok(Some(memory.attach_to(chunk, self.range_reader.caller.memory(), list_permit)))
     }
 
     /// Appends rows to `chunk`. After the last row, also appends the fields in `tail`.
-    fn append_rows(&mut self, mut chunk: BytesMut, kvs: Vec<RawKeyValue>) -> Result<BytesMut, Status> {
+    fn append_rows(&mut self, mut chunk: Encoded, kvs: Vec<RawKeyValue>) -> Result<Encoded, Status> {
         let rows = RangeResponse { kvs, ..Default::default() };
         let bytes = rows.encoded_len() as u64;
         let is_last = self.range_reader.cursor.is_done();
@@ -495,8 +377,7 @@ impl SplitMessage {
             // make the message invalid.
             _ => return Err(Status::internal("damaged key row: its size differs from the index")),
         }
-        chunk.reserve(bytes as usize + self.tail.len());
-        rows.encode(&mut chunk).expect("a buffer with room");
+        rows.encode_raw(&mut chunk);
         if is_last {
             chunk.put_slice(&self.tail);
         }
@@ -504,7 +385,7 @@ impl SplitMessage {
     }
 }
 
-/// The stream type of responses whose body comes from [`BodyReplacement`]. The stream itself is empty and never read.
+/// The stream type of responses whose body comes from [`body::response`]. The stream itself is empty and never read.
 pub(crate) type PlaceholderStream<T> = tokio_stream::Empty<Result<T, Status>>;
 
 /// Sends a range as a stream of messages, each with a part of the range. If `compress` is true, compresses the short
@@ -529,12 +410,11 @@ pub(crate) fn send_range_stream(
             }
             let RangePart { rows, memory, list_permit } = range_reader.next(keys).await?;
             let keys = next_part_keys(keys, rows.encoded_len(), range_reader.replica.settings().max_request_bytes);
-            let message = encode_message(&part_message(rows, &range_reader, header))?;
-            let is_short = message.len() - MESSAGE_HEAD_BYTES <= SHORT_READ.bytes;
-            let message = if compress && is_short { compress_message(&message) } else { message };
-            Ok(Some((memory.attach_to(message, list_permit), (range_reader, keys))))
+            let mut message = Encoded::default();
+            message.push_message(&part_message(rows, &range_reader, header), compress)?;
+            Ok(Some((memory.attach_to(message, range_reader.caller.memory(), list_permit), (range_reader, keys))))
         });
-    Ok(response_with_body(tokio_stream::empty(), messages))
+    Ok(body::response(tokio_stream::empty(), messages))
 }
 
 /// Creates the message for a part of a range. Only the last message has a header.
@@ -559,7 +439,7 @@ fn next_part_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use actd_kit::actor::gate::Usage;
+    use actd_kit::actor::{Gate, gate::Usage};
 
     use super::*;
 
@@ -609,44 +489,6 @@ mod tests {
             busy.await.unwrap();
             assert!(started_rx.await.is_err(), "a canceled read was started");
             tokio::time::timeout(TEST_TIMEOUT, gate.enter(10)).await.expect("a permit after the read was skipped");
-        });
-    }
-
-    #[test]
-    fn a_client_is_slow_below_one_mebibyte_per_second() {
-        let is_slow = |sent, ms| is_slow(sent, Duration::from_millis(ms));
-        assert!(!is_slow(0, 1_000) && is_slow(0, 1_001));
-        assert!(!is_slow(1 << 20, 2_000) && is_slow((1 << 20) - 1, 2_000) && is_slow(1 << 20, 2_001));
-        // A client that reads one slice every 0.9 s.
-        assert!(!is_slow(64 << 10, 900) && is_slow(128 << 10, 1_800) && is_slow(128 << 10, 3_600));
-        assert!(!is_slow(60 << 20, 61_000) && is_slow(60 << 20, 61_001));
-    }
-
-    #[test]
-    fn slow_response_is_canceled_when_others_wait() {
-        runtime().block_on(async {
-            const SLICES: usize = 200;
-            let gate = Gate::new("test", 2, 10);
-            let permit = gate.enter(10).await;
-            let (slices, mut receiver) = mpsc::channel(1);
-            let message = Bytes::from(vec![0; SLICES * SLICE_BYTES]);
-            tokio::spawn(send_slices(message, permit, gate.clone(), slices));
-            let slow = async {
-                let mut received = 0;
-                while let Some(slice) = receiver.recv().await {
-                    match slice {
-                        Ok(_) => received += 1,
-                        Err(status) => return (received, status),
-                    }
-                    tokio::time::sleep(Duration::from_millis(200)).await;
-                }
-                panic!("the whole response was sent");
-            };
-            let begun = Instant::now();
-            let (memory, (slices, status)) = tokio::join!(tokio::time::timeout(TEST_TIMEOUT, gate.enter(10)), slow);
-            memory.expect("the slow response is canceled");
-            assert!(begun.elapsed() > STALL_TIMEOUT && slices < SLICES / 2, "{slices} slices");
-            assert_eq!(status.code(), tonic::Code::Unavailable);
         });
     }
 }

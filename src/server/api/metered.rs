@@ -21,12 +21,15 @@ use actd_kit::{
     web::clients::{Client, HeldMemory},
 };
 use bytes::Bytes;
-use http::HeaderMap;
 use http_body::{Frame, SizeHint};
 use tokio::{task::AbortHandle, time::Sleep};
 use tonic::{Code, Status, body::Body};
 
-use super::{headers, outcome, overload, prefixes::LongRead};
+use super::{
+    body::{self, CountedBody, FRAME_BYTES_MAX},
+    headers, outcome, overload,
+    prefixes::LongRead,
+};
 use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
 
 /// A message may announce any length. Beyond this one, only the bytes that have arrived are counted.
@@ -180,6 +183,7 @@ impl<'a> PendingCall<'a> {
             return response;
         }
         let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
+        let client = response.extensions().get::<CountedBody>().is_none().then_some(client);
         response.map(|body| {
             let body = ResponseBody {
                 body,
@@ -369,17 +373,14 @@ impl<B> Drop for RequestBody<B> {
 /// A future that completes when a stream must end. Its result is the stream's final status.
 pub(crate) type Interrupt = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// Size limit of the data frames passed to the HTTP/2 library. For each frame, the library reserves space in the
-/// connection's flow-control window. With larger frames, other responses on the connection would have to wait.
-const FRAME_BYTES_MAX: usize = 16 << 10;
-
 struct ResponseBody {
     body: Body,
     /// The part of the body's last data frame that has not been sent yet.
     unsent_data: Bytes,
     message_counter: MessageCounter,
     call: Call,
-    client: Client,
+    /// Counts the memory of the frames. `None` if `body` does that.
+    client: Option<Client>,
     /// The owner of the call.
     owner: Owner,
     long_read: Option<Arc<LongRead>>,
@@ -419,7 +420,10 @@ impl http_body::Body for ResponseBody {
                     this.message_counter.add(&data, &this.call.method().sent);
                     this.owner.take_sent(data.len());
                     this.long_read.iter().for_each(|read| read.count_sent(data.len()));
-                    this.unsent_data = this.client.hold_data(data);
+                    this.unsent_data = match &this.client {
+                        Some(client) => client.hold_data(data),
+                        None => data,
+                    };
                     Poll::Ready(Some(Ok(this.next_frame())))
                 }
                 Err(frame) => {
@@ -523,11 +527,7 @@ impl http_body::Body for InterruptibleBody {
             stream.waker = polled.is_pending().then(|| cx.waker().clone());
             return polled;
         }
-        Poll::Ready(stream.status.take().map(|status| {
-            let mut trailers = HeaderMap::new();
-            let _ = status.add_header(&mut trailers);
-            Ok(Frame::trailers(trailers))
-        }))
+        Poll::Ready(stream.status.take().map(|status| Ok(body::trailers(&status))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,6 +1,7 @@
 //! The gRPC services of etcd. [`services`] lists all methods. Handlers pass each request to [`Node`] and convert errors
 //! to gRPC statuses. They keep no state.
 
+pub(crate) mod body;
 pub(crate) mod download;
 pub(crate) mod headers;
 pub(crate) mod health;
@@ -91,6 +92,7 @@ impl Handler {
         let owner = self.owner_of(metadata);
         owner.usage.requests.fetch_add(1, Relaxed);
         caller.owner = Some(owner);
+        caller.memory = Some(self.client.clone());
         caller
     }
 }

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-use actd_client::pb::etcdserverpb::WatchResponse;
+use actd_client::pb::record::RawEvent;
 use actd_control::accounts::{Accounts, prefixes::Count};
+use actd_store::watch;
 use bytes::Bytes;
 use tonic::Response;
 
@@ -37,9 +38,9 @@ impl LongRead {
 }
 
 /// Events do not count towards rate limits. Otherwise each new watcher would slow down the writers.
-pub(super) fn count_events(accounts: &Accounts, runtime_number: usize, response: &WatchResponse) {
-    for event in &response.events {
-        let counts = [(Count::Events, 1), (Count::SentBytes, event.0.len())];
-        accounts.prefixes.count(runtime_number, event.key().unwrap_or_default(), counts);
+pub(super) fn count_events(accounts: &Accounts, runtime_number: usize, response: &watch::Response) {
+    for event in response.events() {
+        let counts = [(Count::Events, 1), (Count::SentBytes, event.len())];
+        accounts.prefixes.count(runtime_number, RawEvent::key_in(event).unwrap_or_default(), counts);
     }
 }

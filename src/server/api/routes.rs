@@ -16,9 +16,8 @@ use prost::Message;
 use tonic::{Code, Status, body::Body};
 
 use super::{
-    Handler, headers,
+    Handler, body, headers,
     incoming::{IncomingCall, MISSING_MESSAGE, ResponseFuture},
-    long_response,
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress},
     overload, reflection, services, status, unary,
 };
@@ -123,9 +122,7 @@ impl Routes {
         let (response, stages) = stages::run_with_stages(with_deadline(timeout, response)).await;
         let response = match progress.messages.load(Ordering::Relaxed) {
             2.. if is_server_stream => status::extra_message_error().into_http(),
-            _ => {
-                long_response::replace_body(self.translate_errors(response, &owner, service, method, is_server_stream))
-            }
+            _ => body::replace_body(self.translate_errors(response, &owner, service, method, is_server_stream)),
         };
         let Some(pending_call) = pending_call else { return response };
         let takes_one_request = !is_stream || is_server_stream;
@@ -169,7 +166,10 @@ impl Routes {
             match unary::receive(&mut body, self.receive_bytes_max).await {
                 Some(message) => {
                     drop(body);
-                    unary::to_http_response(handle(&self.handler, unary::request(parts, message)).await)
+                    unary::to_http_response(
+                        handle(&self.handler, unary::request(parts, message)).await,
+                        &self.handler.client,
+                    )
                 }
                 None => self.dispatch("etcdserverpb.KV", method, Request::from_parts(parts, Body::new(body))).await,
             }

@@ -9,7 +9,7 @@ use tokio_stream::StreamExt;
 use tonic::{Request, Response, Status};
 
 use super::{
-    Handler, download, health,
+    Handler, body, download, health,
     incoming::{IncomingCall, ResponseFuture, ResponseStream},
 };
 
@@ -128,6 +128,8 @@ async fn observe(
     request: Request<LeaderRequest>,
 ) -> Result<Response<ResponseStream<LeaderResponse>>, Status> {
     let caller = handler.caller(&request);
+    let compress = body::is_compressed(&request);
     let leaders = handler.node.recipes.observe_election(&caller, request.into_inner());
-    Ok(Response::new(Box::pin(leaders.map(|leader| leader.map_err(Status::from)))))
+    let leaders = leaders.map(|leader| leader.map_err(Status::from));
+    Ok(body::stream_response(leaders, handler.client.clone(), move |leader, out| out.push_message(&leader, compress)))
 }

@@ -4,6 +4,7 @@
 //! consist of one short message without compression, so this module receives and sends these messages itself. It leaves
 //! all other calls, and all invalid messages, to tonic.
 
+use actd_kit::web::clients::Client;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
@@ -12,8 +13,8 @@ use prost::Message;
 use tonic::{Request, Response, Status, body::Body, metadata::MetadataMap};
 
 use super::{
+    body::{self, Encoded, FRAME_BYTES_MAX, MESSAGE_HEAD_BYTES},
     headers,
-    long_response::{self, MESSAGE_HEAD_BYTES},
     metered::{BoxError, ReceivedFrame, RequestBody},
 };
 
@@ -71,17 +72,28 @@ pub(crate) fn request<M>(parts: http::request::Parts, message: M) -> Request<M> 
 }
 
 /// Converts the result of a handler to an HTTP response.
-pub(crate) fn to_http_response<M: Message>(result: Result<Response<M>, Status>) -> http::Response<Body> {
+pub(crate) fn to_http_response<M: Message>(
+    result: Result<Response<M>, Status>,
+    client: &Client,
+) -> http::Response<Body> {
     let encode = |response: Response<M>| {
-        let (metadata, message, extensions) = response.into_parts();
-        Ok((metadata, long_response::encode_message(&message)?, extensions))
+        let (metadata, message, mut extensions) = response.into_parts();
+        let mut encoded = Encoded::of(&message)?;
+        let bytes = encoded.len();
+        if bytes <= FRAME_BYTES_MAX {
+            return Ok((metadata, encoded.next_frame().unwrap_or_default(), extensions));
+        }
+        let source = tokio_stream::once(Ok(encoded.holding(client.hold_response(bytes))));
+        let (_, (), with_body) = body::response((), source).into_parts();
+        extensions.extend(with_body);
+        Ok((metadata, Bytes::new(), extensions))
     };
     let (metadata, message, extensions) = match result.and_then(encode) {
         Ok(parts) => parts,
         Err(status) => return status.into_http(),
     };
     let trailers = HeaderMap::from_iter([(headers::STATUS, HeaderValue::from_static("0"))]);
-    let body = Full::new(message.freeze()).with_trailers(std::future::ready(Some(Ok(trailers))));
+    let body = Full::new(message).with_trailers(std::future::ready(Some(Ok(trailers))));
     let mut response = http::Response::new(Body::new(body));
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -94,7 +106,6 @@ mod tests {
     use std::sync::Arc;
 
     use actd_client::pb::etcdserverpb::PutRequest;
-    use actd_kit::web::clients::Client;
     use http_body_util::StreamBody;
 
     use super::*;

@@ -14,13 +14,13 @@ use actd_store::{
     auth, request,
     watch::{self, watched_range},
 };
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use opentelemetry::KeyValue;
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    Handler,
+    Handler, body,
     incoming::ResponseStream,
     prefixes,
     status::{self, to_status},
@@ -37,14 +37,13 @@ impl Handler {
     ) -> Result<Response<ResponseStream<WatchResponse>>, Status> {
         let node = self.node.clone();
         let caller = self.caller(&request);
-        let (to_hub, responses) = node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
+        let (to_hub, mut responses) =
+            node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
         let accounts = node.replica.accounts().clone();
         let runtime_number = caller.runtime_number();
-        let responses = responses.inspect(move |response| {
-            response.iter().for_each(|response| prefixes::count_events(&accounts, runtime_number, response));
-        });
+        let compress = body::is_compressed(&request);
         let mut requests = request.into_inner();
-        let (create_requests, spans) = WatcherSpans::for_stream(&caller.span).unzip();
+        let (create_requests, mut spans) = WatcherSpans::for_stream(&caller.span).unzip();
         let memory = self.client.hold(0);
         let watchers = WatcherCount::default();
         let mut reader = RequestReader { node, caller, to_hub, create_requests, memory, watchers };
@@ -62,10 +61,12 @@ impl Handler {
                 }
             }
         });
-        if let Some(mut spans) = spans {
-            return Ok(Response::new(Box::pin(responses.inspect(move |response| spans.on_response(response)))));
-        }
-        Ok(Response::new(Box::pin(responses)))
+        let responses = stream::poll_fn(move |cx| responses.poll_response(cx));
+        Ok(body::stream_response(responses, self.client.clone(), move |response, out| {
+            prefixes::count_events(&accounts, runtime_number, &response);
+            spans.iter_mut().for_each(|spans| spans.on_response(&response.message));
+            out.push_watch_response(response, compress)
+        }))
     }
 }
 
@@ -88,8 +89,7 @@ impl WatcherSpans {
         Some((create_requests, Self { stream: stream.clone(), unanswered_requests, watchers: HashMap::new() }))
     }
 
-    fn on_response(&mut self, response: &Result<WatchResponse, Status>) {
-        let Ok(response) = response else { return };
+    fn on_response(&mut self, response: &WatchResponse) {
         let request = if response.created { self.unanswered_requests.try_recv().ok() } else { None };
         if response.canceled {
             self.watchers.remove(&response.watch_id);

@@ -78,7 +78,7 @@ impl Handler {
                     self.reserve_late(caller, bytes).await.ok_or_else(|| to_status(request::Error::ResponseTooLong))?
                 }
             };
-            long_response::encode_and_send(replica, response, permit).await
+            long_response::encode_and_send(replica, caller, response, permit).await
         })
         .await
     }

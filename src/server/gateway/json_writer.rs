@@ -27,8 +27,6 @@ pub(crate) struct JsonWriter {
     /// Remaining length of the value that is being converted, if its type is `bytes`.
     bytes_value_left: Option<usize>,
     json: String,
-    /// Length of the part of `json` that can be sent.
-    ready_bytes: usize,
 }
 
 struct OpenMessage {
@@ -49,20 +47,16 @@ impl JsonWriter {
             open_messages: Vec::new(),
             bytes_value_left: None,
             json: String::new(),
-            ready_bytes: 0,
         }
     }
 
-    /// Converts the next data of the response. Returns the JSON that can be sent. For a stream, this JSON consists of
-    /// complete lines, because an error can follow at any time and must begin a new line.
+    /// Converts the next data of the response.
     pub(crate) fn convert(&mut self, data: &[u8]) -> Result<String, Status> {
         self.pending.extend_from_slice(data);
         while self.convert_next().ok_or_else(|| Status::internal("cannot convert the response to JSON"))? {}
-        if !self.is_stream {
-            self.ready_bytes = self.json.len();
-        }
-        let rest = self.json.split_off(mem::take(&mut self.ready_bytes));
-        Ok(mem::replace(&mut self.json, rest))
+        // An idle stream keeps no buffer.
+        self.pending = BytesMut::from(&self.pending[..]);
+        Ok(mem::take(&mut self.json))
     }
 
     /// Converts the next field, or the next part of a long field. Returns false if more data is needed, and `None` if
@@ -78,7 +72,6 @@ impl JsonWriter {
             self.open_messages.pop();
             if self.open_messages.is_empty() && self.is_stream {
                 json.push_str("}\n");
-                self.ready_bytes = json.len();
             }
             return Some(true);
         }

@@ -70,7 +70,7 @@ where
         return response::error(&Status::unimplemented("Method Not Allowed"));
     }
     match grpc_request(rpc, headers, body, json_bytes_max(routes), routes.handler().client.hold(0)).await {
-        Ok(request) => response::convert(routes.call(request).await, rpc).await,
+        Ok(request) => response::convert(routes.call(request).await, rpc, &routes.handler().client).await,
         Err(status) => response::error(&status),
     }
 }

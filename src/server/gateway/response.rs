@@ -1,5 +1,12 @@
 //! Converts gRPC responses and errors to HTTP responses with JSON.
 
+use std::{
+    collections::VecDeque,
+    mem,
+    task::{Poll, ready},
+};
+
+use actd_kit::{actor::gate::Usage, web::clients::Client};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Response, StatusCode, header};
@@ -14,16 +21,24 @@ use super::json_writer::JsonWriter;
 /// A unary response up to this length is buffered until it is complete. If the call fails before that, the gateway can
 /// still send an error status. A longer response is sent while it arrives.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
+/// A line up to this length is always sent as one chunk.
+const WHOLE_LINE_BYTES_MIN: usize = 16 << 10;
 
 /// Converts the response of the gRPC method `rpc`.
-pub(crate) async fn convert(response: Response<Body>, rpc: &MethodDescriptor) -> Response<Body> {
+pub(crate) async fn convert(response: Response<Body>, rpc: &MethodDescriptor, client: &Client) -> Response<Body> {
     let is_stream = rpc.is_server_streaming();
     let fail = |status: &Status| if is_stream { error_response(status, error_line(status)) } else { error(status) };
     if let Some(status) = Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok) {
         return fail(&status);
     }
     let parts = Box::pin(json_parts(response.into_body(), JsonWriter::new(rpc.output(), is_stream)));
-    let mut parts = if is_stream { split_into_lines(parts).boxed() } else { parts.boxed() };
+    let gate = client.all().response_gate().clone();
+    // A whole line is a copy for one client. So these may use only half of the memory for responses, even while they grow.
+    let line_bytes_max = move || {
+        let Usage { used, max } = gate.byte_usage();
+        ((max / 2).saturating_sub(used) / 4).max(WHOLE_LINE_BYTES_MIN)
+    };
+    let mut parts = if is_stream { split_into_lines(parts, line_bytes_max).boxed() } else { parts.boxed() };
     let mut buffered_json = String::new();
     let is_complete = loop {
         match parts.next().await {
@@ -79,21 +94,36 @@ fn json_parts(body: Body, writer: JsonWriter) -> impl Stream<Item = Result<Strin
 }
 
 /// Regroups `parts`, so that each item is one line with one message. Some clients parse each chunk that they receive as
-/// one message.
+/// one message. Only a line above `line_bytes_max` is sent in parts. An error always begins a new line.
 fn split_into_lines(
-    parts: impl Stream<Item = Result<String, Status>> + Send + Unpin,
+    mut parts: impl Stream<Item = Result<String, Status>> + Send + Unpin,
+    line_bytes_max: impl Fn() -> usize + Send,
 ) -> impl Stream<Item = Result<String, Status>> + Send {
-    stream::unfold((parts, String::new()), |(mut parts, mut pending)| async move {
-        loop {
-            if let Some(end) = pending.find('\n') {
-                let rest = pending.split_off(end + 1);
-                return Some((Ok(pending), (parts, rest)));
-            }
-            match parts.next().await? {
-                Ok(part) => pending += &part,
-                Err(status) => return Some((Err(status), (parts, pending))),
+    let mut ready = VecDeque::new();
+    let mut line = String::new();
+    let mut is_partly_sent = false;
+    stream::poll_fn(move |cx| {
+        while ready.is_empty() {
+            match ready!(parts.poll_next_unpin(cx)) {
+                Some(Ok(part)) => {
+                    for piece in part.split_inclusive('\n') {
+                        line += piece;
+                        let is_complete = piece.ends_with('\n');
+                        if is_complete || is_partly_sent || line.len() > line_bytes_max() {
+                            is_partly_sent = !is_complete;
+                            line.shrink_to_fit();
+                            ready.push_back(Ok(mem::take(&mut line)));
+                        }
+                    }
+                }
+                Some(Err(status)) => {
+                    ready.extend(is_partly_sent.then(|| Ok("\n".to_owned())));
+                    ready.push_back(Err(status));
+                }
+                None => break,
             }
         }
+        Poll::Ready(ready.pop_front())
     })
 }
 
@@ -152,12 +182,21 @@ pub fn http_status(code: Code) -> StatusCode {
 mod tests {
     use super::*;
 
+    /// Returns the chunks for `parts` and a final error.
+    async fn chunks_of(parts: &[&str]) -> Vec<String> {
+        let parts = parts.iter().map(|part| Ok(part.to_string())).chain([Err(Status::aborted("end"))]);
+        let chunks = split_into_lines(stream::iter(parts), || 4);
+        chunks.map(|chunk| chunk.unwrap_or_else(|e| e.message().to_owned())).collect().await
+    }
+
     #[tokio::test]
     async fn each_message_of_a_stream_is_sent_as_one_chunk() {
-        let parts = ["{1}\n{2}\n{3", "", "3", "}\n"].map(|part| Ok(part.to_owned()));
-        let end = Err(Status::aborted("end"));
-        let chunks: Vec<_> = split_into_lines(stream::iter(parts.into_iter().chain([end]))).collect().await;
-        let chunks: Vec<_> = chunks.into_iter().map(|chunk| chunk.unwrap_or_else(|e| e.message().to_owned())).collect();
-        assert_eq!(chunks, ["{1}\n", "{2}\n", "{33}\n", "end"]);
+        assert_eq!(chunks_of(&["{1}\n{2}\n{3", "", "3", "}\n{4"]).await, ["{1}\n", "{2}\n", "{33}\n", "end"]);
+    }
+
+    #[tokio::test]
+    async fn a_line_above_the_limit_is_sent_in_parts() {
+        let chunks = chunks_of(&["{11", "11", "1", "}\n{2", "}\n{3333"]).await;
+        assert_eq!(chunks, ["{1111", "1", "}\n", "{2}\n", "{3333", "\n", "end"]);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
-use actd_kit::web::text_error;
+use actd_kit::web::{clients::attach, text_error};
 use bytes::Buf;
 use futures_util::{Sink, SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
@@ -29,11 +29,16 @@ use tokio_tungstenite::{
 };
 use tonic::{Status, body::Body};
 
-use crate::{api::Routes, http::connection::Connection};
+use crate::{
+    api::Routes,
+    http::connection::{Connection, hold_response},
+};
 
 /// The only version of the WebSocket protocol.
 const VERSION: &str = "13";
 const READ_BUFFER_BYTES: usize = 8 << 10;
+/// The library keeps a buffer as large as the largest frame.
+const FRAME_BYTES_MAX: usize = 32 << 10;
 /// Time limit for the client to confirm the close. Closing the socket earlier could lose data that the client has not
 /// received yet.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,16 +124,17 @@ async fn serve(socket: Upgraded, connection: &Connection, routes: &Routes, path:
                 _ => continue,
             };
             connection.begin_message();
+            let memory = connection.client().hold_transfer(json.len());
             // Ignore errors of `send`. They mean that the call takes no more requests, but the client may still wait
             // for the response.
-            let _ = requests.send(Ok(Frame::data(connection.client().hold_data(json)))).await;
+            let _ = requests.send(Ok(Frame::data(attach(json, memory)))).await;
         }
         Ok::<_, Error>(())
     });
     let respond = async {
         let body = StreamBody::new(ReceiverStream::new(body));
         let response = super::call(routes, path, &Method::POST, headers, body).await;
-        send_lines(response.into_body(), &mut to_client).await
+        send_lines(hold_response(connection.client(), response, None).into_body(), &mut to_client).await
     };
     let (code, error) = tokio::select! {
         received = &mut receive => match received {
@@ -153,8 +159,8 @@ async fn send_lines(mut body: Body, to_client: &mut (impl Sink<Message, Error = 
         let is_complete = frame.is_none();
         let mut data = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
         while !data.is_empty() || (is_complete && is_continued) {
-            let line_end = data.iter().position(|byte| *byte == b'\n');
-            let line = data.split_to(line_end.unwrap_or(data.len()));
+            let line_end = data.iter().take(FRAME_BYTES_MAX).position(|byte| *byte == b'\n');
+            let line = data.split_to(line_end.unwrap_or(data.len().min(FRAME_BYTES_MAX)));
             data.advance(usize::from(line_end.is_some()));
             let is_final = is_complete || line_end.is_some();
             let code = if is_continued { Data::Continue } else { Data::Text };

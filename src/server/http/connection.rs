@@ -17,6 +17,8 @@ use http_body::{Frame, SizeHint};
 use tokio::sync::Notify;
 use tonic::{Status, body::Body};
 
+use crate::api::body::CountedBody;
+
 /// The state of a client's connection. It is kept until the socket is closed, even if the connection is upgraded to a
 /// WebSocket.
 #[derive(Clone)]
@@ -42,6 +44,9 @@ struct HeldBody {
 
 /// Counts the memory of a response until the client has read it. `call` ends at the same time.
 pub(crate) fn hold_response(client: &Client, response: Response<Body>, call: Option<CallInProgress>) -> Response<Body> {
+    if call.is_none() && response.extensions().get::<CountedBody>().is_some() {
+        return response;
+    }
     response.map(|body| Body::new(HeldBody { body, client: client.clone(), _call: call }))
 }
 

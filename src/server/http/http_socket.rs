@@ -65,8 +65,6 @@ pub(crate) struct HttpSocket<S> {
     /// Size of the longest head of an HTTP/1.1 request. The HTTP library keeps a buffer of this size as long as the
     /// connection is open.
     longest_head: usize,
-    /// Size of the longest write. For HTTP/1.1, the library keeps such a buffer, too.
-    longest_write: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
@@ -82,7 +80,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             memory,
             unparsed_bytes: 0,
             longest_head: 0,
-            longest_write: 0,
         }
     }
 
@@ -112,7 +109,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             let is_receiving_head = calls == 0 && received > 0;
             self.unparsed_bytes = if is_receiving_head { self.unparsed_bytes + received } else { 0 };
             self.longest_head = self.longest_head.max(self.unparsed_bytes).min(HEAD_BYTES_MAX);
-            bytes += self.longest_head + self.longest_write + self.connection.partial_message_bytes(received);
+            bytes += self.longest_head + self.connection.partial_message_bytes(received);
         } else if self.pings.has_partial_headers {
             bytes += PARTIAL_HEADERS_BYTES;
         }
@@ -180,9 +177,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HttpSocket<S> {
         if self.is_closed {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        self.longest_write = self.longest_write.max(buf.len());
         let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
         self.pings.inspect_sent(&buf[..written]);
+        self.connection.client().on_sent(written);
         self.count_memory(0);
         count_towards_yield(cx, written);
         Poll::Ready(Ok(written))

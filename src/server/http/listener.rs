@@ -22,6 +22,15 @@ fn enable_keep_alive(socket: &tokio::net::TcpStream) {
     let _ = socket2::SockRef::from(socket).set_tcp_keepalive(&keepalive);
 }
 
+/// Keeps unsent data out of the kernel. There, it would be a copy for each client that nobody counts, and it would hide how fast
+/// a client reads. Data that is on its way is not limited. Errors are ignored.
+pub(crate) fn limit_unsent_bytes(socket: &tokio::net::TcpStream) {
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(128 << 10);
+    #[cfg(not(target_os = "linux"))]
+    let _ = socket;
+}
+
 /// Accepts connections until the process ends. If there are too many, closes the ones that were idle for the longest
 /// time.
 pub(crate) async fn accept(
@@ -44,6 +53,7 @@ pub(crate) async fn accept(
                     };
                     s.set_nodelay(true)?;
                     enable_keep_alive(&s);
+                    limit_unsent_bytes(&s);
                     let is_local = is_local(address, s.local_addr()?);
                     Ok((ClientSocket::Tcp(s.into_std()?), Some(address), is_local))
                 }

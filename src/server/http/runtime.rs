@@ -119,7 +119,7 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Size of the send buffer of one response. A short response waits until the buffers of other responses are sent, so
 /// the buffer is small.
-const SEND_BUFFER_BYTES: usize = 32 << 10;
+const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// Limit for the decoded headers of a request. It is lower than etcd's 16 MiB, because headers are compressed: they can
 /// occupy 70 times as much memory as the client has sent.
 const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
@@ -251,6 +251,7 @@ async fn run(
         parts.hub,
         node.replica.view().clone(),
         node.replica.storage().clone(),
+        node.watches.loader.clone(),
         move |stats| {
             let old_stats = reported_stats.replace(*stats);
             metrics::update_watch_metrics(&metrics, &old_stats, stats);
@@ -389,6 +390,8 @@ where
         .max_buf_size(HEAD_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         .title_case_headers(true)
+        // Otherwise the library copies each response into a buffer, which keeps its largest size.
+        .writev(true)
         // A client may close its side of the connection and still read the response.
         .half_close(true);
     let streams_max = (limits.max_concurrent_streams != u32::MAX).then_some(limits.max_concurrent_streams);

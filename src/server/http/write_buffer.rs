@@ -15,8 +15,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::http_socket::HttpSocket;
 
-/// A buffer of at least this size is written before it takes more data.
-const FULL_BYTES: usize = 16 << 10;
+/// The buffer is written when it has this size. Larger writes need less CPU, but delay the other connections of the thread.
+/// A stream fills it with its four frames and their heads.
+const FULL_BYTES: usize = (64 << 10) + 256;
+/// A buffer that grows beyond this size gets its full size at once, so that it is not copied again and again.
+const GROWN_BYTES_MAX: usize = 16 << 10;
 /// A larger buffer is freed when it is empty, because a server has many idle connections.
 const KEPT_CAPACITY_MAX: usize = 1 << 10;
 
@@ -87,9 +90,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         if state.unsent.len() >= FULL_BYTES {
             ready!(state.poll_write_unsent(cx))?;
         }
-        let taken = buf.len().min(FULL_BYTES);
+        let room = FULL_BYTES - state.unsent.len();
+        let taken = buf.len().min(room);
+        if state.unsent.len() + taken > GROWN_BYTES_MAX {
+            state.unsent.reserve_exact(room);
+        }
         state.unsent.extend_from_slice(&buf[..taken]);
         Poll::Ready(Ok(taken))
+    }
+
+    /// Only HTTP/1.1 uses this. The head and the body of a short response must be sent in one packet.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let len = parts.iter().map(|part| part.len()).sum::<usize>().min(FULL_BYTES);
+        if let Some(first) = parts.first().and_then(|first| first.get(..len)) {
+            return self.poll_write(cx, first);
+        }
+        let mut joined = Vec::with_capacity(len);
+        for part in parts {
+            joined.extend_from_slice(&part[..part.len().min(len - joined.len())]);
+        }
+        self.poll_write(cx, &joined)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

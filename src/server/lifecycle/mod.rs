@@ -174,6 +174,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     drop(waiting);
     let (clients, client_urls, listeners) =
         serve_clients(config, client_ports, &runtimes, &security, prepared.descriptors);
+    node.registry.add_gate(clients.response_gate());
 
     let membership =
         RunningMembership::start(threads, config, (&actors.handles, node), actors.for_membership, root.clone());

@@ -223,7 +223,11 @@ impl Replica {
 
     /// Returns whether the response to a write is longer than a single row can make it.
     pub(crate) fn is_long_response(&self, bytes: usize) -> bool {
-        bytes > self.settings.max_request_bytes.saturating_add(LARGE_BYTES)
+        bytes > self.row_bytes_max()
+    }
+
+    pub(super) fn row_bytes_max(&self) -> usize {
+        self.settings.max_request_bytes.saturating_add(LARGE_BYTES)
     }
 }
 

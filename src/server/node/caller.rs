@@ -3,11 +3,14 @@
 use std::{
     borrow::Cow,
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{Arc, LazyLock, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{Owner, Permit, Source};
+use actd_kit::{
+    actor::{Owner, Permit, Source},
+    web::clients::Client,
+};
 use actd_store::{
     auth::ROOT,
     request::{Error, ReplySender, Request},
@@ -34,6 +37,8 @@ pub struct Caller {
     is_ahead: bool,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,
+    /// Counts the memory of the responses. `None` if there is no connection.
+    pub memory: Option<Client>,
     /// The calls of an owner take turns by this id: see `Prefixes::queue_id`.
     pub prefix: u64,
     /// The client's address. `None` for a Unix socket.
@@ -57,6 +62,7 @@ impl Caller {
         owner: None,
         is_ahead: false,
         connection: 0,
+        memory: None,
         prefix: 0,
         address: None,
         deadline: None,
@@ -85,6 +91,7 @@ impl Caller {
             runtime_number: self.runtime_number,
             owner: self.owner.clone(),
             connection: self.connection,
+            memory: self.memory.clone(),
             address: self.address,
             span: self.span.clone(),
             ..Self::MEMBER
@@ -100,6 +107,11 @@ impl Caller {
     /// or a health check.
     pub(crate) fn ahead_of_clients(&self) -> Self {
         Self { is_ahead: true, ..self.clone() }
+    }
+
+    pub(crate) fn memory(&self) -> &Client {
+        static UNLIMITED: LazyLock<Client> = LazyLock::new(Client::unlimited);
+        self.memory.as_ref().unwrap_or_else(|| &UNLIMITED)
     }
 
     /// Returns the same caller without its deadline, for work that continues after the call.

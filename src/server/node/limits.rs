@@ -47,7 +47,7 @@ pub struct Limits {
     pub reads: Gate,
     /// Limits the memory for responses that are sent in chunks.
     pub answer_chunks: Gate,
-    /// Limits the memory for long responses that are sent as a whole.
+    /// Limits the memory for long responses that are sent as a whole, also the events of a large revision.
     pub whole_answers: Gate,
     /// Limits the long lists that are read and sent at the same time.
     pub lists: Gate,

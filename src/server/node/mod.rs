@@ -182,7 +182,7 @@ impl Node {
         let leases = Arc::new(Leases::new(replica.clone(), leases));
         let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });
         let traffic = Traffic::new(hubs.len());
-        let watches = Arc::new(Watches { replica: replica.clone(), hubs });
+        let watches = Arc::new(Watches::new(replica.clone(), hubs));
         Self {
             cluster_status: tokio::sync::Mutex::default(),
             incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),

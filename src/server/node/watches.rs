@@ -17,13 +17,25 @@ pub struct Watches {
     pub(super) replica: Arc<Replica>,
     /// The watch hub of each RPC runtime.
     pub hubs: Vec<watch::HubClient>,
+    pub loader: Arc<watch::Loader>,
 }
 
 impl Watches {
+    pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch::HubClient>) -> Self {
+        let loader = watch::Loader::new(replica.limits().whole_answers.clone(), replica.row_bytes_max());
+        Self { replica, hubs, loader: Arc::new(loader) }
+    }
+
     /// Opens a watch stream in the RPC runtime of the caller. Returns `None` if the member has stopped.
     pub async fn open(&self, caller: &Caller) -> Option<(watch::Requests, watch::Responses)> {
         let may_read = self.replica.watch_permission(caller).await;
-        self.hubs[caller.runtime_number().saturating_sub(1)].open(caller.owner.clone(), may_read).await
+        let client = watch::StreamClient {
+            owner: caller.owner.clone(),
+            source: caller.source(),
+            memory: caller.memory().clone(),
+            may_read,
+        };
+        self.hubs[caller.runtime_number().saturating_sub(1)].open(client).await
     }
 
     /// Returns the watchers that have been behind longest, with their prefixes: at most one per owner and prefix.

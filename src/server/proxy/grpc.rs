@@ -40,7 +40,7 @@ use super::{
     watch::WatchGroups,
 };
 use crate::{
-    api::{headers::FORWARDED_FOR, incoming::IncomingCall},
+    api::{body, headers::FORWARDED_FOR, incoming::IncomingCall},
     http::{
         connection::{Connection, hold_response},
         runtime::{Http2Limits, ServedEndpoints, serve_with_handler},
@@ -173,15 +173,15 @@ impl Proxy {
     /// Responds to a request. Counts the memory of the request, except if the client can send several messages in it.
     async fn respond(self, client: clients::Client, request: http::Request<Incoming>) -> http::Response<Body> {
         if ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"].contains(&request.uri().path()) {
-            return self.respond_to(request).await;
+            return self.respond_to(&client, request).await;
         }
         client.wait_for_memory().await;
         let (head, body) = request.into_parts();
         let (body, _memory) = client.hold_body(body);
-        self.respond_to(http::Request::from_parts(head, body)).await
+        self.respond_to(&client, http::Request::from_parts(head, body)).await
     }
 
-    async fn respond_to<B>(self, request: http::Request<B>) -> http::Response<Body>
+    async fn respond_to<B>(self, client: &clients::Client, request: http::Request<B>) -> http::Response<Body>
     where
         B: http_body::Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
@@ -209,7 +209,7 @@ impl Proxy {
             ("KV", "DeleteRange") => call.unary(|request| proxy.delete_range(request)),
             ("KV", "Txn") => call.unary(|request| proxy.txn(request)),
             ("KV", "Compact") => call.unary(|request| proxy.compact(request)),
-            ("Watch", "Watch") => call.stream(|request| proxy.watch(request)),
+            ("Watch", "Watch") => call.stream(|request| proxy.watch(client, request)),
             ("Lease", "LeaseGrant") => ask_cluster!(lease_grant),
             ("Lease", "LeaseRevoke") => call.unary(|request| proxy.lease_revoke(request)),
             ("Lease", "LeaseKeepAlive") => call.stream(|request| proxy.lease_keep_alive(request)),
@@ -223,7 +223,7 @@ impl Proxy {
             ("KV" | "Watch" | "Lease" | "Cluster", _) => call.unknown_method(),
             _ => return self.forward(service, method, call.request).await.unwrap_or_else(Status::into_http),
         };
-        response.await
+        body::replace_body(response.await)
     }
 
     /// Passes a call to the cluster without reading its messages.
@@ -483,6 +483,7 @@ async fn accept<F>(
                 Listener::Tcp(listener) => {
                     let (socket, from) = listener.accept().await?;
                     socket.set_nodelay(true)?;
+                    crate::http::listener::limit_unsent_bytes(&socket);
                     Ok((Box::new(socket) as AnySocket, Some(from)))
                 }
                 Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0) as AnySocket, None)),

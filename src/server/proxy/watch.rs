@@ -3,6 +3,8 @@
 //! An actor ([`Group`]) serves all watchers with the same keys, options and user. A watcher that needs old events
 //! starts with a separate watch on the cluster. Once this watch has caught up, the watcher moves to the shared watch,
 //! and the separate watch is closed.
+//!
+//! Watchers share the bytes of long events, too. While their memory is used up, no further ones are read from the cluster.
 
 use std::{
     collections::HashMap,
@@ -18,10 +20,16 @@ use actd_client::{
         etcdserverpb::{
             RangeRequest, ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
         },
-        record::Event,
+        record::{Event, RawEvent},
     },
 };
+use actd_kit::{
+    actor::Gate,
+    web::clients::{self, Clients, SMALL_BYTES, attach},
+};
+use actd_store::watch;
 use bytes::Bytes;
+use prost::Message as _;
 use tokio::{
     sync::{Notify, mpsc},
     task::AbortHandle,
@@ -29,16 +37,20 @@ use tokio::{
 use tonic::{Request, Response, Status, Streaming};
 
 use super::grpc::Proxy;
-use crate::api::incoming::ResponseStream;
+use crate::api::{body, incoming::ResponseStream};
 
 /// Maximum number of responses that are queued for a client. If the queue is full, the client is too slow and its
 /// stream is closed.
 const RESPONSES_MAX: usize = 1024;
+/// Responses from this size on have a gate of their own, so that they never delay the event of a single put.
+const WHOLE_BYTES_MIN: usize = 4 << 20;
+const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
 
 /// The queue of responses for one client.
 #[derive(Clone, Debug)]
 struct ResponseQueue {
-    queue: mpsc::Sender<Result<WatchResponse, Status>>,
+    queue: mpsc::Sender<Result<watch::Response, Status>>,
+    memory: clients::Client,
     /// Notified when the queue is full, to close the stream.
     overflow_notice: Arc<Notify>,
 }
@@ -46,6 +58,10 @@ struct ResponseQueue {
 impl ResponseQueue {
     /// Returns false if the client has disconnected or is too slow.
     fn send(&self, response: Result<WatchResponse, Status>) -> bool {
+        self.send_shared(response.map(watch::Response::from))
+    }
+
+    fn send_shared(&self, response: Result<watch::Response, Status>) -> bool {
         let sent = self.queue.try_send(response);
         if let Err(mpsc::error::TrySendError::Full(_)) = sent {
             self.overflow_notice.notify_one();
@@ -83,21 +99,45 @@ struct Watcher {
     _alive: Arc<()>,
 }
 
+/// A response of the cluster, while it is passed to its watchers.
+struct Delivery {
+    /// The response without its events.
+    message: WatchResponse,
+    raw_events: Vec<RawEvent>,
+    events: Vec<Event>,
+    /// The gate that counts the events. `None` if they are too short for that.
+    gate: Option<Gate>,
+    /// The encoded events of earlier watchers, by their number and the kinds that they exclude.
+    joined: HashMap<(usize, [bool; 2]), Bytes>,
+}
+
 impl Watcher {
     /// Sends the events that this watcher has not received yet. Returns false if the watcher has ended.
-    fn deliver(&mut self, response: &WatchResponse, events: &[Event]) -> bool {
+    fn deliver(&mut self, delivery: &mut Delivery) -> bool {
+        let Delivery { message: response, raw_events, events, gate, joined } = delivery;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let is_new = |event: &Event| event.kv.as_ref().is_some_and(|kv| kv.mod_revision >= self.next_revision);
         let is_wanted = |event: &Event| !self.excluded_kinds.contains(&event.kind);
-        let wanted = response.events.iter().zip(events).filter(|(_, event)| is_new(event) && is_wanted(event));
+        let wanted = raw_events.iter().zip(&*events).filter(|(_, event)| is_new(event) && is_wanted(event));
         let wanted: Vec<_> = wanted.map(|(raw, _)| raw.clone()).collect();
         self.next_revision = next_revision_after(events, revision).max(self.next_revision);
-        let is_progress = response.events.is_empty() && self.wants_progress;
+        let is_progress = raw_events.is_empty() && self.wants_progress;
         if wanted.is_empty() && !response.canceled && !is_progress {
             return !self.responses.queue.is_closed();
         }
-        self.responses.send(Ok(WatchResponse { watch_id: self.id, events: wanted, ..response.clone() }))
-            && !response.canceled
+        let mut own = watch::Response::from(WatchResponse { watch_id: self.id, ..response.clone() });
+        if let Some(gate) = gate {
+            let excluded = [0, 1].map(|kind| self.excluded_kinds.contains(&kind));
+            let shared = joined.entry((wanted.len(), excluded)).or_insert_with(|| {
+                let encoded = watch::join_events(&wanted);
+                let permit = gate.take(encoded.len());
+                attach(encoded, permit)
+            });
+            own.long_events = attach(shared.clone(), self.responses.memory.claim(gate, shared.len()));
+        } else {
+            own.message.events = wanted;
+        }
+        self.responses.send_shared(Ok(own)) && !response.canceled
     }
 }
 
@@ -118,7 +158,7 @@ enum Message {
     /// The watcher with this number has ended.
     Leave(u64),
     /// A response that the watch with this number has received.
-    Received(u64, Result<WatchResponse, Status>),
+    Received(u64, Result<Box<Delivery>, Status>),
 }
 
 /// A watch on the cluster, and the watchers that receive its events.
@@ -146,8 +186,9 @@ impl Drop for SharedWatch {
 }
 
 /// The groups of all topics, and metrics about shared watches.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct WatchGroups {
+    whole_answers: Gate,
     /// The inbox of each group.
     inboxes: Mutex<HashMap<Topic, mpsc::UnboundedSender<Message>>>,
     next_number: AtomicU64,
@@ -155,6 +196,18 @@ pub(crate) struct WatchGroups {
     pub shared_events: AtomicU64,
     /// Number of watchers that share a watch on the cluster with an earlier watcher.
     pub shared_watchers: AtomicU64,
+}
+
+impl Default for WatchGroups {
+    fn default() -> Self {
+        Self {
+            whole_answers: Gate::new("answers_whole", usize::MAX, WHOLE_ANSWERS_BYTES_MAX),
+            inboxes: Mutex::default(),
+            next_number: 0.into(),
+            shared_events: 0.into(),
+            shared_watchers: 0.into(),
+        }
+    }
 }
 
 struct Group {
@@ -213,10 +266,15 @@ impl Group {
         });
         let mut watch = if self.topic.requires_leader { watch.ends_without_leader() } else { watch };
         let (number, messages) = (self.groups.next_number.fetch_add(1, Relaxed), self.messages.clone());
+        let groups = self.groups.clone();
+        let clients = watcher.responses.memory.all().clone();
         let task = tokio::spawn(async move {
             loop {
-                let received = watch.next().await.map_err(Status::from);
-                let is_last = received.as_ref().map_or(true, |response| response.canceled);
+                let received = match watch.next().await {
+                    Ok(response) => Ok(groups.prepare_delivery(&clients, response).await),
+                    Err(e) => Err(Status::from(e)),
+                };
+                let is_last = received.as_ref().map_or(true, |delivery| delivery.message.canceled);
                 if messages.send(Message::Received(number, received)).is_err() || is_last {
                     return;
                 }
@@ -226,22 +284,22 @@ impl Group {
         self.watches.push(SharedWatch { number, next_revision, catch_up_revision, watchers: vec![watcher], task });
     }
 
-    fn on_response(&mut self, number: u64, response: Result<WatchResponse, Status>) {
+    fn on_response(&mut self, number: u64, response: Result<Box<Delivery>, Status>) {
         let Some(index) = self.watches.iter().position(|watch| watch.number == number) else { return };
-        let response = match response {
-            Ok(response) => response,
+        let mut delivery = match response {
+            Ok(delivery) => delivery,
             Err(status) => {
                 let watch = self.watches.remove(index);
                 watch.watchers.iter().for_each(|watcher| _ = watcher.responses.send(Err(status.clone())));
                 return;
             }
         };
-        let events: Vec<Event> = response.events.iter().filter_map(|event| Event::of(event).ok()).collect();
         let watch = &mut self.watches[index];
-        let copies = (events.len() * watch.watchers.len().saturating_sub(1)) as u64;
+        let copies = (delivery.events.len() * watch.watchers.len().saturating_sub(1)) as u64;
         self.groups.shared_events.fetch_add(copies, Relaxed);
-        watch.watchers.retain_mut(|watcher| watcher.deliver(&response, &events));
-        let revision = next_revision_after(&events, response.header.map_or(0, |header| header.revision));
+        watch.watchers.retain_mut(|watcher| watcher.deliver(&mut delivery));
+        let revision =
+            next_revision_after(&delivery.events, delivery.message.header.map_or(0, |header| header.revision));
         watch.next_revision = watch.next_revision.max(revision);
         // If this watch and another one have caught up, move all watchers of this watch to the other one. A watch
         // without watchers is closed. The other watch must not be ahead, because the moved watchers would miss the
@@ -259,6 +317,22 @@ impl Group {
 }
 
 impl WatchGroups {
+    /// Waits until there is memory for the events of a response.
+    async fn prepare_delivery(&self, clients: &Clients, mut message: WatchResponse) -> Box<Delivery> {
+        let bytes = message.encoded_len();
+        let gate = match bytes {
+            ..=SMALL_BYTES => None,
+            WHOLE_BYTES_MIN.. => Some(self.whole_answers.clone()),
+            _ => Some(clients.response_gate().clone()),
+        };
+        if let Some(gate) = &gate {
+            clients.wait_at(gate, gate.enter(bytes)).await;
+        }
+        let raw_events = std::mem::take(&mut message.events);
+        let events = raw_events.iter().filter_map(|event| Event::of(event).ok()).collect();
+        Box::new(Delivery { message, raw_events, events, gate, joined: HashMap::new() })
+    }
+
     fn join(
         self: &Arc<Self>,
         client: &Client,
@@ -382,13 +456,14 @@ impl ClientStream {
 impl Proxy {
     pub(super) async fn watch(
         &self,
+        memory: &clients::Client,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<ResponseStream<WatchResponse>>, Status> {
         let (client, token) = self.client_for(&request);
         let requires_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
         let (queue, receiver) = mpsc::channel(RESPONSES_MAX);
         let overflow_notice = Arc::new(Notify::new());
-        let responses = ResponseQueue { queue, overflow_notice: overflow_notice.clone() };
+        let responses = ResponseQueue { queue, memory: memory.clone(), overflow_notice: overflow_notice.clone() };
         let (groups, watchers) = (self.watch_groups.clone(), HashMap::new());
         let mut stream = ClientStream { client, token, requires_leader, groups, responses, watchers, next_id: 0 };
         let mut requests = request.into_inner();
@@ -431,6 +506,8 @@ impl Proxy {
                 }
             }
         });
-        Ok(Response::new(Box::pin(responses)))
+        Ok(body::stream_response(Box::pin(responses), memory.clone(), |response, out| {
+            out.push_watch_response(response, false)
+        }))
     }
 }

@@ -719,8 +719,10 @@ impl ModelTest {
     /// Compares changes of the store with events of the model. `just_committed` is false if the changes were read from
     /// storage later. Changes at the compact revision then have no previous revision.
     fn assert_same_changes(&self, changes: &[Change], events: &[&Event], just_committed: bool) {
-        let real: Vec<_> =
-            changes.iter().map(|c| (c.revision, c.key.clone(), c.is_delete, c.kv.clone(), c.prev_revision)).collect();
+        let real: Vec<_> = changes
+            .iter()
+            .map(|c| (c.revision, c.key.clone(), c.is_delete, c.kv.clone(), c.prev.map(|prev| prev.revision)))
+            .collect();
         let model: Vec<_> = events
             .iter()
             .map(|e| {

@@ -8,7 +8,7 @@ use actd_client::pb::record::RawKeyValue;
 
 use super::{
     KeyRange, Revision,
-    change::Change,
+    change::{Change, PrevRow},
     error::Error,
     index::KeyChange,
     range::{RowReader, StorageRows, WantedRow, decode_key_value, missing_row_error},
@@ -168,7 +168,7 @@ fn build_change(
     let is_prev_readable = rev.main > view.compact_revision;
     let prev = match creates_key || !is_prev_readable {
         true => None,
-        false => view.index.get(&key, rev.main - 1).map(|meta| meta.modified),
+        false => view.index.get(&key, rev.main - 1).map(PrevRow::from),
     };
     Change::new(rev, key, tombstone, kv, prev)
 }

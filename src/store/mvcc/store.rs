@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use super::{
     KeyRange, Revision,
-    change::Change,
+    change::{Change, PrevRow},
     error::Error,
     hash::{CompactionHashJob, CompactionHashes, HashKv},
     index::{Index, KeyMeta},
@@ -555,7 +555,7 @@ impl Store {
         }
 
         let is_new = create_revision == rev.main;
-        let prev = old.filter(|_| !is_new).and_then(|old| self.revision_before_write(&req.key, rev.main, old));
+        let prev = old.filter(|_| !is_new).and_then(|old| self.row_before_write(&req.key, rev.main, old));
         let key = key_in_record(&raw.0, &req.key);
         assert!(
             self.pending.rows.last().is_none_or(|(last, _)| *last < rev),
@@ -607,7 +607,7 @@ impl Store {
         debug_assert_eq!(deleted, Some(old), "the index must contain the deleted key");
         leases.detach(key);
         let kv = tombstone_record(key_bytes.clone(), rev.main);
-        let prev = self.revision_before_write(key, rev.main, old);
+        let prev = self.row_before_write(key, rev.main, old);
         self.push_change(Change::new(rev, key_bytes, true, kv, prev));
     }
 
@@ -617,14 +617,14 @@ impl Store {
         self.changes.push(change);
     }
 
-    /// Returns the revision of the record that `key` had before the write with the main revision `main`, or `None` if
+    /// Returns the record that `key` had before the write with the main revision `main`, or `None` if
     /// the key did not exist then. `old_record` is the record that the current change replaces. If an earlier change of
     /// the same write has created `old_record`, this function searches the index for the record before the write.
-    fn revision_before_write(&self, key: &[u8], main: i64, old_record: KeyMeta) -> Option<Revision> {
+    fn row_before_write(&self, key: &[u8], main: i64, old_record: KeyMeta) -> Option<PrevRow> {
         if old_record.modified.main < main {
-            return Some(old_record.modified);
+            return Some(old_record.into());
         }
-        self.index.get(key, main - 1).map(|meta| meta.modified)
+        self.index.get(key, main - 1).map(PrevRow::from)
     }
 
     /// Adds a row to the current batch, and returns the size of the row.

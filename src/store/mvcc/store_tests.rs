@@ -450,13 +450,13 @@ fn operations_of_a_txn_run_in_order() {
     db.store.txn(&txn(vec![], vec![op(delete("a", "\0")), op(put("a", "2"))], vec![]), &mut db.leases, true).unwrap();
     let changes = db.commit();
     assert_eq!(db.kvs(&range("a", "")), [kv("a", "2", 3, 3, 1, 0)]);
-    // `prev_revision` is the revision of the record that the key had before the transaction. It is `None` if the key
+    // `prev` is the record that the key had before the transaction. It is `None` if the key
     // did not exist then, or if the change creates the key (W-23).
-    assert_eq!(changes[0].prev_revision, Some(Revision::new(2, 0)));
-    assert_eq!(changes[1].prev_revision, None);
+    assert_eq!(changes[0].prev.map(|prev| prev.revision), Some(Revision::new(2, 0)));
+    assert_eq!(changes[1].prev, None);
     db.store.txn(&txn(vec![], vec![op(put("b", "1")), op(delete("b", "\0"))], vec![]), &mut db.leases, true).unwrap();
     let changes = db.commit();
-    assert_eq!((changes[0].prev_revision, changes[1].prev_revision), (None, None));
+    assert_eq!((changes[0].prev, changes[1].prev), (None, None));
 }
 
 // Reference: semantics.md KV-41, KV-58, KV-65. etcd crashes in this case. Here the put fails, as it does for any

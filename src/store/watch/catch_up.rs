@@ -58,6 +58,8 @@ pub enum HistoryError {
     Compacted { compact_revision: i64 },
     #[error(transparent)]
     Store(#[from] mvcc::Error),
+    #[error("cannot read the events on another thread: {0}")]
+    Thread(#[from] std::io::Error),
 }
 
 /// Maximum number of cached scans. Watchers often catch up from similar revisions: when they fall behind at the
@@ -89,6 +91,11 @@ impl StoreHistory {
     pub fn new(view_cell: ViewCell, storage: Arc<dyn Storage>) -> Self {
         let view = Some(view_cell.load().kv.clone());
         Self { view, view_cell, storage, scans: VecDeque::new() }
+    }
+
+    /// Returns another reader of the same store. It keeps no view until its first [`Self::refresh`].
+    pub(super) fn without_view(&self) -> Self {
+        Self { view: None, view_cell: self.view_cell.clone(), storage: self.storage.clone(), scans: VecDeque::new() }
     }
 
     /// The view that [`Self::refresh`] has loaded last. Panics after [`Self::release_view`].
@@ -314,14 +321,15 @@ mod tests {
             let more = hub.catch_up(1, &mut history, &mut out);
             for outgoing in std::mem::take(&mut out) {
                 hub.on_dequeued(outgoing.stream, outgoing.bytes, &mut out);
-                for event in model::events(&outgoing.response) {
+                let response = outgoing.response.into_message();
+                for event in model::events(&response) {
                     let min_revision = &mut min_revisions[outgoing.stream.0 as usize];
                     assert!(event.kv.mod_revision >= *min_revision, "each event must be sent once and in order");
                     *min_revision = event.kv.mod_revision + 1;
                     result.events += 1;
                 }
-                if outgoing.response.canceled {
-                    result.cancel_reasons.push(outgoing.response.cancel_reason);
+                if response.canceled {
+                    result.cancel_reasons.push(response.cancel_reason);
                 }
             }
             if !more {

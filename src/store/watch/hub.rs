@@ -7,24 +7,26 @@ use std::{
     time::Instant,
 };
 
-use actd_client::pb::{
-    etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion},
-    record::RawEvent,
+use actd_client::pb::etcdserverpb::{
+    ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use actd_kit::sim::{self, Bug};
-use prost::Message;
+use actd_kit::{
+    sim::{self, Bug},
+    web::clients::SMALL_BYTES,
+};
 use slab::Slab;
 
 use super::{
     PublishedView,
     hints::{Hint, HintedWatchers, PrefixChange},
-    responses,
+    long_events::{Load, Loaded, LongEvents, Selection},
+    responses::{self, Response},
     stream::{Stream, StreamId},
     watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
     watcher_index::WatcherIndex,
 };
 use crate::{
-    mvcc::{self, KeyRange, KeySet, change::Change, view::View},
+    mvcc::{KeyRange, KeySet, change::Change, view::View},
     watch::catch_up::{History, HistoryError, HistoryLimit},
 };
 
@@ -36,6 +38,11 @@ const CATCH_UP_REVISIONS_MAX: usize = 1000;
 /// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
 /// collects them again after each new watcher, so more would take too long.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
+
+/// Limit for the number of changes times their watchers that one revision delivers at once. Further watchers catch up.
+const MATCHES_MAX: usize = 1 << 18;
+/// Events of a few KiB also count as long if a copy for each of their watchers would need so much memory.
+const COPIED_BYTES_MAX: usize = 4 << 20;
 
 pub const SLOWEST_MAX: usize = 10;
 /// Size limit of a [`WatcherSample`].
@@ -60,6 +67,8 @@ pub struct HubConfig {
     pub stream_queue_bytes_max: usize,
     /// Maximum size of the events that one catch-up step reads. A step may exceed this limit to complete a revision.
     pub catch_up_bytes: usize,
+    /// From this size on, the events of one revision need a [`Load`].
+    pub long_events_bytes: usize,
 }
 
 impl Default for HubConfig {
@@ -73,6 +82,7 @@ impl Default for HubConfig {
             stream_queue_bytes_max: sim::constant("stream_queue_bytes", 1 << 20),
             // A step of this size takes about 0.5 ms if its rows are not cached.
             catch_up_bytes: sim::constant("watch_catch_up_bytes", 64 << 10),
+            long_events_bytes: sim::constant("long_events_bytes", 64 << 10),
         }
     }
 }
@@ -81,7 +91,7 @@ impl Default for HubConfig {
 #[derive(Clone, Debug)]
 pub struct Outgoing {
     pub stream: StreamId,
-    pub response: WatchResponse,
+    pub response: Response,
     /// Encoded size of the response. Pass it to [`Hub::on_dequeued`] when the HTTP/2 connection has taken the response.
     pub bytes: usize,
 }
@@ -92,7 +102,7 @@ pub struct HubStats {
     pub streams: usize,
     /// Number of watch ids in use.
     pub watchers: usize,
-    /// Number of watchers that have fallen behind.
+    /// Number of watchers that have fallen behind, or wait for a load.
     pub behind: usize,
     /// Encoded size of the responses that wait for their HTTP/2 connections.
     pub queued_bytes: usize,
@@ -170,6 +180,7 @@ pub struct Hub {
     watcher_changes: u64,
     /// Buffer that `deliver` reuses to avoid allocations.
     matched_watchers: Vec<Match>,
+    loads: Vec<Load>,
 }
 
 /// A watcher, and a change that it receives. Sorting groups the changes by watcher, and keeps their order.
@@ -204,6 +215,7 @@ impl Hub {
             events_sent: 0,
             watcher_changes: 0,
             matched_watchers: Vec::new(),
+            loads: Vec::new(),
         }
     }
 
@@ -470,44 +482,82 @@ impl Hub {
                     matches.push(Match { slot, change_index });
                 }
             });
+            if matches.len() > MATCHES_MAX.max(changes.len()).max(self.watchers.len()) {
+                matches.drain(..).for_each(|found| self.fall_behind(found.slot, revision));
+            }
         }
         if changes.len() > 1 {
             matches.sort_unstable();
         }
-        for watcher_matches in matches.chunk_by(|a, b| a.slot == b.slot) {
+        let by_watcher = matches.chunk_by(|a, b| a.slot == b.slot);
+        let copied_bytes_max = COPIED_BYTES_MAX / by_watcher.clone().count().max(1);
+        let long_bytes = self.config.long_events_bytes.min(copied_bytes_max.max(SMALL_BYTES));
+        let mut long_events = BTreeMap::new();
+        for watcher_matches in by_watcher {
             let slot = watcher_matches[0].slot;
-            let prev_kv = self.watchers[slot].options.prev_kv;
-            let stream = &self.streams[&self.watchers[slot].stream];
-            let queued = stream.queued_bytes;
-            let mut bytes = 0;
-            let mut events = Vec::with_capacity(watcher_matches.len());
-            if queued < self.config.stream_queue_bytes_max {
-                for Match { change_index, .. } in watcher_matches {
-                    let Ok(event) = responses::event(&changes[*change_index], prev_kv, history) else {
-                        // The event cannot be read. The watcher gets no events now, so it falls behind and reads this
-                        // revision again. If this fails, too, the watch is cancelled.
-                        events.clear();
-                        break;
-                    };
-                    bytes += event.0.len();
-                    events.push(event);
-                }
-            }
-            // An empty queue accepts a response of any size. Otherwise large responses could never be sent.
-            let has_space = queued == 0 || queued + bytes <= self.config.stream_queue_bytes_max;
-            if events.is_empty() || !has_space {
-                sim::count_branch("slow watcher falls behind");
-                if !sim::has(Bug::SlowWatcherLosesEvents) {
-                    self.watchers[slot].next_revision = revision;
-                    self.set_state(slot, State::Behind);
-                }
-            } else {
+            let changes = watcher_matches.iter().map(|found| &changes[found.change_index]);
+            let prev_kv = self.watchers[slot].options.prev_kv && revision > history.view().compact_revision;
+            let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
+            let queued = self.streams[&self.watchers[slot].stream].queued_bytes;
+            let queued_max = self.config.stream_queue_bytes_max;
+            // A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
+            if queued > queued_max / 2 && queued + bytes > queued_max {
+                self.fall_behind(slot, revision);
+            } else if bytes >= long_bytes {
+                let events = long_events.entry(Selection::of(changes.clone(), prev_kv));
+                let events =
+                    events.or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes)));
+                self.start_load(slot, revision, events.clone());
+            } else if let Ok(events) = responses::events(changes, prev_kv, history) {
                 self.watchers[slot].reported_revision = revision;
-                self.send_events(slot, revision, events, out);
+                self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
+            } else {
+                // The watcher reads this revision again. If this fails, too, the watch is cancelled.
+                self.fall_behind(slot, revision);
             }
         }
         matches.clear();
+        matches.shrink_to(MATCHES_MAX);
         self.matched_watchers = matches;
+    }
+
+    fn fall_behind(&mut self, slot: Slot, next_revision: i64) {
+        sim::count_branch("slow watcher falls behind");
+        if !sim::has(Bug::SlowWatcherLosesEvents) {
+            self.watchers[slot].next_revision = next_revision;
+            self.set_state(slot, State::Behind);
+        }
+    }
+
+    fn start_load(&mut self, slot: Slot, revision: i64, events: Arc<LongEvents>) {
+        self.watchers[slot].next_revision = revision;
+        self.set_state(slot, State::Loading);
+        self.loads.push(Load::Start { watcher: slot, stream: self.watchers[slot].stream, events });
+    }
+
+    /// Returns the loads that the shell must start or cancel, in this order.
+    pub fn take_loads(&mut self) -> Vec<Load> {
+        std::mem::take(&mut self.loads)
+    }
+
+    /// Handles the result of a load that was not canceled.
+    pub fn on_loaded(&mut self, slot: Slot, loaded: Loaded, out: &mut Vec<Outgoing>) {
+        let watcher = &mut self.watchers[slot];
+        assert_eq!(watcher.state, State::Loading, "only a watcher that waits for a load gets its result");
+        let Watcher { stream, next_revision: revision, .. } = *watcher;
+        match loaded {
+            Ok(long_events) => {
+                watcher.reported_revision = revision;
+                watcher.next_revision += 1;
+                // A compaction at this very revision may have removed the change, if the revision has another of the same key.
+                if !long_events.is_empty() {
+                    self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
+                }
+                self.update_state(slot);
+            }
+            Err(error) => self.cancel_after_error(slot, &error, out),
+        }
+        self.answer_progress_request(stream, out);
     }
 
     /// Advances the hub to `revision` and leaves out the changes in between. Watchers that may need these changes fall
@@ -676,36 +726,43 @@ impl Hub {
         let limit = HistoryLimit { revisions: CATCH_UP_REVISIONS_MAX, bytes: self.config.catch_up_bytes };
         let page = match history.changes(watcher.range.as_range(), first_revision, limit) {
             Ok(page) => page,
-            Err(HistoryError::Compacted { compact_revision }) => {
-                return self.cancel_compacted(slot, compact_revision, out);
-            }
-            Err(HistoryError::Store(error)) => return self.cancel_after_read_error(slot, &error, out),
+            Err(error) => return self.cancel_after_error(slot, &error, out),
         };
         assert!(page.next_from > first_revision, "each page of history must advance");
         debug_assert!(
             page.changes.iter().all(|change| (first_revision..page.next_from).contains(&change.revision.main)),
             "a page must contain only changes of the requested revisions"
         );
-        let mut events = Vec::with_capacity(page.changes.len());
+        let changes: Vec<_> =
+            page.changes.iter().map(Arc::as_ref).filter(|change| watcher.passes_filters(change)).collect();
         let mut next_revision = page.next_from;
         let mut last_revision = first_revision;
-        let mut prev_bytes = 0;
-        for change in page.changes.iter().filter(|change| watcher.passes_filters(change)) {
-            // The size limit of the page does not count the previous records that `prev_kv` adds to the events, so
-            // limit their size here. A revision is never split.
-            if prev_bytes >= self.config.catch_up_bytes && change.revision.main > last_revision {
-                next_revision = change.revision.main;
+        let mut taken_changes = 0;
+        let mut taken_bytes = 0;
+        for changes in changes.chunk_by(|a, b| a.revision.main == b.revision.main) {
+            let revision = changes[0].revision.main;
+            let changes = changes.iter().copied();
+            let bytes = responses::event_bytes_max(changes.clone(), watcher.options.prev_kv);
+            let is_long = bytes >= self.config.long_events_bytes;
+            if is_long && taken_changes == 0 {
+                let selection = Selection::of(changes.clone(), watcher.options.prev_kv);
+                self.watchers[slot].min_progress_revision = current_revision;
+                return self.start_load(slot, revision, Arc::new(LongEvents::new(selection, changes)));
+            }
+            // The size limit of the page does not count the previous records, so limit their size here.
+            if is_long || (watcher.options.prev_kv && taken_bytes >= self.config.catch_up_bytes) {
+                next_revision = revision;
                 break;
             }
-            last_revision = change.revision.main;
-            match responses::event(change, watcher.options.prev_kv, history) {
-                Ok(event) => {
-                    prev_bytes += if watcher.options.prev_kv { event.0.len() } else { 0 };
-                    events.push(event);
-                }
-                Err(error) => return self.cancel_after_read_error(slot, &error, out),
-            }
+            last_revision = revision;
+            taken_changes += changes.len();
+            taken_bytes += bytes;
         }
+        let events = match responses::events(changes[..taken_changes].iter().copied(), watcher.options.prev_kv, history)
+        {
+            Ok(events) => events,
+            Err(error) => return self.cancel_after_error(slot, &error.into(), out),
+        };
         let watcher = &mut self.watchers[slot];
         watcher.next_revision = next_revision;
         if sim::has(Bug::EventTwice) && next_revision > first_revision + 1 {
@@ -716,7 +773,7 @@ impl Hub {
             watcher.reported_revision = last_revision;
             let complete_revision =
                 if sim::has(Bug::HeaderOvertakesEvents) { current_revision } else { next_revision - 1 };
-            self.send_events(slot, complete_revision, events, out);
+            self.send_events(slot, complete_revision, WatchResponse { events, ..Default::default() }.into(), out);
         }
         self.update_state(slot);
     }
@@ -748,6 +805,7 @@ impl Hub {
                 stream.watchers_behind.remove(&slot);
                 self.behind_count -= 1;
             }
+            State::Loading => self.behind_count -= 1,
             State::Live | State::Inactive => {}
         }
         match state {
@@ -756,9 +814,10 @@ impl Hub {
                 stream.watchers_behind.insert(slot, None);
                 self.behind_count += 1;
             }
+            State::Loading => self.behind_count += 1,
             State::Live | State::Inactive => {}
         }
-        let not_current = |state| usize::from(matches!(state, State::Waiting | State::Behind));
+        let not_current = |state| usize::from(matches!(state, State::Waiting | State::Behind | State::Loading));
         stream.not_current_count = stream.not_current_count + not_current(state) - not_current(old);
         stream.active_count =
             stream.active_count + usize::from(state != State::Inactive) - usize::from(old != State::Inactive);
@@ -787,6 +846,9 @@ impl Hub {
 
     /// Stops sending events to a watcher. Its watch id remains in use.
     fn stop_deliveries(&mut self, slot: Slot) {
+        if self.watchers[slot].state == State::Loading {
+            self.loads.push(Load::Cancel { watcher: slot });
+        }
         if self.watchers[slot].state != State::Inactive {
             self.set_state(slot, State::Inactive);
             self.watcher_index.remove(&self.watchers[slot].range, slot);
@@ -821,7 +883,10 @@ impl Hub {
     }
 
     /// Cancels a watcher because its events cannot be read.
-    fn cancel_after_read_error(&mut self, slot: Slot, error: &mvcc::Error, out: &mut Vec<Outgoing>) {
+    fn cancel_after_error(&mut self, slot: Slot, error: &HistoryError, out: &mut Vec<Outgoing>) {
+        if let HistoryError::Compacted { compact_revision } = error {
+            return self.cancel_compacted(slot, *compact_revision, out);
+        }
         let from_revision = self.watchers[slot].next_revision;
         tracing::error!(from_revision, "a watch was canceled because its events cannot be read: {error}");
         self.cancel_with_reason(slot, error.to_string(), out);
@@ -835,17 +900,17 @@ impl Hub {
     }
 
     /// With these events, the watcher must have everything up to `revision`. Some clients resume after that revision.
-    fn send_events(&mut self, slot: Slot, revision: i64, events: Vec<RawEvent>, out: &mut Vec<Outgoing>) {
-        assert!(!events.is_empty(), "a response with events must not be empty");
-        self.events_sent += events.len() as u64;
-        let header = self.header(revision);
+    fn send_events(&mut self, slot: Slot, revision: i64, mut response: Response, out: &mut Vec<Outgoing>) {
+        let count = response.events().count();
+        assert!(count > 0, "a response with events must not be empty");
+        self.events_sent += count as u64;
+        response.message.header = Some(self.header(revision));
         let watcher = &mut self.watchers[slot];
         watcher.had_no_events = false;
         let id = watcher.stream;
-        let response = WatchResponse { header: Some(header), watch_id: watcher.id, events, ..Default::default() };
-        let may_split = watcher.options.fragment && response.events.len() > 1;
-        if may_split && response.encoded_len() >= self.config.fragment_bytes {
-            for fragment in responses::fragments(response, self.config.fragment_bytes) {
+        response.message.watch_id = watcher.id;
+        if watcher.options.fragment && count > 1 && response.encoded_len() >= self.config.fragment_bytes {
+            for fragment in response.into_fragments(self.config.fragment_bytes) {
                 self.send(id, fragment, out);
             }
         } else {
@@ -853,7 +918,8 @@ impl Hub {
         }
     }
 
-    fn send(&mut self, id: StreamId, response: WatchResponse, out: &mut Vec<Outgoing>) {
+    fn send(&mut self, id: StreamId, response: impl Into<Response>, out: &mut Vec<Outgoing>) {
+        let response = response.into();
         let bytes = response.encoded_len();
         self.queued_bytes += bytes;
         let stream = self.stream_mut(id);

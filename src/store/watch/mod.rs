@@ -34,6 +34,7 @@
 //! * Call [`Hub::on_hint`] for each hint, see [`hints`].
 //! * Call [`Hub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
 //!   keys.
+//! * Call [`Hub::take_loads`] after each call, and [`Hub::on_loaded`] for each load that has ended. See `long_events.rs`.
 //! * Call [`Hub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
 //!   number of changes for one watcher, so the shell can do other work between two steps.
 //!
@@ -52,11 +53,15 @@
 //!
 //! The queue of a stream is limited by [`HubConfig::stream_queue_bytes_max`]. The queue can exceed this limit by one
 //! response with events, which may be large because revisions are not split. It can also exceed the limit by small
-//! responses: one per request, and one progress report per watcher and tick.
+//! responses: one per request, and one progress report per watcher and tick. Loads that end later may add one response per watcher.
+//!
+//! Long events, and the responses of watchers that catch up, count towards the memory for clients. While that is used up, loads
+//! and catching up wait. Short events of current watchers never wait.
 
 pub(crate) mod catch_up;
 pub mod hints;
 mod hub;
+mod long_events;
 mod queues;
 mod responses;
 mod shell;
@@ -73,7 +78,11 @@ mod tests;
 
 pub use catch_up::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
 pub use hub::{Hub, HubConfig, HubStats, Outgoing, SLOWEST_MAX, SlowWatcher, StreamUsage, WatcherSample};
-pub use queues::{HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues};
+pub use long_events::{Load, Loaded, Loader, LongEvents};
+pub use queues::{
+    HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, StreamClient, create_hub_queues,
+};
+pub use responses::{Response, join_events};
 pub use shell::{Requests, Responses, run};
 pub use stream::StreamId;
 pub use watcher::watched_range;

@@ -122,7 +122,9 @@ impl Model {
     }
 
     fn change_of_row(&self, rev: Revision, row: &Row) -> Change {
-        let prev = self.newest_row_before(&row.key, rev.main).map(|(prev, _)| prev);
+        let prev = self.newest_row_before(&row.key, rev.main);
+        let prev =
+            prev.map(|(revision, row)| mvcc::change::PrevRow { revision, bytes: row.kv.to_raw().0.len() as u32 });
         Change::new(rev, row.key.clone().into(), row.delete, row.kv.to_raw(), prev)
     }
 

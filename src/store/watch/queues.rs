@@ -17,15 +17,18 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse};
-use actd_kit::actor::{Inbox, Message, Owner, Sender, Stats, inbox::Refused};
+use actd_client::pb::etcdserverpb::WatchRequest;
+use actd_kit::{
+    actor::{Inbox, Message, Owner, Permit, Sender, Source, Stats, inbox::Refused},
+    web::clients::{Claim, Client},
+};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_channel::mpsc;
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    PublishedView, SlowWatcher, StreamUsage, WatcherSample,
+    PublishedView, Response, SlowWatcher, StreamUsage, WatcherSample,
     hints::{Hint, HintQueue, PrefixId},
 };
 use crate::{
@@ -104,6 +107,17 @@ impl apply::Hub for PublishedViewSender {
 /// Returns whether the client of a stream may read a key range, according to the users and roles in the given view.
 pub type MayRead = Box<dyn Fn(&apply::View, KeyRange<'_>) -> bool + Send>;
 
+/// The client of a stream.
+pub struct StreamClient {
+    pub owner: Option<Owner>,
+    /// Its place in the queue of a gate.
+    pub source: Source,
+    /// Counts the memory of its responses.
+    pub memory: Client,
+    /// The hub cancels a watcher when this returns false for the watcher's range.
+    pub may_read: MayRead,
+}
+
 /// Sends the responses of one stream. Each response is in a box, which keeps the elements of the channel small: even an
 /// empty channel reserves memory for one element.
 pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse>, Box<Status>>>;
@@ -111,8 +125,7 @@ pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse
 /// Messages from RPC handlers to the hub.
 pub(super) enum HubRequest {
     Open {
-        owner: Option<Owner>,
-        may_read: MayRead,
+        client: StreamClient,
         responses: ResponseSender,
         stream_id_tx: oneshot::Sender<super::StreamId>,
     },
@@ -138,10 +151,11 @@ pub(super) enum HubRequest {
 }
 
 /// A response with its encoded size.
-#[derive(Debug)]
 pub(super) struct QueuedResponse {
-    pub response: WatchResponse,
+    pub response: Response,
     pub bytes: usize,
+    /// Counts the events of a watcher that catches up, until the connection takes them.
+    pub _memory: Option<Box<(Permit, Claim)>>,
 }
 
 /// Sends messages of RPC handlers to the hub.

@@ -1,53 +1,127 @@
 //! Creates the events of a watcher from changes, and splits large responses.
 
-use actd_client::pb::{etcdserverpb::WatchResponse, record::RawEvent};
-use prost::{Message, encoding};
+use actd_client::pb::{
+    etcdserverpb::WatchResponse,
+    record::{RawEvent, RawKeyValue},
+};
+use bytes::Bytes;
+use prost::{
+    Message,
+    encoding::{self, WireType},
+};
 
 use crate::{
     mvcc::{self, change::Change},
     watch::catch_up::History,
 };
 
-/// Returns the encoded event of `change`, with the previous record if `prev_kv` is set.
-///
-/// The event omits the previous record if the revision before the change is compacted. Otherwise that record exists,
-/// even if it is older than the compaction, because a compaction keeps the newest record of each key.
-pub(super) fn event(change: &Change, prev_kv: bool, history: &mut dyn History) -> Result<RawEvent, mvcc::Error> {
-    if !prev_kv {
-        return Ok(change.event().clone());
-    }
-    let is_prev_readable = change.revision.main > history.view().compact_revision;
-    change
-        .event_with_prev(|prev| if is_prev_readable { history.record_at(&change.key, prev) } else { Ok(None) })
-        .cloned()
-}
-
-/// Splits a response for a client that accepts fragments. Each fragment is smaller than `fragment_bytes` or has only
-/// one event.
-pub(super) fn fragments(response: WatchResponse, fragment_bytes: usize) -> Vec<WatchResponse> {
-    let empty = WatchResponse {
-        events: Vec::new(),
-        fragment: true,
-        header: response.header,
-        watch_id: response.watch_id,
-        ..Default::default()
-    };
-    let mut fragments = Vec::new();
-    let mut fragment = empty.clone();
-    let mut bytes = empty.encoded_len();
-    for event in response.events {
-        let event_bytes = encoding::message::encoded_len(EVENTS_TAG, &event);
-        if !fragment.events.is_empty() && bytes + event_bytes >= fragment_bytes {
-            fragments.push(std::mem::replace(&mut fragment, empty.clone()));
-            bytes = empty.encoded_len();
-        }
-        bytes += event_bytes;
-        fragment.events.push(event);
-    }
-    fragment.fragment = false;
-    fragments.push(fragment);
-    fragments
-}
-
 /// Field number of `WatchResponse.events`.
 const EVENTS_TAG: u32 = 11;
+/// Maximum size of the tags and lengths around the records of one event.
+const EVENT_OVERHEAD_MAX: usize = 20;
+
+/// A watch response, whose events are either in `message` or in `long_events`.
+#[derive(Clone, Debug, Default)]
+pub struct Response {
+    pub message: WatchResponse,
+    /// The encoded field `events`, which many responses share. It is sent right after the encoded `message`.
+    pub long_events: Bytes,
+}
+
+impl From<WatchResponse> for Response {
+    fn from(message: WatchResponse) -> Self {
+        Self { message, long_events: Bytes::new() }
+    }
+}
+
+impl Response {
+    pub fn encoded_len(&self) -> usize {
+        self.message.encoded_len() + self.long_events.len()
+    }
+
+    /// Returns each encoded event.
+    pub fn events(&self) -> impl Iterator<Item = &[u8]> {
+        self.message.events.iter().map(|event| &event.0[..]).chain(split_events(&self.long_events))
+    }
+
+    pub fn into_message(self) -> WatchResponse {
+        let Self { mut message, long_events } = self;
+        message.events.extend(split_events(&long_events).map(|event| RawEvent(long_events.slice_ref(event))));
+        message
+    }
+
+    /// Splits a response for a client that accepts fragments. Each fragment is smaller than `fragment_bytes` or has only
+    /// one event.
+    pub(super) fn into_fragments(self, fragment_bytes: usize) -> Vec<Self> {
+        let Self { mut message, long_events } = self;
+        let all = if long_events.is_empty() { join_events(&std::mem::take(&mut message.events)) } else { long_events };
+        let fragment = WatchResponse { fragment: true, ..message.clone() };
+        let room = fragment_bytes.saturating_sub(fragment.encoded_len());
+        let mut fragments = Vec::new();
+        let mut taken = 0..0;
+        for event in split_events(&all) {
+            let bytes = field_len(event.len());
+            if !taken.is_empty() && taken.len() + bytes >= room {
+                fragments.push(Self { message: fragment.clone(), long_events: all.slice(taken.clone()) });
+                taken.start = taken.end;
+            }
+            taken.end += bytes;
+        }
+        fragments.push(Self { message, long_events: all.slice(taken) });
+        fragments
+    }
+}
+
+/// Encodes events for [`Response::long_events`].
+pub fn join_events(events: &[RawEvent]) -> Bytes {
+    let mut encoded = Vec::with_capacity(encoding::message::encoded_len_repeated(EVENTS_TAG, events));
+    encoding::message::encode_repeated(EVENTS_TAG, events, &mut encoded);
+    encoded.into()
+}
+
+fn split_events(mut encoded: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        encoded = encoded.get(encoding::key_len(EVENTS_TAG)..)?;
+        let len = prost::decode_length_delimiter(&mut encoded).ok()?;
+        encoded.split_off(..len)
+    })
+}
+
+/// Writes what precedes an event of `len` bytes in [`Response::long_events`].
+pub(super) fn begin_event(len: usize, encoded: &mut Vec<u8>) {
+    encoding::encode_key(EVENTS_TAG, WireType::LengthDelimited, encoded);
+    encoding::encode_varint(len as u64, encoded);
+}
+
+fn field_len(event_len: usize) -> usize {
+    encoding::key_len(EVENTS_TAG) + prost::length_delimiter_len(event_len) + event_len
+}
+
+/// Returns an upper bound for the encoded size of the events of `changes`. Reads no rows.
+pub(super) fn event_bytes_max<'a>(changes: impl Iterator<Item = &'a Change>, prev_kv: bool) -> usize {
+    let prev_bytes = |change: &Change| change.prev.filter(|_| prev_kv).map_or(0, |prev| prev.bytes as usize);
+    changes.map(|change| EVENT_OVERHEAD_MAX + change.kv.0.len() + prev_bytes(change)).sum()
+}
+
+/// Returns the encoded events of `changes`, with their previous records if `prev_kv` is set.
+pub(super) fn events<'a>(
+    changes: impl ExactSizeIterator<Item = &'a Change>,
+    prev_kv: bool,
+    history: &mut dyn History,
+) -> Result<Vec<RawEvent>, mvcc::Error> {
+    let mut events = Vec::with_capacity(changes.len());
+    for change in changes {
+        let event = if prev_kv { change.event_with_prev(|| prev_record(change, history))? } else { change.event() };
+        events.push(event.clone());
+    }
+    Ok(events)
+}
+
+/// Returns `None` if the key is new, or if the revision before the change is compacted. Otherwise the record exists, even if it
+/// is older than the compaction, because a compaction keeps the newest record of each key.
+pub(super) fn prev_record(change: &Change, history: &mut dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
+    match change.prev.filter(|_| change.revision.main > history.view().compact_revision) {
+        Some(prev) => history.record_at(&change.key, prev.revision),
+        None => Ok(None),
+    }
+}

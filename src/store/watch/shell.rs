@@ -14,20 +14,28 @@ use std::{
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
 use actd_kit::{
-    actor::Owner,
+    actor::Permit,
     sim::{self, Bug},
+    web::clients::{Claim, SMALL_BYTES},
 };
 use futures_channel::mpsc;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abortable},
+    stream::FuturesUnordered,
+};
 use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    Hub, HubConfig, Outgoing, PublishedView, StoreHistory, StreamId, StreamUsage,
+    Hub, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, Response, StoreHistory, StreamClient, StreamId,
+    StreamUsage,
     hints::PrefixChange,
     hub::PERMISSION_DENIED,
-    queues::{HubClient, HubInbox, HubRequest, MayRead, QueuedResponse, ResponseSender},
+    long_events,
+    queues::{HubClient, HubInbox, HubRequest, QueuedResponse, ResponseSender},
     watched_range,
+    watcher::Slot,
 };
 use crate::{apply::ViewCell, auth::Auth, storage::Storage};
 
@@ -55,6 +63,13 @@ const LAG_INTERVAL_MS: u64 = 500;
 struct Shell {
     hub: Hub,
     history: StoreHistory,
+    loader: Arc<Loader>,
+    /// The loads that have not ended at once.
+    loads: FuturesUnordered<Abortable<BoxFuture<'static, (Slot, Loaded)>>>,
+    /// Cancels the load of a watcher.
+    load_handles: HashMap<Slot, AbortHandle>,
+    /// Set while the memory for responses is used up. No watcher catches up until it has ended.
+    memory_wait: Option<BoxFuture<'static, ()>>,
     streams: HashMap<StreamId, Stream>,
     /// The users and roles that were current when the permissions of all watchers were last checked.
     auth: Auth,
@@ -80,11 +95,10 @@ struct Shell {
     work: usize,
 }
 
-/// The response queue and the permission check of a stream. The hub stores all other data of the stream.
+/// The response queue and the client of a stream. The hub stores all other data of the stream.
 struct Stream {
-    owner: Option<Owner>,
+    client: StreamClient,
     responses: ResponseSender,
-    may_read: MayRead,
 }
 
 /// Runs a hub. Must run on the thread of the runtime whose streams it serves, and ends with this runtime.
@@ -95,6 +109,7 @@ pub async fn run(
     inbox: HubInbox,
     cell: ViewCell,
     storage: Arc<dyn Storage>,
+    loader: Arc<Loader>,
     report_stats: impl Fn(&super::HubStats),
 ) {
     let share = inbox.stats.knob("catch_up_percent");
@@ -102,6 +117,10 @@ pub async fn run(
         auth: cell.load().auth.clone(),
         hub: Hub::new(config, seed),
         history: StoreHistory::new(cell, storage),
+        loader,
+        loads: FuturesUnordered::new(),
+        load_handles: HashMap::new(),
+        memory_wait: None,
         streams: HashMap::new(),
         blocked_requests: HashMap::new(),
         out: Vec::new(),
@@ -121,7 +140,7 @@ pub async fn run(
         }
         let next_tick = shell.hub.next_tick().map(|ms| shell.start + Duration::from_millis(ms));
         // While an operator has paused the hub, its watchers receive no events and fall behind.
-        let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up();
+        let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up() && shell.memory_wait.is_none();
         let catch_up_at = if can_catch_up { share.wait(Instant::now()) } else { None };
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
@@ -143,6 +162,14 @@ pub async fn run(
                 shell.hub.on_tick(now, &mut shell.out);
                 shell.forward();
             }
+            Some(ended) = shell.loads.next(), if !shell.loads.is_empty() => {
+                if let Ok((watcher, loaded)) = ended {
+                    shell.load_handles.remove(&watcher);
+                    shell.hub.on_loaded(watcher, loaded, &mut shell.out);
+                    shell.forward();
+                }
+            }
+            Some(()) = OptionFuture::from(shell.memory_wait.as_mut()) => shell.memory_wait = None,
             () = sleep_until(catch_up_at), if catch_up_at.is_some() => {}
             () = std::future::ready(()), if can_catch_up && catch_up_at.is_none() => {
                 let began = Instant::now();
@@ -193,7 +220,8 @@ impl Shell {
         report.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
         if is_behind && now >= self.lag_updated_ms + LAG_INTERVAL_MS {
             self.lag_updated_ms = now;
-            let owner_of = |id| self.streams[&id].owner.as_ref().map(|owner| owner.name.clone()).unwrap_or_default();
+            let owner_of =
+                |id| self.streams[&id].client.owner.as_ref().map(|owner| owner.name.clone()).unwrap_or_default();
             report.lag.store(Arc::new(self.hub.lag(Instant::now(), owner_of)));
         } else if !is_behind && !report.lag.load().is_empty() {
             report.lag.store(Arc::default());
@@ -210,7 +238,7 @@ impl Shell {
         }
         self.auth = view.auth.clone();
         for (id, stream) in &self.streams {
-            self.hub.cancel_unauthorized(*id, |range| (stream.may_read)(&view, range), &mut self.out);
+            self.hub.cancel_unauthorized(*id, |range| (stream.client.may_read)(&view, range), &mut self.out);
         }
         self.forward();
     }
@@ -218,7 +246,7 @@ impl Shell {
     /// Returns the error message if the client of `stream` lacks the permission for the range of a create request.
     fn permission_error(&self, stream: StreamId, request: &WatchRequest) -> Option<String> {
         let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return None };
-        let may_read = &self.streams.get(&stream)?.may_read;
+        let may_read = &self.streams.get(&stream)?.client.may_read;
         let is_allowed = may_read(&self.history.view_cell.load(), watched_range(create));
         (!is_allowed).then(|| PERMISSION_DENIED.to_owned())
     }
@@ -323,11 +351,11 @@ impl Shell {
 
     fn on_request(&mut self, request: HubRequest) {
         match request {
-            HubRequest::Open { owner, may_read, responses, stream_id_tx } => {
+            HubRequest::Open { client, responses, stream_id_tx } => {
                 self.inbox.set_active(true);
                 self.refresh_for_request();
                 let stream = self.hub.open_stream(self.now_ms());
-                self.streams.insert(stream, Stream { owner, responses, may_read });
+                self.streams.insert(stream, Stream { client, responses });
                 if stream_id_tx.send(stream).is_err() {
                     self.close_stream(stream);
                 }
@@ -414,6 +442,7 @@ impl Shell {
 
     fn close_stream(&mut self, stream: StreamId) {
         self.hub.close_stream(stream);
+        self.run_loads();
         self.wake_for_all_changes();
         self.streams.remove(&stream);
         self.blocked_requests.remove(&stream);
@@ -422,25 +451,53 @@ impl Shell {
         }
     }
 
+    /// Starts and cancels loads for the hub. Most of them end at once, so that their watchers do not fall behind.
+    fn run_loads(&mut self) {
+        for load in self.hub.take_loads() {
+            match load {
+                Load::Start { watcher, stream, events } => {
+                    let client = &self.streams[&stream].client;
+                    let load = self.loader.load(events, client.memory.clone(), client.source, &self.history);
+                    self.start_load(load.map(move |loaded| (watcher, loaded)).boxed(), watcher);
+                }
+                Load::Cancel { watcher } => self.load_handles.remove(&watcher).iter().for_each(AbortHandle::abort),
+            }
+        }
+    }
+
+    fn start_load(&mut self, mut load: BoxFuture<'static, (Slot, Loaded)>, watcher: Slot) {
+        if let Some((_, loaded)) = (&mut load).now_or_never() {
+            return self.hub.on_loaded(watcher, loaded, &mut self.out);
+        }
+        let (load, handle) = abortable(load);
+        self.loads.push(load);
+        self.load_handles.insert(watcher, handle);
+    }
+
     /// Sends the responses of the hub to their streams. If there are too many for one burst,
     /// [`Self::continue_forwarding`] sends the others later.
     fn forward(&mut self) {
+        self.forward_with(None);
+    }
+
+    /// The first response holds `memory`.
+    fn forward_with(&mut self, mut memory: Option<Box<(Permit, Claim)>>) {
+        self.run_loads();
         self.work += self.out.len();
-        if self.out.len() <= STREAMS_PER_BURST_MAX && self.unsent_streams.is_empty() {
-            for outgoing in self.out.drain(..) {
-                let response = QueuedResponse { response: outgoing.response, bytes: outgoing.bytes };
-                send(&self.streams, outgoing.stream, response);
+        let is_one_burst = self.out.len() <= STREAMS_PER_BURST_MAX && self.unsent_streams.is_empty();
+        for Outgoing { stream, response, bytes } in self.out.drain(..) {
+            let response = QueuedResponse { response, bytes, _memory: memory.take() };
+            if is_one_burst {
+                send(&self.streams, stream, response);
+                continue;
             }
-            return;
-        }
-        for outgoing in self.out.drain(..) {
-            let unsent = self.unsent.entry(outgoing.stream).or_default();
+            let unsent = self.unsent.entry(stream).or_default();
             if unsent.is_empty() {
-                self.unsent_streams.push_back(outgoing.stream);
+                self.unsent_streams.push_back(stream);
             }
-            unsent.push(QueuedResponse { response: outgoing.response, bytes: outgoing.bytes });
+            unsent.push(response);
         }
-        if self.pause_turns == 0 {
+        if !is_one_burst && self.pause_turns == 0 {
             self.send_unsent();
         }
     }
@@ -472,11 +529,28 @@ impl Shell {
             self.history.clear_cache();
         }
         self.work += CATCH_UP_WORK;
-        self.forward();
+        let memory = self.count_caught_up_events();
+        self.forward_with(memory);
+    }
+
+    /// Counts the response of a catch-up step, because its rows may have been read for this watcher alone.
+    fn count_caught_up_events(&mut self) -> Option<Box<(Permit, Claim)>> {
+        let &Outgoing { stream, bytes, .. } = self.out.first().filter(|outgoing| outgoing.bytes > SMALL_BYTES)?;
+        let StreamClient { memory, source, .. } = &self.streams[&stream].client;
+        let gate = memory.all().response_gate();
+        let permit = gate.try_enter(bytes).unwrap_or_else(|| {
+            let (clients, source) = (memory.all().clone(), *source);
+            self.memory_wait = Some(Box::pin(async move {
+                let gate = clients.response_gate();
+                clients.wait_at(gate, long_events::enter(gate, source, bytes)).await;
+            }));
+            gate.take(bytes)
+        });
+        Some(Box::new((permit, memory.claim(gate, bytes))))
     }
 }
 
-/// The response stream of a Watch call. tonic reads from it.
+/// The response stream of a Watch call.
 pub struct Responses {
     queue: mpsc::UnboundedReceiver<Result<Box<QueuedResponse>, Box<Status>>>,
     /// Size of the responses that the connection has taken since the last report to the hub.
@@ -488,13 +562,12 @@ pub struct Responses {
 }
 
 impl HubClient {
-    /// Opens a stream. The hub cancels a watcher of this stream when `may_read` returns false for the watcher's range.
-    /// Returns `None` if the hub has stopped.
-    pub async fn open(&self, owner: Option<Owner>, may_read: MayRead) -> Option<(Requests, Responses)> {
+    /// Opens a stream. Returns `None` if the hub has stopped.
+    pub async fn open(&self, client: StreamClient) -> Option<(Requests, Responses)> {
         let (responses, queue) = mpsc::unbounded();
         let (stream_id_tx, stream_id) = oneshot::channel();
         // If the hub has stopped, the request is dropped, which closes the channel for the answer.
-        self.sender.control(HubRequest::Open { owner, may_read, responses: responses.clone(), stream_id_tx });
+        self.sender.control(HubRequest::Open { client, responses: responses.clone(), stream_id_tx });
         let stream = stream_id.await.ok()?;
         let (disconnect_tx, disconnect) = oneshot::channel();
         let requests = Requests { stream, hub: self.clone(), responses, disconnect };
@@ -542,6 +615,13 @@ impl tokio_stream::Stream for Responses {
     type Item = Result<WatchResponse, Status>;
 
     fn poll_next(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_response(cx).map_ok(Response::into_message)
+    }
+}
+
+impl Responses {
+    /// Like `poll_next`, but long events stay in one piece.
+    pub fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Response, Status>>> {
         match self.queue.poll_next_unpin(cx) {
             Poll::Ready(Some(Ok(queued))) => {
                 self.unreported_bytes += queued.bytes;
@@ -567,7 +647,10 @@ impl Drop for Responses {
 #[cfg(test)]
 mod tests {
     use actd_client::pb::etcdserverpb::WatchCreateRequest;
-    use actd_kit::actor::{inbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState};
+    use actd_kit::{
+        actor::{Gate, Source, inbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
+        web::clients::Client,
+    };
     use tokio_stream::Stream as _;
 
     use super::*;
@@ -582,6 +665,19 @@ mod tests {
             queues::HubSender,
         },
     };
+
+    fn loader() -> Arc<Loader> {
+        Arc::new(Loader::new(Gate::new("test", usize::MAX, usize::MAX), 1 << 20))
+    }
+
+    fn any_client() -> StreamClient {
+        StreamClient {
+            owner: None,
+            source: Source::MEMBER,
+            memory: Client::unlimited(),
+            may_read: Box::new(|_, _| true),
+        }
+    }
 
     fn open_view_cell(storage: &Arc<MemStorage>) -> ViewCell {
         let settings = Settings {
@@ -600,9 +696,9 @@ mod tests {
         let storage = Arc::new(MemStorage::default());
         let cell = open_view_cell(&storage);
         let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, |_| {});
+        let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, loader(), |_| {});
         let test = async {
-            let _stream = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
+            let _stream = client.open(any_client()).await.expect("the hub is running");
             let view = cell.load().kv.clone();
             for _ in 0..QUEUED_VIEWS_MAX {
                 sender.publish(PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 });
@@ -624,11 +720,11 @@ mod tests {
         const STREAMS: usize = 4 * STREAMS_PER_BURST_MAX;
         let storage = Arc::new(MemStorage::default());
         let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, |_| {});
+        let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, loader(), |_| {});
         let test = async {
             let mut streams = Vec::new();
             for _ in 0..STREAMS {
-                let (requests, responses) = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
+                let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
                 let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
                 assert!(requests.send(create_watch_request(create), None).await.is_some());
                 streams.push((requests, responses));
@@ -673,9 +769,9 @@ mod tests {
             let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
             let queue = client.sender.clone();
             let tasks = tokio::task::LocalSet::new();
-            tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, |_| {}));
+            tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, loader(), |_| {}));
             let test = async {
-                let (requests, responses) = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
+                let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
                 let mut hub = Self { model: Model::new(), cell, sender, client, queue, requests, responses };
                 hub.watch("a").await;
                 hub.put("other").await;
@@ -821,9 +917,9 @@ mod tests {
     async fn requests_of_a_closed_stream_do_not_wait() {
         let storage = Arc::new(MemStorage::default());
         let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, |_| {});
+        let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, loader(), |_| {});
         let test = async {
-            let (requests, responses) = client.open(None, Box::new(|_, _| true)).await.expect("the hub is running");
+            let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
             drop(responses);
             let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
             let sent = requests.send(create_watch_request(create), None);
@@ -840,7 +936,7 @@ mod tests {
         let storage = Arc::new(MemStorage::default());
         let cell = open_view_cell(&storage);
         let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, |_| {});
+        let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, loader(), |_| {});
         // Publishes a new view and checks that the old one is released.
         let expect_release_of_old_view = async |when: &str| {
             let old = Arc::downgrade(&cell.load().kv);
@@ -859,8 +955,7 @@ mod tests {
             expect_release_of_old_view("before the first stream").await;
             let (responses, _queue) = mpsc::unbounded();
             let (stream_id_tx, stream_id) = oneshot::channel();
-            let may_read = Box::new(|_: &View, _: crate::mvcc::KeyRange<'_>| true);
-            assert!(client.sender.control(HubRequest::Open { owner: None, may_read, responses, stream_id_tx }));
+            assert!(client.sender.control(HubRequest::Open { client: any_client(), responses, stream_id_tx }));
             let stream = stream_id.await.unwrap();
             assert!(client.sender.control(HubRequest::Close { stream }));
             expect_release_of_old_view("after the last stream").await;

@@ -3,7 +3,10 @@
 //! `ACTD_WATCH_SEED=n` runs only this seed, `ACTD_WATCH_RUNS=n` sets the number of seeds. References such as W-14 name
 //! rules of etcd's behaviour in `tests/data/reference/semantics.md`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use actd_client::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
@@ -48,6 +51,8 @@ struct HubSimulation {
     clients: BTreeMap<StreamId, Client>,
     now_ms: u64,
     out: Vec<Outgoing>,
+    /// The loads that have not ended, by their watchers.
+    loads: BTreeMap<usize, Arc<LongEvents>>,
     largest_response_bytes: usize,
     counts: Counts,
 }
@@ -57,6 +62,7 @@ struct HubSimulation {
 struct Counts {
     events: usize,
     fragments: usize,
+    loads: usize,
     /// Watches that the hub has cancelled because of a compaction.
     compacted_watches: usize,
     /// Progress reports that the hub has sent without a progress request.
@@ -72,6 +78,7 @@ struct Counts {
 const STREAM_QUEUE_BYTES_MAX: usize = 1500;
 const FRAGMENT_BYTES: usize = 200;
 const CATCH_UP_BYTES: usize = 400;
+const LONG_EVENTS_BYTES: usize = 250;
 
 impl HubSimulation {
     fn new(seed: u64) -> Self {
@@ -82,6 +89,7 @@ impl HubSimulation {
             progress_interval_ms: 100,
             stream_queue_bytes_max: STREAM_QUEUE_BYTES_MAX,
             catch_up_bytes: CATCH_UP_BYTES,
+            long_events_bytes: LONG_EVENTS_BYTES,
         };
         Self {
             rng: StdRng::seed_from_u64(seed),
@@ -90,6 +98,7 @@ impl HubSimulation {
             clients: BTreeMap::new(),
             now_ms: 0,
             out: Vec::new(),
+            loads: BTreeMap::new(),
             largest_response_bytes: 0,
             counts: Counts::default(),
         }
@@ -214,7 +223,7 @@ impl HubSimulation {
     fn random_step(&mut self) {
         let some_client = (!self.clients.is_empty())
             .then(|| *self.clients.keys().nth(self.rng.random_range(0..self.clients.len())).unwrap());
-        match (self.rng.random_range(0..108), some_client) {
+        match (self.rng.random_range(0..116), some_client) {
             (0..30, _) => self.random_write(),
             (30..32, _) if self.rng.random_bool(0.5) => self.compact(),
             (32..34, _) => self.model.delete_obsolete_rows(),
@@ -235,7 +244,8 @@ impl HubSimulation {
             }
             (80..90, Some(id)) => self.read_responses(id),
             (90..100, _) => self.catch_up(),
-            (100.., _) => self.send_hint(),
+            (100..108, _) => self.send_hint(),
+            (108.., _) => self.end_a_load(),
             _ => {}
         }
         self.check_responses();
@@ -256,14 +266,31 @@ impl HubSimulation {
         self.hub.catch_up(steps, &mut self.model, &mut self.out);
     }
 
+    /// Ends a random load, with its changes from memory or from the store.
+    fn end_a_load(&mut self) {
+        let Some(&watcher) = Vec::from_iter(self.loads.keys().copied()).choose(&mut self.rng) else { return };
+        let events = self.loads.remove(&watcher).unwrap();
+        let loaded =
+            if self.rng.random() { events.encode(&mut self.model) } else { events.read_again(&mut self.model) };
+        self.counts.loads += 1;
+        self.hub.on_loaded(watcher, loaded.map_err(Arc::new), &mut self.out);
+    }
+
     fn check_responses(&mut self) {
+        for load in self.hub.take_loads() {
+            match load {
+                Load::Start { watcher, events, .. } => assert!(self.loads.insert(watcher, events).is_none()),
+                Load::Cancel { watcher } => _ = self.loads.remove(&watcher),
+            }
+        }
         self.counts.behind_max = self.counts.behind_max.max(self.hub.stats().behind);
         for outgoing in std::mem::take(&mut self.out) {
-            assert_eq!(outgoing.bytes, prost::Message::encoded_len(&outgoing.response));
+            let response = outgoing.response.into_message();
+            assert_eq!(outgoing.bytes, prost::Message::encoded_len(&response));
             self.largest_response_bytes = self.largest_response_bytes.max(outgoing.bytes);
             let client = self.clients.get_mut(&outgoing.stream).expect("nothing is sent to a closed stream");
             client.queued_response_bytes.push_back(outgoing.bytes);
-            client.check(&self.model, self.hub.revision(), &outgoing.response, &mut self.counts);
+            client.check(&self.model, self.hub.revision(), &response, &mut self.counts);
         }
     }
 
@@ -288,8 +315,9 @@ impl HubSimulation {
                     self.check_responses();
                 }
             }
-            let more = self.hub.catch_up(3, &mut self.model, &mut self.out);
-            if is_idle && !more && self.out.is_empty() {
+            self.end_a_load();
+            self.hub.catch_up(3, &mut self.model, &mut self.out);
+            if is_idle && self.hub.stats().behind == 0 && self.out.is_empty() {
                 break;
             }
         }
@@ -464,6 +492,7 @@ fn responses_are_correct_on_random_histories() {
         let counts = counts.unwrap_or_else(|_| panic!("failed; run again with ACTD_WATCH_SEED={seed}"));
         total.events += counts.events;
         total.fragments += counts.fragments;
+        total.loads += counts.loads;
         total.compacted_watches += counts.compacted_watches;
         total.periodic_progress += counts.periodic_progress;
         total.hinted_progress += counts.hinted_progress;
@@ -476,6 +505,7 @@ fn responses_are_correct_on_random_histories() {
         let occurrences = [
             total.events,
             total.fragments,
+            total.loads,
             total.compacted_watches,
             total.periodic_progress,
             total.hinted_progress,

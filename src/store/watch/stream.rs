@@ -18,7 +18,7 @@ pub(super) struct Stream {
     next_watch_id: i64,
     /// Number of watchers, not counting inactive ones.
     pub active_count: usize,
-    /// Number of watchers that are waiting or behind. The hub must not report progress to them yet.
+    /// Number of watchers that are waiting, loading or behind. The hub must not report progress to them yet.
     pub not_current_count: usize,
     /// Watchers that are behind. They catch up by reading earlier changes. The value is the time at which `Hub::lag` first saw them.
     pub watchers_behind: BTreeMap<Slot, Option<Instant>>,

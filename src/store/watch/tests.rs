@@ -66,14 +66,13 @@ impl HubTest {
     fn create(&mut self, key: &str, options: WatchCreateRequest) -> i64 {
         self.send(create_watch_request(WatchCreateRequest { key: key.to_owned().into(), ..options }));
         let position =
-            self.out.iter().position(|outgoing| outgoing.response.created).expect("each create has a response");
-        let mut created = self.out.remove(position);
+            self.out.iter().position(|outgoing| outgoing.response.message.created).expect("each create has a response");
+        let created = self.out.remove(position);
         assert_eq!(position, 0, "the `created` response must be the first one");
         if self.reads_responses {
             self.hub.on_dequeued(created.stream, created.bytes, &mut self.out);
         }
-        created.response.events.clear();
-        if created.response.canceled { -1 } else { created.response.watch_id }
+        if created.response.message.canceled { -1 } else { created.response.message.watch_id }
     }
 
     fn watch(&mut self, key: &str) -> i64 {
@@ -85,6 +84,10 @@ impl HubTest {
         let mut sent = Vec::new();
         loop {
             while self.hub.catch_up(1, &mut self.model, &mut self.out) {}
+            for load in self.hub.take_loads() {
+                let Load::Start { watcher, events, .. } = load else { panic!("no test cancels a load") };
+                self.hub.on_loaded(watcher, events.encode(&mut self.model).map_err(Into::into), &mut self.out);
+            }
             if self.out.is_empty() {
                 return sent;
             }
@@ -92,7 +95,7 @@ impl HubTest {
                 if self.reads_responses {
                     self.hub.on_dequeued(outgoing.stream, outgoing.bytes, &mut self.out);
                 }
-                sent.push(outgoing.response);
+                sent.push(outgoing.response.into_message());
             }
         }
     }
@@ -400,7 +403,7 @@ fn other_clients_receive_events_while_one_client_is_stalled() {
         test.put("a", "value");
         for outgoing in std::mem::take(&mut test.out) {
             if outgoing.stream == test.stream {
-                assert_eq!(header_revision(&outgoing.response), n);
+                assert_eq!(header_revision(&outgoing.response.clone().into_message()), n);
                 test.hub.on_dequeued(outgoing.stream, outgoing.bytes, &mut Vec::new());
                 received += 1;
             }
@@ -828,10 +831,14 @@ fn watchers_take_turns_to_catch_up() {
         }
     }
     test.hub.catch_up(6, &mut test.model, &mut test.out);
-    let mut served: Vec<_> = test.out.iter().map(|outgoing| (outgoing.stream, outgoing.response.watch_id)).collect();
+    let mut served: Vec<_> =
+        test.out.iter().map(|outgoing| (outgoing.stream, outgoing.response.message.watch_id)).collect();
     served.sort_unstable();
     assert_eq!(served, expected, "each of the six watchers had one step");
-    assert!(test.out.iter().all(|outgoing| outgoing.response.events.len() == 1), "the size of a step is limited");
+    assert!(
+        test.out.iter().all(|outgoing| outgoing.response.message.events.len() == 1),
+        "the size of a step is limited"
+    );
 }
 
 #[test]

@@ -41,6 +41,8 @@ pub(super) enum State {
     Waiting,
     /// The watcher has missed changes and reads them from history.
     Behind,
+    /// The watcher waits for the long events of its next revision, see [`super::long_events`].
+    Loading,
     /// The watcher receives no events, because the hub has cancelled it. Its id remains in use until the client cancels
     /// the watcher, too. This is also the initial state of each watcher.
     Inactive,

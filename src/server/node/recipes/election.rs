@@ -112,7 +112,7 @@ impl Recipes {
             }
             let leader = response.kvs.into_iter().next();
             let watched = match &leader {
-                Some(kv) => WatchCreateRequest { key: kv.decode_record()?.key, ..Default::default() },
+                Some(kv) => WatchCreateRequest { key: kv.decode_record()?.key.to_vec().into(), ..Default::default() },
                 // If there is no leader, watch all keys of the election, because the owner of the next key becomes
                 // leader.
                 None => {
@@ -132,12 +132,13 @@ impl Recipes {
                     break 0; // the events were compacted
                 }
                 for event in events {
-                    let kv = event.kv.unwrap_or_default();
+                    let kv = RawKeyValue(event.kv);
+                    let revision = kv.decode_record()?.mod_revision;
                     let is_deletion = event.kind != 0;
                     if is_deletion || !has_leader {
-                        break 'same_leader kv.mod_revision;
+                        break 'same_leader revision;
                     }
-                    self.send_leader(leaders, kv.mod_revision, kv.to_raw()).await;
+                    self.send_leader(leaders, revision, kv).await;
                 }
             };
         }

@@ -45,12 +45,9 @@ mod steps;
 
 use std::sync::Arc;
 
-use actd_client::pb::{
-    etcdserverpb::{
-        Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest,
-        WatchRequest, watch_request::RequestUnion,
-    },
-    record::KeyValue,
+use actd_client::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest,
+    WatchRequest, watch_request::RequestUnion,
 };
 use actd_kit::sim::{self, Bug};
 use actd_store::watch;
@@ -215,8 +212,9 @@ struct Event {
     /// 0: put, 1: delete.
     #[prost(int32, tag = "1")]
     kind: i32,
-    #[prost(message, optional, tag = "2")]
-    kv: Option<KeyValue>,
+    /// The encoded record. It is not decoded here, so that all observers of an election share it.
+    #[prost(bytes = "bytes", tag = "2")]
+    kv: bytes::Bytes,
 }
 
 /// The events of a watch.

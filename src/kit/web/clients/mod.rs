@@ -7,6 +7,8 @@
 //! headers. So at the limit, the server closes the connection that holds the most memory, of the address that holds the
 //! most. A connection without requests and unread responses never waits, so there is no deadlock.
 //!
+//! Responses alone do not reach the limit, because large ones wait for memory first. See `unread.rs`.
+//!
 //! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time. A port for
 //! health checks never refuses one, see [`Clients::for_short_requests`].
 //!
@@ -15,6 +17,7 @@
 use std::{
     cmp::{Ordering, Reverse},
     collections::{BTreeMap, HashMap},
+    fmt,
     net::{IpAddr, Ipv6Addr},
     pin::pin,
     sync::{
@@ -28,15 +31,19 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use http_body::Body;
 use http_body_util::BodyExt;
 use tokio::{sync::Notify, task::AbortHandle};
 
+pub use self::unread::{Claim, HeldResponse, attach};
+use self::unread::{Reader, Unread};
 use crate::{logs::PerCauseLogLimiter, web::refusals};
 
+mod unread;
+
 /// Requests and responses up to this size are not counted, because [`CALL_BYTES`] includes them.
-const SMALL_BYTES: usize = 4 << 10;
+pub const SMALL_BYTES: usize = 4 << 10;
 /// Memory for a call in progress: its task, its state in the HTTP library, and a short request or response.
 pub const CALL_BYTES: usize = 6 << 10;
 /// Connections that are reserved for clients on this machine, such as operators and health checks.
@@ -58,8 +65,10 @@ struct Shared {
     connections_max: usize,
     has_only_short_requests: bool,
     memory_max: usize,
-    memory_used: AtomicUsize,
-    /// [`Shared::divide_memory`] runs again when `memory_used` reaches this value.
+    /// The sum of the memory of all connections. It lacks the responses that they share.
+    connection_bytes: AtomicUsize,
+    unread: Unread,
+    /// [`Shared::divide_memory`] runs again when the used memory reaches this value.
     next_division_bytes: AtomicUsize,
     /// Whether some clients must wait for memory.
     is_memory_short: AtomicBool,
@@ -87,6 +96,12 @@ pub fn source_address(address: IpAddr) -> IpAddr {
 #[derive(Clone)]
 pub struct Client(Arc<State>);
 
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Client").field(&self.0.source).finish()
+    }
+}
+
 struct State {
     clients: Clients,
     source: Source,
@@ -94,6 +109,7 @@ struct State {
     memory: AtomicUsize,
     /// The part of `memory` that is released when messages have been handled and responses have been read.
     transfers: AtomicUsize,
+    reader: Reader,
     must_wait: AtomicBool,
     /// A client that must wait may continue when `transfers` has fallen to this value.
     transfer_share: AtomicUsize,
@@ -138,7 +154,8 @@ impl Clients {
             connections_max,
             has_only_short_requests,
             memory_max,
-            memory_used: 0.into(),
+            connection_bytes: 0.into(),
+            unread: Unread::new(memory_max),
             next_division_bytes: (memory_max / 2).into(),
             is_memory_short: false.into(),
             newest_id: 0.into(),
@@ -223,6 +240,7 @@ impl Clients {
             source,
             memory: 0.into(),
             transfers: 0.into(),
+            reader: Reader::default(),
             must_wait: false.into(),
             transfer_share: 0.into(),
             may_continue: Notify::new(),
@@ -236,7 +254,7 @@ impl Clients {
 
     /// The memory that is held for clients.
     pub fn memory_used(&self) -> usize {
-        self.0.memory_used.load(Relaxed)
+        self.0.memory_used()
     }
 
     pub fn memory_max(&self) -> usize {
@@ -292,8 +310,8 @@ fn close_oldest(connections: &BTreeMap<u64, Arc<State>>) {
     }
 }
 
-/// The memory of all connections of one address. Ordered by `bytes` first.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// The memory of all connections of one address.
+#[derive(Clone, Copy, Default)]
 struct SourceMemory {
     bytes: usize,
     /// Number of its connections that hold memory.
@@ -303,6 +321,22 @@ struct SourceMemory {
 impl Shared {
     fn lock_connections(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<State>>> {
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn memory_used(&self) -> usize {
+        self.connection_bytes.load(SeqCst) + self.unread.shared_bytes()
+    }
+
+    fn on_growth(&self) {
+        if self.memory_used() >= self.next_division_bytes.load(SeqCst) {
+            self.divide_memory();
+        }
+    }
+
+    fn on_release(&self) {
+        if self.is_memory_short.load(SeqCst) && self.memory_used() < self.shortage_threshold() {
+            self.divide_memory();
+        }
     }
 
     /// If at least this much memory is in use, clients that use more than their share must wait.
@@ -322,11 +356,24 @@ impl Shared {
             source.holders += 1;
             total += bytes;
         }
-        while total > self.memory_max {
-            let size = |state: &State| (sources.get(&state.source).copied(), state.memory.load(Relaxed));
+        let mut shared_total = self.unread.shared_bytes();
+        while total + shared_total > self.memory_max {
+            let size = |state: &State| {
+                let shared = state.shared_bytes();
+                let source = sources.get(&state.source).copied().unwrap_or_default();
+                (source.bytes + shared, state.memory.load(Relaxed) + shared)
+            };
             let Some(largest) = open().max_by_key(|state| size(state)) else { break };
             let bytes = largest.memory.load(Relaxed);
-            largest.close("clients hold too much memory; closed the connection that holds the most");
+            let shared = largest.shared_bytes();
+            if bytes + shared == 0 {
+                break;
+            }
+            largest.close_holder(
+                "clients hold too much memory; closed the connection that holds the most",
+                bytes + shared,
+            );
+            shared_total -= shared.min(shared_total);
             total -= bytes.min(total);
             sources.entry(largest.source).and_modify(|source| source.bytes -= bytes.min(source.bytes));
         }
@@ -339,8 +386,9 @@ impl Shared {
         let has_more_than_share =
             |state: &State| transfer_share(state).is_some_and(|share| state.transfers.load(SeqCst) > share);
         loop {
-            let used = self.memory_used.load(SeqCst);
+            let used = self.memory_used();
             let is_memory_short = used >= self.shortage_threshold();
+            self.unread.set_limit(self.memory_max, if is_memory_short { total } else { 0 });
             for state in connections.values() {
                 if is_memory_short && has_more_than_share(state) {
                     state.transfer_share.store(transfer_share(state).unwrap_or_default(), SeqCst);
@@ -356,7 +404,7 @@ impl Shared {
             self.next_division_bytes.store(next, SeqCst);
             // If memory was released in the meantime, `release` may not have seen the new value of `is_memory_short`.
             // So decide again.
-            if is_memory_short == (self.memory_used.load(SeqCst) >= self.shortage_threshold()) {
+            if is_memory_short == (self.memory_used() >= self.shortage_threshold()) {
                 return;
             }
         }
@@ -369,12 +417,17 @@ impl State {
     }
 
     fn close(&self, reason: &'static str) {
+        self.close_holder(reason, self.memory.load(Relaxed));
+    }
+
+    /// `bytes` is the memory that the log names.
+    fn close_holder(&self, reason: &'static str, bytes: usize) {
         if !self.is_closing.swap(true, SeqCst) {
             self.lock_tasks().drain(..).for_each(|task| task.abort());
             refusals::count(refusals::Kind::Overload, reason);
             if let Some(suppressed) = LOG_LIMITER.admit(reason) {
                 let address = self.source.map(tracing::field::display);
-                tracing::warn!(address, bytes = self.memory.load(Relaxed), suppressed, "{reason}");
+                tracing::warn!(address, bytes, suppressed, "{reason}");
             }
         }
     }
@@ -391,10 +444,8 @@ impl State {
             self.transfers.fetch_add(bytes, SeqCst);
         }
         let shared = &self.clients.0;
-        let used = shared.memory_used.fetch_add(bytes, SeqCst) + bytes;
-        if used >= shared.next_division_bytes.load(SeqCst) {
-            shared.divide_memory();
-        }
+        shared.connection_bytes.fetch_add(bytes, SeqCst);
+        shared.on_growth();
     }
 
     fn release(&self, bytes: usize, is_transfer: bool) {
@@ -407,10 +458,8 @@ impl State {
             }
         }
         let shared = &self.clients.0;
-        let used = shared.memory_used.fetch_sub(bytes, SeqCst) - bytes;
-        if used < shared.shortage_threshold() && shared.is_memory_short.load(SeqCst) {
-            shared.divide_memory();
-        }
+        shared.connection_bytes.fetch_sub(bytes, SeqCst);
+        shared.on_release();
     }
 }
 
@@ -469,8 +518,7 @@ impl Client {
     /// Returns whether a large request of this connection must be refused. The threshold is higher than for responses,
     /// because a request frees its memory without waiting for the client.
     pub fn must_refuse(&self) -> bool {
-        let Shared { memory_used, memory_max, .. } = &*self.0.clients.0;
-        self.must_wait() && memory_used.load(Relaxed) >= memory_max / 8 * 7
+        self.must_wait() && self.all().memory_used() >= self.all().memory_max() / 8 * 7
     }
 
     /// Waits while [`Self::must_wait`] is true. Called before a response is created.
@@ -520,14 +568,6 @@ impl Client {
             frame
         });
         (body, held)
-    }
-
-    /// Counts the memory of `data` until the data is dropped.
-    pub fn hold_data(&self, data: Bytes) -> Bytes {
-        match data.len() <= SMALL_BYTES {
-            true => data,
-            false => Bytes::from_owner(HeldBytes { _held: self.hold_transfer(data.len()), data }),
-        }
     }
 }
 
@@ -579,17 +619,6 @@ impl HeldMemory {
 impl Drop for HeldMemory {
     fn drop(&mut self) {
         self.resize(0);
-    }
-}
-
-struct HeldBytes {
-    data: Bytes,
-    _held: HeldMemory,
-}
-
-impl AsRef<[u8]> for HeldBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
     }
 }
 
