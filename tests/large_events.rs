@@ -2,14 +2,14 @@
 //! for clients that a copy for each stream would not fit.
 
 use actd_client::pb::{
-    etcdserverpb::{WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
+    etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},
     v3electionpb::{LeaderRequest, election_client::ElectionClient},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use common::{
     Client, EventRecord, Server,
-    calls::{Op, TIMEOUT, WatchStream, delete_range, get, put, unconditional_txn},
+    calls::{Op, TIMEOUT, WatchStream, delete_range, get, get_range, put, unconditional_txn},
     eventually_async,
     frames::{Connection, DATA, END_HEADERS, HEADERS, encode_call, encode_frame},
     raw::channel,
@@ -213,6 +213,8 @@ async fn clients_that_do_not_read_are_closed_only_when_others_wait() {
 
     delete_objects(&mut client, "a").await;
     scene.wait_for_response_bytes(600 * OBJECT_BYTES..660 * OBJECT_BYTES).await;
+    let sorted = RangeRequest { sort_order: 2, ..get_range("b/", "b0") };
+    assert_eq!(client.range(sorted).await.unwrap().kvs.len(), 600);
     assert!(!scene.server.log().contains(SLOW_READER_LOG));
 
     // One watcher of the stream waits for memory. The other one goes on, but a progress response must wait.
@@ -246,6 +248,39 @@ async fn a_get_takes_the_memory_of_unread_events() {
 }
 
 #[tokio::test]
+async fn short_events_that_are_not_read_count_and_arrive_later() {
+    let scene = Scene::plain();
+    let mut client = scene.connect().await;
+    let endpoint = Endpoint::from_shared(scene.server.endpoint()).unwrap().initial_stream_window_size(16 << 10);
+    let reader = Client::from_channel(endpoint.connect().await.unwrap());
+    let mut streams = join_all((0..20).map(|_| WatchStream::with_watcher(&reader, below("a")))).await;
+    for n in 0..100 {
+        client.set(format!("a/{n}"), value(OBJECT_BYTES)).await;
+    }
+    scene.wait_for_response_bytes(4 << 20..7 << 20).await;
+    for events in join_all(streams.iter_mut().map(|stream| stream.events(100))).await {
+        assert!(events.into_iter().map(|event| event.kv.unwrap().mod_revision).eq(2..102));
+    }
+}
+
+#[tokio::test]
+async fn many_calls_at_once_get_a_large_value() {
+    let scene = Scene::plain();
+    let client = scene.connect().await;
+    let value = value(1_000_000);
+    for n in 0..30 {
+        client.clone().set(format!("election/{n}"), value.clone()).await;
+    }
+    let elections = ElectionClient::new(channel(&scene.server).await);
+    let leader = async |_| elections.clone().leader(LeaderRequest { name: "election".into() }).await.map(drop).unwrap();
+    timeout(TIMEOUT, join_all((0..30).map(leader))).await.unwrap();
+    let replace = async |n| {
+        client.clone().put(PutRequest { prev_kv: true, ..put(format!("election/{n}"), "") }).await.map(drop).unwrap()
+    };
+    timeout(TIMEOUT, join_all((0..30).map(replace))).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_value_reaches_many_observers() {
     let scene = Scene::plain();
     let mut client = scene.connect().await;
@@ -268,7 +303,7 @@ async fn a_value_reaches_many_observers() {
 async fn a_value_reaches_many_websockets() {
     let scene = Scene::plain();
     let mut sockets = Vec::new();
-    for _ in 0..30 {
+    for _ in 0..60 {
         let mut socket = open_websocket(&scene.server, "/v3/watch").await;
         socket.send(r#"{"create_request":{"key":"YQ=="}}"#.into()).await.unwrap();
         socket.next().await.unwrap().unwrap();

@@ -6,6 +6,7 @@ mod attacks;
 mod backup;
 mod clients;
 mod cluster;
+mod cold_reads;
 mod config;
 mod differential;
 mod formats;

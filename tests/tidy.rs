@@ -78,6 +78,7 @@ type Exception = (&'static str, usize, &'static str);
 #[rustfmt::skip]
 const LOCKS: &[Exception] = &[
     // The kit. Actors are built from it, so it cannot use them.
+    ("kit/actor/disk_reader.rs", 2, "each read from the disk notes its start, so that a hanging one shows"),
     ("kit/actor/gate.rs", 2, "the fair queue of a gate, which is locked only while callers wait"),
     ("kit/actor/jobs.rs", 1, "a worker runs one job at a time"),
     ("kit/actor/owner.rs", 1, "lists and new watchers vote for their owner's main prefix, which fits into no atomic"),
@@ -126,6 +127,7 @@ const LOCKS: &[Exception] = &[
 #[rustfmt::skip]
 const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
+    ("kit/actor/disk_reader.rs", 2, "a request waits while the pool reads its rows"),
     ("kit/actor/jobs.rs", 11, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),

@@ -159,7 +159,7 @@ fn measure_reads(results: &mut Results, store: &FjallStorage, rows: u64) {
     let took = start.elapsed().as_secs_f64();
     results.add("scan", rows as f64 / took / 1e6, "M rows/s");
     results.add("scan", bytes as f64 / took / 1e6, "MB/s");
-    results.add("value cache", store.value_cache_bytes() as f64 / MIB, "MiB");
+    results.add("value cache", store.value_cache().bytes as f64 / MIB, "MiB");
 }
 
 fn measure_reopen(results: &mut Results, path: &Path, settings: &storage::Options, rows: u64) {

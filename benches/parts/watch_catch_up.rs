@@ -98,7 +98,7 @@ fn write_keys(storage: &Arc<FjallStorage>, keys: i64, revisions: i64) {
 /// Measures the CPU time for sending all events to `watchers` identical watches, each on its own stream. Returns the
 /// numbers of a row.
 fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create: &WatchCreateRequest) -> [String; 3] {
-    let mut history = StoreHistory::new(cell.clone(), storage.clone());
+    let mut history = StoreHistory::new(cell.clone(), storage.clone(), actd_store::storage::Fetch::Disk);
     let mut hub = Hub::new(HubConfig::default(), 1);
     let view = cell.load().kv.clone();
     let published = PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 };
@@ -116,7 +116,7 @@ fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create:
         let start = Instant::now();
         hub.catch_up(1, &mut history, &mut out);
         for load in hub.take_loads() {
-            if let actd_store::watch::Load::Start { watcher, events, .. } = load {
+            if let actd_store::watch::Load::Events { watcher, events, .. } = load {
                 hub.on_loaded(watcher, events.encode(&mut history).map_err(Arc::new), &mut out);
             }
         }

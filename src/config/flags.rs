@@ -296,6 +296,9 @@ pub static TABLE: &[Group] = &[
             flag("max-client-memory-bytes", Uint(|c| &mut c.max_client_memory_bytes), "0",
                 "maximum memory for requests in progress and for responses that clients have not read; 0 means an eighth of \
                  the memory, at most 512 MiB"),
+            flag("client-threads", Uint(|c| &mut c.client_threads), "0",
+                "number of threads that serve clients; the threads for lists and disk reads follow it; 0 means one for each \
+                 core, at most 8"),
             flag("limits-file", Text(|c| &mut c.limits_file), "",
                 "YAML or JSON file with limits of actors, gates, owners and prefixes; read again after SIGHUP; values that \
                  are set with actdctl limit override it"),

@@ -94,6 +94,7 @@ with_empty! {
         pub max_txn_keys: u64,
         pub max_request_bytes: u64,
         pub max_client_memory_bytes: u64,
+        pub client_threads: u64,
         /// Negative: no reserve. See [`Config::disk_reserve`].
         pub disk_reserve_bytes: i64,
         pub max_concurrent_streams: u32,

@@ -17,6 +17,7 @@ use super::{
 /// there is no configuration file.
 const RAFT_TIMEOUT_MIN: GoDuration = GoDuration::from_secs(5);
 const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
+const CLIENT_THREADS_MAX: u64 = 256;
 const REQUEST_BYTES_RECOMMENDED_MAX: u64 = 10 << 20;
 const QUOTA_BYTES_RECOMMENDED_MAX: i64 = 8 << 30;
 /// Maximum number of traced requests per million.
@@ -106,6 +107,9 @@ pub(crate) fn check(draft: &Draft) -> Result<(), String> {
     }
     if config.discovery_kubernetes && !config.joins_by_itself() {
         return Err("--discovery-kubernetes needs --initial-cluster-state=auto".into());
+    }
+    if config.client_threads > CLIENT_THREADS_MAX {
+        return Err(format!("--client-threads must be at most {CLIENT_THREADS_MAX}"));
     }
     check_bootstrap(config)?;
     check_raft_times(config)?;

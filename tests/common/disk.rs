@@ -50,10 +50,25 @@ impl SlowSyncs {
 
     /// With a `file`, delays only the syncs of this file.
     pub fn of_file(strace: &Path, server: &Server, file: Option<&Path>, micros: u64) -> Self {
+        Self::of_calls(strace, server, "fdatasync,fsync", file, micros)
+    }
+
+    /// Lets each read of the store's files hang instead.
+    pub fn hanging_reads(strace: &Path, server: &Server) -> Self {
+        let hang = Self::of_calls(strace, server, "pread64", None, 120_000_000);
+        crate::eventually("strace has reached all threads", || {
+            let threads = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("the server runs");
+            let mut states = threads.flatten().flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));
+            states.all(|state| !state.contains("TracerPid:\t0\n"))
+        });
+        hang
+    }
+
+    fn of_calls(strace: &Path, server: &Server, calls: &str, file: Option<&Path>, micros: u64) -> Self {
         let child = Command::new(strace)
             .args(file.iter().flat_map(|file| [Path::new("-P"), file]))
-            .args(["-f", "-qq", "-e", "trace=fdatasync,fsync", "-o", "/dev/null"])
-            .args(["-e", &format!("inject=fdatasync,fsync:delay_enter={micros}")])
+            .args(["-f", "-qq", "-e", &format!("trace={calls}"), "-o", "/dev/null"])
+            .args(["-e", &format!("inject={calls}:delay_enter={micros}")])
             .args(["-p", &server.pid().to_string()])
             .stderr(Stdio::null())
             .spawn()

@@ -72,6 +72,7 @@ fn actd_has_the_flags_of_etcd() {
         "ignore-stored-limits",
         "limits-file",
         "max-client-memory-bytes",
+        "client-threads",
         "max-txn-keys",
         "replace-after",
         "standby",

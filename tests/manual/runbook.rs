@@ -22,7 +22,8 @@ const CONDITIONS: [(&str, &str, &str); 8] = [
 
 /// The problems that come and go. Each pause would begin the waiting time of `for` again, so their alerts count the samples
 /// with the problem in a window.
-const INTERMITTENT: [&str; 8] = [
+const INTERMITTENT: [&str; 9] = [
+    "reads_slow",
     "requests_fail",
     "link_broken",
     "member_crashes",

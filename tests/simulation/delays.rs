@@ -92,6 +92,9 @@ impl State {
         if let Some(stall) = stall.filter(|_| actor == "wal") {
             return Some(stall.end - now());
         }
+        if actor == "disk_reads" {
+            return self.chance(10, "a read finishes late").then(|| self.up_to(ms(200)));
+        }
         let slow = self.slow_actors.iter().find(|(key, _)| **key == (machine, actor)).map(|(_, max)| *max);
         match slow.or((actor == "wal").then_some(self.settings.sync_time_max)).filter(|max| !max.is_zero()) {
             Some(max) => Some(self.up_to(max)),

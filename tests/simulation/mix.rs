@@ -321,8 +321,11 @@ impl Mix {
                 self.set_flags([("watch-progress-notify-interval", one_of(rng, &["300ms", "10m"]))]);
                 self.limit(Kind::Actor, "watch_hub", "test_capacity", one_of(rng, &[1, 256]));
                 self.constants.extend([("stream_queue_bytes", 300), ("watch_catch_up_bytes", 500)]);
-                self.constants.extend([("long_events_bytes", 70), ("whole_events_bytes", 90)]);
-                self.limit(Kind::Gate, "answers_whole", "bytes", 1 << 10);
+                self.constants.extend([
+                    ("long_events_bytes", 70),
+                    ("large_revision_bytes", 110),
+                    ("spare_response_bytes", 130),
+                ]);
                 self.watchers = 8;
                 &[Isolation, Isolation, PausedHub, SlowActor]
             }

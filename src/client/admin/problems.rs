@@ -277,6 +277,10 @@ problems! {
         "Work has waited for a limit for over a minute",
         "This work is late. If it arrives faster than the limit allows, it gets later and later.",
         "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use.";
+    READS_SLOW, Warning, "reads_slow", "actdSlowDiskReads",
+        "Reads from the disk are slow",
+        "Requests and watchers that need values outside the cache are slow. If a write needs such a value, all writes of this member wait.",
+        "Check the device and its limits. `actdctl limit actor store_writer cache_bytes=SIZE` keeps more values in memory.";
     WATCHERS_BEHIND, Warning, "watchers_behind", "actdWatchLag",
         "Watchers are behind",
         "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing.",

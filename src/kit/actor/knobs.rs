@@ -100,6 +100,13 @@ pub const KNOBS: &[KnobInfo] = &[
         help: "All snapshots that this member sends to members and clients. Lower: a narrow link has room for other \
                traffic, but each snapshot takes longer.",
     },
+    KnobInfo {
+        name: "store_writer",
+        key: "cache_bytes",
+        range: (16 << 20, BYTES_MAX),
+        default: Some(32 << 20),
+        help: "The cache for values. Higher: fewer reads need the disk, but the member needs more memory.",
+    },
     gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. Usually queue_delay of raft admits fewer."),
     gate("proposals", "bytes", (1 << 10, BYTES_MAX), "The memory for writes in progress."),
     gate(

@@ -18,6 +18,7 @@
 
 mod channel;
 pub mod control;
+mod disk_reader;
 pub(crate) mod fair_queue;
 pub mod gate;
 pub mod inbox;
@@ -38,6 +39,7 @@ pub mod tuning;
 pub mod turn;
 pub mod watchdog;
 
+pub use disk_reader::DiskReader;
 pub use fair_queue::Source;
 pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};

@@ -17,7 +17,7 @@ pub enum Thread {
     Backup,
     /// Actors with little work.
     Shared,
-    /// The threads that serve RPCs, one per core. [`ActorThreads`] does not start them.
+    /// The threads that serve RPCs. [`ActorThreads`] does not start them.
     Rpc,
 }
 

@@ -384,14 +384,21 @@ fn update_prefix_metrics(readings: &Readings, node: &Node) {
 
 fn update_memory_metrics(readings: &Readings, node: &Node) {
     let storage = node.replica.storage().load();
+    let cache = storage.value_cache();
+    readings.cache_hits.absolute(cache.hits);
+    readings.cache_misses.absolute(cache.misses);
+    let disk_reader = &node.replica.limits().disk_reader;
+    readings.disk_read_times.with(&[]).add_all(&disk_reader.times);
+    readings.oldest_disk_read.set(disk_reader.oldest_age(std::time::Instant::now()));
     let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
     let gates = node.registry.gates();
     // The gate `answers_unread` also counts the chunks of lists.
-    let response_gates = gates.iter().filter(|gate| ["answers_unread", "answers_whole"].contains(&gate.name()));
+    let response_gates =
+        gates.iter().filter(|gate| ["answers_unread", "answers_whole", "large_revisions"].contains(&gate.name()));
     let responses: usize = response_gates.map(|gate| gate.byte_usage().used).sum();
     for (part, bytes) in [
         ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
-        ("value_cache", storage.value_cache_bytes() as f64),
+        ("value_cache", cache.bytes as f64),
         ("store", storage.memory_bytes() as f64),
         ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
         ("inboxes", inboxes as f64),

@@ -209,7 +209,7 @@ impl Encoded {
     }
 
     /// Counts the memory for `client`. A long part counts only once, however many streams send it.
-    fn counted_for(mut self, client: &Client) -> Self {
+    pub(super) fn counted_for(mut self, client: &Client) -> Self {
         let mut own_bytes = self.buffer.len();
         for part in &mut self.parts {
             match part.kind {

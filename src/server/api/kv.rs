@@ -11,35 +11,45 @@ use actd_kit::actor::LARGE_BYTES;
 use actd_store::{
     apply::View,
     auth::Access,
-    mvcc::{self, cost::Cost, range, txn},
+    mvcc::{
+        self,
+        cost::Cost,
+        range::{self, ReadLimits},
+        txn,
+    },
     request::{self, durations::RequestKind},
+    storage::Fetch,
 };
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::{
     Handler, body,
-    long_response::{self, SHORT_READ, short_read_timer},
+    long_response::{self, SHORT_READ},
     prefixes::LongRead,
     status::to_status,
 };
 use crate::node::{
     Caller, Replica,
     load::{self, KeyUse},
+    read::{ReadResult, ShortRead, with_memory},
     span_attributes, validate,
 };
 
 /// A range with at least this number of rows counts as a list.
 const LIST_ROWS_MIN: usize = 100;
+/// A sorted range with such a limit, as of a lock or a queue, probably has a small response. It first tries without an estimate, and
+/// so does not wait for the memory of long responses.
+const FEW_ROWS_MAX: i64 = 16;
 
 impl Handler {
     pub(super) async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let caller = self.caller(&request);
         let request = request.into_inner();
+        let mut _memory = None;
         if request.prev_kv {
-            // One previous row is no long response, so there is no permit.
             let cost = Cost::of_put(&self.node.replica.view().load().kv, &request);
-            self.reserve_response(&caller, &request, cost, |access| access.check_put(&request)).await?;
+            _memory = self.reserve_response(&caller, &request, cost, |access| access.check_put(&request)).await?;
         }
         Ok(Response::new(self.node.keys.put(&caller, request).await?))
     }
@@ -113,12 +123,13 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     client.wait_for_memory().await;
     let read_began = Instant::now();
     let checked_auth_revision = view.auth.revision_if_enabled();
-    let read = |view: &View| match request.range_end.is_empty() {
-        // A single row is always read on this thread, even if the row is large.
-        true => range::range(&view.kv, &**replica.storage(), &request),
-        false => range::range_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request),
+    let read: ShortRead<RangeRequest, _> = |view, storage, fetch, request| {
+        // A single row is a short read, even if the row is large.
+        let limits = if request.range_end.is_empty() { ReadLimits::NONE } else { SHORT_READ };
+        range::range_with_limits(view, storage, limits, fetch, request)
     };
-    let mut short_read = replica.read(view.clone(), read);
+    let read = || replica.short_read(caller, &view, &request, read);
+    let mut short_read = read().await.map_err(to_status)?;
     let is_list = match &short_read {
         Ok((_, response)) => response.kvs.len() >= LIST_ROWS_MIN,
         Err(e) => matches!(e, mvcc::Error::TooLong),
@@ -129,8 +140,7 @@ async fn range(handler: &Handler, caller: &Caller, request: RangeRequest) -> Res
     // Each call copies the future of this function several times. Boxing the long reads keeps that future small.
     if is_large(&short_read, load::row_bytes) {
         Box::pin(replica.admit_large_response(caller, &request.key)).await?;
-        short_read =
-            Box::pin(with_memory(caller, short_read, || replica.read(view.clone(), read), load::row_bytes)).await?;
+        short_read = Box::pin(with_memory(caller, short_read, read(), load::row_bytes)).await.map_err(to_status)?;
     }
     let result = match short_read {
         Err(mvcc::Error::TooLong) => Box::pin(send_long_range(replica, caller, view, request)).await,
@@ -204,6 +214,25 @@ async fn send_whole_range<T: Message + Default + 'static>(
 ) -> Result<Response<T>, Status> {
     let rows = range::count_visited_keys(&view.kv, &request) as usize;
     replica.accounts().prefixes.count(caller.runtime_number(), &request.key, [(Count::ScannedRows, rows)]);
+    if (1..=FEW_ROWS_MAX).contains(&request.limit) {
+        let checked_auth_revision = view.auth.revision_if_enabled();
+        let (reader, view, request) = (replica.clone(), view.clone(), request.clone());
+        let limits = ReadLimits { keys: usize::MAX, bytes: LARGE_BYTES };
+        let read = move || {
+            reader.read(view, |view| {
+                range::range_with_limits(&view.kv, &**reader.storage(), limits, Fetch::Disk, &request)
+            })
+        };
+        let found = long_response::search(replica, caller, rows, read).await?;
+        if !matches!(found, Err(mvcc::Error::TooLong)) {
+            let (view, response) = found.map_err(to_status)?;
+            view.auth.check_unchanged(checked_auth_revision).map_err(request::Error::from).map_err(to_status)?;
+            caller.count_rows(rows);
+            let message = to_message(RangeResponse { header: Some(replica.header_of(&view)), ..response });
+            let encoded = body::Encoded::of(&message)?.counted_for(caller.memory());
+            return Ok(body::response(T::default(), tokio_stream::once(Ok(encoded))));
+        }
+    }
     let request_clone = request.clone();
     let replica_clone = replica.clone();
     let estimate = move |view: &View| range::estimate_bytes(&view.kv, &request_clone);
@@ -236,16 +265,16 @@ async fn read_only_txn(
         response.header = Some(replica.header(revision, replica.raft_status().read().term));
         (response, lookups)
     };
-    let read = |view: &View| {
-        txn::txn_read_only_with_limits(&view.kv, &**replica.storage(), SHORT_READ, &short_read_timer(), &request)
-    };
-    let mut short_read = replica.read(view.clone(), read);
+    let read: ShortRead<_, _> =
+        |view, storage, fetch, request| txn::txn_read_only_with_limits(view, storage, SHORT_READ, fetch, request);
+    let read = || replica.short_read(caller, &view, &request, read);
+    let mut short_read = read().await.map_err(to_status)?;
     let bytes = |(response, _): &(TxnResponse, u64)| response.encoded_len();
     if is_large(&short_read, bytes) {
         let mut first_key = None;
         KeyUse::of_txn(&request, load::Branches::Expected, &mut |range| _ = first_key.get_or_insert(range.key));
         Box::pin(replica.admit_large_response(caller, first_key.unwrap_or_default())).await?;
-        short_read = Box::pin(with_memory(caller, short_read, || replica.read(view.clone(), read), bytes)).await?;
+        short_read = Box::pin(with_memory(caller, short_read, read(), bytes)).await.map_err(to_status)?;
     }
     let result = match short_read {
         Err(mvcc::Error::TooLong) => {
@@ -287,28 +316,8 @@ async fn read_only_txn(
     Ok(response)
 }
 
-/// The result of a read on the connection's thread, with the view that was read.
-type ShortRead<T> = Result<(Arc<View>, T), mvcc::Error>;
-
-/// Returns a large response when there is memory for it. If it must wait, it is dropped, and read again afterwards.
-async fn with_memory<T>(
-    caller: &Caller,
-    read: ShortRead<T>,
-    read_again: impl FnOnce() -> ShortRead<T>,
-    bytes: impl FnOnce(&T) -> usize,
-) -> Result<ShortRead<T>, Status> {
-    let Ok((_, response)) = &read else { return Ok(read) };
-    let bytes = bytes(response);
-    if caller.memory().all().response_gate().try_enter(bytes).is_some() {
-        return Ok(read);
-    }
-    drop(read);
-    let _reserved = long_response::reserve_unread(caller, bytes).await?;
-    Ok(read_again())
-}
-
 /// Returns whether a short read has shown that its response is large, or may be.
-fn is_large<T>(read: &ShortRead<T>, bytes: impl Fn(&T) -> usize) -> bool {
+fn is_large<T>(read: &ReadResult<T>, bytes: impl Fn(&T) -> usize) -> bool {
     match read {
         Ok((_, response)) => bytes(response) >= LARGE_BYTES,
         Err(e) => matches!(e, mvcc::Error::TooLong),

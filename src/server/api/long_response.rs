@@ -1,6 +1,6 @@
 //! Sends long responses. Their rows are read on the runtime's blocking threads, called reader threads here, because the
 //! read would block the connection's thread. A slow client does not block others, and the memory for its response is
-//! limited. A short response takes the same way if reading its rows turns out to be slow.
+//! limited.
 //!
 //! A response is sent in one of two ways:
 //! * **In chunks**: ranges in key order without filters. The next rows are read when the client has received the
@@ -18,12 +18,7 @@
 //! short requests. Owners take turns there, by the rows that they visit and the bytes that they hold. The permit of a chunk
 //! is released when the chunk has been sent, or after [`SEND_TIME_MAX`], because a slow client needs little time of the server.
 
-use std::{
-    cell::OnceCell,
-    convert::Infallible,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use actd_client::pb::{
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
@@ -52,8 +47,6 @@ use crate::node::{Caller, Replica};
 
 /// Limits for a read on the connection's thread. A read within these limits does not delay other requests noticeably.
 pub(crate) const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
-/// Time limit for such a read. With a large store, each row can wait for the disk, and 500 rows then take 50 ms or more.
-const SHORT_READ_TIME_MAX: Duration = Duration::from_millis(2);
 /// Maximum size of a chunk of a response, if the gate `answer_chunks` has a permit for it. Otherwise the maximum is
 /// `SMALL_CHUNK_BYTES`. A row that is larger than the limit is a chunk of its own.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -65,20 +58,22 @@ const SEND_TIME_MAX: Duration = Duration::from_millis(20);
 /// Maximum number of keys in the first part of a `RangeStream` response (KV-34).
 const FIRST_PART_KEYS_MAX: usize = 10;
 
-/// Returns a function that tells whether a read must move to a reader thread. The time counts from its first call.
-pub(super) fn short_read_timer() -> impl Fn() -> bool {
-    let began = OnceCell::new();
-    move || {
-        let now = Instant::now();
-        now - *began.get_or_init(|| now) > SHORT_READ_TIME_MAX
-    }
-}
-
 /// Runs `read` on a thread for long reads, so that it does not block the connection's thread.
 pub(super) async fn run_on_reader_thread<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(read).await.map_err(|e| Status::internal(e.to_string()))
+}
+
+/// Runs a read that may visit `rows` rows, but whose response is short.
+pub(super) async fn search<T: Send + 'static>(
+    replica: &Replica,
+    caller: &Caller,
+    rows: usize,
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let list_permit = enter_lists(replica, caller, rows, 0).await?;
+    run_with_permit(list_permit, move || Ok(read())).await.map(|(result, _)| result)
 }
 
 /// Waits for a memory permit, then reads the whole response and sends it. The read visits `rows` rows. `estimate` returns
@@ -92,8 +87,7 @@ pub(crate) async fn send_whole<T: Message + Default + 'static, X: Send + 'static
     read: impl Fn(&View) -> Result<(T, X), mvcc::Error> + Send + 'static,
 ) -> Result<(Response<T>, X), Status> {
     let view_to_estimate = view.clone();
-    let list_permit = enter_lists(replica, caller, rows, 0).await?;
-    let (bytes, _) = run_with_permit(list_permit, move || Ok(estimate(&view_to_estimate))).await?;
+    let bytes = search(replica, caller, rows, move || estimate(&view_to_estimate)).await?;
     caller.count_rows(rows);
     let permit = reserve_whole(replica, caller, bytes).await?;
     let replica_clone = replica.clone();
@@ -116,7 +110,7 @@ pub(super) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usi
     let timeout = replica.settings().request_timeout;
     let gate = &replica.limits().whole_answers;
     // Twice the estimated size: small rows and their encoded form are in memory at the same time.
-    let memory = caller.memory().wait_at(gate, gate.enter_from(caller.source(), bytes.saturating_mul(2)));
+    let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes.saturating_mul(2)));
     let permit = tokio::time::timeout(timeout, memory).await.map_err(|_| {
         Status::resource_exhausted(format!(
             "etcdserver: too many long responses at once; the limit for their memory was reached for {timeout:?}"

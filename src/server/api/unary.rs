@@ -79,11 +79,10 @@ pub(crate) fn to_http_response<M: Message>(
     let encode = |response: Response<M>| {
         let (metadata, message, mut extensions) = response.into_parts();
         let mut encoded = Encoded::of(&message)?;
-        let bytes = encoded.len();
-        if bytes <= FRAME_BYTES_MAX {
+        if encoded.len() <= FRAME_BYTES_MAX {
             return Ok((metadata, encoded.next_frame().unwrap_or_default(), extensions));
         }
-        let source = tokio_stream::once(Ok(encoded.holding(client.hold_response(bytes))));
+        let source = tokio_stream::once(Ok(encoded.counted_for(client)));
         let (_, (), with_body) = body::response((), source).into_parts();
         extensions.extend(with_body);
         Ok((metadata, Bytes::new(), extensions))

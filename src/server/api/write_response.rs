@@ -5,7 +5,7 @@
 //! | response | waits |
 //! |---|---|
 //! | small | never |
-//! | up to the size of one row | like a get: only while its own connection has too many unread responses |
+//! | up to the size of one row | like a get: only while its connection, or all together, have too many unread responses |
 //! | longer | like a read-only transaction: at the gate `answers_whole` |
 //!
 //! The estimate can be too low, for example if other writes come first. The response then waits at the gate, and counts
@@ -28,7 +28,7 @@ use crate::node::Caller;
 const COUNTED_REQUEST_BYTES: usize = 4_000;
 
 impl Handler {
-    /// Waits until there is memory for the response to a write. Returns a permit if the response will be long.
+    /// Waits until there is memory for the response to a write. Keep the permit until the response exists.
     pub(super) async fn reserve_response(
         &self,
         caller: &Caller,
@@ -47,11 +47,13 @@ impl Handler {
             if replica.check_permission(caller, is_allowed).await.is_err() {
                 return Ok(None);
             }
-            if request.encoded_len() < COUNTED_REQUEST_BYTES {
+            let may_wait = request.encoded_len() < COUNTED_REQUEST_BYTES;
+            if may_wait {
                 self.client.wait_for_memory().await;
             }
             match replica.is_long_response(bytes) {
                 true => long_response::reserve_whole(replica, caller, bytes).await.map(Some),
+                false if may_wait => long_response::reserve_unread(caller, bytes).await.map(Some),
                 false => Ok(None),
             }
         })

@@ -6,7 +6,7 @@ use std::{
     task::{Poll, ready},
 };
 
-use actd_kit::{actor::gate::Usage, web::clients::Client};
+use actd_kit::web::clients::Client;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderValue, Response, StatusCode, header};
@@ -32,12 +32,9 @@ pub(crate) async fn convert(response: Response<Body>, rpc: &MethodDescriptor, cl
         return fail(&status);
     }
     let parts = Box::pin(json_parts(response.into_body(), JsonWriter::new(rpc.output(), is_stream)));
-    let gate = client.all().response_gate().clone();
-    // A whole line is a copy for one client. So these may use only half of the memory for responses, even while they grow.
-    let line_bytes_max = move || {
-        let Usage { used, max } = gate.byte_usage();
-        ((max / 2).saturating_sub(used) / 4).max(WHOLE_LINE_BYTES_MIN)
-    };
+    let clients = client.all().clone();
+    // A whole line is a copy for one client, and needs a multiple of its length while it grows.
+    let line_bytes_max = move || (clients.spare_response_bytes() / 4).max(WHOLE_LINE_BYTES_MIN);
     let mut parts = if is_stream { split_into_lines(parts, line_bytes_max).boxed() } else { parts.boxed() };
     let mut buffered_json = String::new();
     let is_complete = loop {

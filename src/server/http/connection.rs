@@ -7,14 +7,14 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
-use actd_kit::web::clients::{CallInProgress, Client};
+use actd_kit::web::clients::{CallInProgress, Client, SMALL_BYTES, attach};
 use bytes::Bytes;
 use http::Response;
 use http_body::{Frame, SizeHint};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tonic::{Status, body::Body};
 
 use crate::api::body::CountedBody;
@@ -39,6 +39,8 @@ struct ConnectionState {
 struct HeldBody {
     body: Body,
     client: Client,
+    /// Ends when the last large frame has been sent.
+    last_frame: Option<oneshot::Receiver<()>>,
     _call: Option<CallInProgress>,
 }
 
@@ -47,7 +49,7 @@ pub(crate) fn hold_response(client: &Client, response: Response<Body>, call: Opt
     if call.is_none() && response.extensions().get::<CountedBody>().is_some() {
         return response;
     }
-    response.map(|body| Body::new(HeldBody { body, client: client.clone(), _call: call }))
+    response.map(|body| Body::new(HeldBody { body, client: client.clone(), last_frame: None, _call: call }))
 }
 
 impl http_body::Body for HeldBody {
@@ -56,8 +58,22 @@ impl http_body::Body for HeldBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
+        // The HTTP library would queue many frames. While memory is short, each response has only one.
+        if let Some(last_frame) = &mut this.last_frame {
+            let _ = ready!(Pin::new(last_frame).poll(cx));
+            this.last_frame = None;
+        }
         let polled = Pin::new(&mut this.body).poll_frame(cx);
-        polled.map_ok(|frame| frame.map_data(|data| this.client.hold_data(data)))
+        let hold = |data: Bytes| {
+            let data = this.client.hold_data(data);
+            if data.len() <= SMALL_BYTES || this.client.all().spare_response_bytes() > 0 {
+                return data;
+            }
+            let (unsent, sent) = oneshot::channel();
+            this.last_frame = Some(sent);
+            attach(data, unsent)
+        };
+        polled.map_ok(|frame| frame.map_data(hold))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The RPC runtimes: one single-threaded tokio runtime per core, each with its own connections and watch hub.
+//! The RPC runtimes: single-threaded tokio runtimes (`--client-threads`), each with its own connections and watch hub.
 
 use std::{
     cell::Cell,
@@ -76,8 +76,6 @@ pub(crate) struct Tls {
     pub accepts_plain: bool,
     /// If true, the common name in a client's certificate is the client's user name.
     pub common_name_is_user: bool,
-    /// A separate runtime for TLS handshakes, so that handshakes do not delay requests.
-    pub runtime: tokio::runtime::Handle,
 }
 
 impl Tls {
@@ -135,6 +133,13 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// While a member has not joined its cluster, waiting requests check the state of its disk at this interval.
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs the TLS handshakes of clients on half of the cores, so that they delay neither requests nor the handshakes of members.
+static HANDSHAKES: LazyLock<tokio::runtime::Runtime> = LazyLock::new(|| {
+    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(threads).thread_name("handshake").enable_time().build().expect("cannot start a runtime")
+});
 
 static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -324,7 +329,7 @@ async fn serve_socket(
         return serve(socket, connection, routes, endpoints, settings).await;
     };
     let common_name_is_user = tls.common_name_is_user;
-    let handshake = tls.runtime.clone().spawn(async move { tls.accept(socket, address).await });
+    let handshake = HANDSHAKES.spawn(async move { tls.accept(socket, address).await });
     connection.client().add_task(handshake.abort_handle());
     let stream = match handshake.await? {
         Ok(stream) => stream,

@@ -93,12 +93,15 @@ use crate::{
     node::{Handles, Node, limits::whole_answers_bytes},
 };
 
-/// Number of threads that serve clients: one per core.
-fn rpc_runtime_count() -> usize {
-    if sim::machine().is_some() {
-        return 1;
+/// Number of threads that serve clients.
+fn rpc_runtime_count(config: &Config) -> usize {
+    /// More threads cost memory and wake-ups, and the one applier cannot keep them busy.
+    const DEFAULT_MAX: usize = 8;
+    match config.client_threads {
+        _ if sim::machine().is_some() => 1,
+        0 => std::thread::available_parallelism().map_or(1, usize::from).min(DEFAULT_MAX),
+        threads => threads as usize,
     }
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// A reason why a member ends by itself, although nothing has failed. [`start()`] returns it as an error.
@@ -262,7 +265,7 @@ struct Prepared {
 }
 
 fn prepare(config: &Config) -> anyhow::Result<Prepared> {
-    let descriptors = Descriptors::of_this_process(rpc_runtime_count())?;
+    let descriptors = Descriptors::of_this_process(rpc_runtime_count(config))?;
     let logins = Arc::new(wiring::logins(config)?);
     let file_limits = [config.tuning.clone(), accounts::read_limits_file(config)?].concat();
     backup::check_restore_is_complete(config)?;
@@ -306,7 +309,7 @@ fn start_actors(
     let mut actor_threads = ActorThreads::new(handles.registry.clone());
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
-    let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count());
+    let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count(config));
     actor::spawn_task(answer_receivers.remove(0).deliver());
     let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, opened.ids, answer_receivers);
     let pipeline = Pipeline {

@@ -9,12 +9,15 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::TxnRequest;
-use actd_store::mvcc::{cost::Cost, range::ReadLimits, txn};
+use actd_store::{
+    mvcc::{cost::Cost, range::ReadLimits, txn},
+    storage::Fetch,
+};
 use arc_swap::ArcSwapOption;
 
 use super::{Replica, admission::long_write_bytes};
 
-/// The compares run on the thread of the connection, so they may visit only a few keys.
+/// The compares run on the thread of the connection, so they may visit only a few keys. If they need the disk, there is no prediction.
 const COMPARE_LIMITS: ReadLimits = ReadLimits { keys: 8, bytes: usize::MAX };
 /// After a wrong prediction, there is none for this multiple of the time that the transaction has taken.
 const PAUSE_FACTOR: u32 = 10;
@@ -54,7 +57,7 @@ impl Replica {
         let view = &self.view.load().kv;
         let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
         let (result, _) =
-            txn::txn_read_only_with_limits(view, &*self.storage, COMPARE_LIMITS, &|| false, &compares).ok()?;
+            txn::txn_read_only_with_limits(view, &*self.storage, COMPARE_LIMITS, Fetch::Memory, &compares).ok()?;
         let cost = Cost::of_branch(view, request, result.succeeded);
         (!is_long(&cost)).then_some(ShortBranch { succeeded: result.succeeded, cost })
     }

@@ -21,6 +21,7 @@ use super::{
     load::{self, KeyUse},
     pending_write::OnLateResponse,
     propose::ProposalOptions,
+    read::{ShortRead, with_memory},
     span_attributes, validate,
 };
 
@@ -169,8 +170,11 @@ impl Keys {
         let caller = &caller.with_span("range", || span_attributes::range(&request));
         let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
         let view = self.replica.checked_view(caller, request.serializable, may_read).await?;
-        let (view, answer) =
-            self.replica.read(view, |view| range::range(&view.kv, &*self.replica.storage, &request))?;
+        let read: ShortRead<_, _> = |view, storage, fetch, request| {
+            range::range_with_limits(view, storage, range::ReadLimits::NONE, fetch, request)
+        };
+        let read = || self.replica.short_read(caller, &view, &request, read);
+        let (view, answer) = Box::pin(with_memory(caller, read().await?, read(), load::row_bytes)).await??;
         self.replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&answer));
         Ok(RangeResponse { header: Some(self.replica.header_of(&view)), ..answer })
     }

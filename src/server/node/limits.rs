@@ -1,8 +1,8 @@
 //! Limits on the concurrent work of a member. Each limit applies to all callers together.
 
-use std::thread;
+use std::{sync::Arc, thread};
 
-use actd_kit::actor::{Gate, Registry, Stats, gate::Reservations};
+use actd_kit::actor::{DiskReader, Gate, Registry, Stats, gate::Reservations};
 
 use super::{admission::LongWrites, branches::Predictions, proposal_window::ProposalWindow};
 
@@ -22,8 +22,10 @@ const ANSWER_CHUNKS_BYTES_MAX: usize = 64 << 20;
 /// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
 /// when no other long response is in memory.
 const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
-/// Number of long lists that are read and sent at the same time, for each core. The others wait for their turn.
-const LISTS_PER_CORE: usize = 2;
+/// Number of long lists that are read and sent at the same time, for each thread that serves clients. The others wait for their turn.
+const LISTS_PER_THREAD: usize = 2;
+/// Number of short reads that use the disk at the same time, for each such thread. A watch hub starts at most four.
+const DISK_READS_PER_THREAD: usize = 6;
 /// Limit on the threads that compute hashes of all data. It applies separately to hashes for clients and to hashes for
 /// other members, so that neither must wait for the other.
 const HASH_THREADS_MAX: usize = 2;
@@ -47,10 +49,13 @@ pub struct Limits {
     pub reads: Gate,
     /// Limits the memory for responses that are sent in chunks.
     pub answer_chunks: Gate,
-    /// Limits the memory for long responses that are sent as a whole, also the events of a large revision.
+    /// Limits the memory for long responses that are sent as a whole.
     pub whole_answers: Gate,
+    /// Admits one revision at a time whose events do not fit into the memory for clients.
+    pub large_revisions: Gate,
     /// Limits the long lists that are read and sent at the same time.
     pub lists: Gate,
+    pub disk_reader: Arc<DiskReader>,
     /// Limits the threads that search for the authors of changes.
     pub authors: Gate,
     /// Limits the threads that compute hashes of all data for clients.
@@ -70,14 +75,13 @@ pub(crate) fn whole_answers_bytes(client_memory_max: usize) -> usize {
 }
 
 impl Limits {
-    pub fn new(registry: &Registry, raft: &Stats, client_memory_max: usize) -> Self {
+    pub fn new(registry: &Registry, raft: &Stats, client_memory_max: usize, client_threads: usize) -> Self {
         let whole_answers_bytes = whole_answers_bytes(client_memory_max);
         let gate = |name, slots, bytes| {
             let gate = Gate::new(name, slots, bytes);
             registry.add_gate(&gate);
             gate
         };
-        let lists = LISTS_PER_CORE * thread::available_parallelism().map_or(1, usize::from);
         let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_BYTES_MAX);
         Self {
             proposal_window: ProposalWindow::new(proposals.clone(), raft),
@@ -88,7 +92,9 @@ impl Limits {
             reads: gate("reads", READS_MAX, UNLIMITED),
             answer_chunks: gate("answer_chunks", UNLIMITED, ANSWER_CHUNKS_BYTES_MAX),
             whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),
-            lists: gate("lists", lists, UNLIMITED),
+            large_revisions: gate("large_revisions", 1, UNLIMITED),
+            lists: gate("lists", LISTS_PER_THREAD * client_threads, UNLIMITED),
+            disk_reader: DiskReader::new(gate("disk_reads", DISK_READS_PER_THREAD * client_threads, UNLIMITED)),
             authors: gate("authors", 1, UNLIMITED),
             client_hashes: gate("client_hashes", HASH_THREADS_MAX, UNLIMITED),
             member_hashes: gate("member_hashes", HASH_THREADS_MAX, UNLIMITED),

@@ -33,7 +33,7 @@ mod permissions;
 mod pods;
 mod proposal_window;
 mod propose;
-mod read;
+pub(crate) mod read;
 pub mod recipes;
 mod replica;
 pub(crate) mod span_attributes;

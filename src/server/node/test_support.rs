@@ -95,7 +95,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         accounts: Arc::new(Accounts::new(Owners::default(), None).0),
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
-        limits: Limits::new(&registry, &actd_kit::actor::Stats::new("raft", &[], 1, 1), usize::MAX),
+        limits: Limits::new(&registry, &actd_kit::actor::Stats::new("raft", &[], 1, 1), usize::MAX, 1),
         request_ids: RequestIds::new(1, 1),
         tracing: None,
     };

@@ -22,7 +22,11 @@ pub struct Watches {
 
 impl Watches {
     pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch::HubClient>) -> Self {
-        let loader = watch::Loader::new(replica.limits().whole_answers.clone(), replica.row_bytes_max());
+        let loader = watch::Loader::new(
+            replica.limits().disk_reader.clone(),
+            replica.limits().large_revisions.clone(),
+            replica.row_bytes_max(),
+        );
         Self { replica, hubs, loader: Arc::new(loader) }
     }
 

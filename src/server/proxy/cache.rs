@@ -104,6 +104,17 @@ impl Cache {
             .retain(|_, cached| cached.revision > 0 || !ranges_overlap((&cached.key, &cached.end), (key, end)));
     }
 
+    /// Like [`Self::on_write`] for each of these keys, but visits the cache only once.
+    pub(crate) fn on_writes(&mut self, mut keys: Vec<&[u8]>) {
+        self.write_count += 1;
+        keys.sort_unstable();
+        let has_written_key = |cached: &CachedResponse| {
+            let next_key = keys.get(keys.partition_point(|key| **key < *cached.key));
+            next_key.is_some_and(|key| ranges_overlap((&cached.key, &cached.end), (key, b"")))
+        };
+        self.responses.retain(|_, cached| cached.revision > 0 || !has_written_key(cached));
+    }
+
     /// Removes the responses to reads of revisions that no longer exist after a compaction.
     pub(crate) fn on_compaction(&mut self, revision: i64) {
         self.write_count += 1;
@@ -138,6 +149,9 @@ mod tests {
             let newest_read = cache_read(&mut cache, key, end, 0);
             let read_at_revision_5 = cache_read(&mut cache, key, end, 5);
             cache.on_write(b"b", b"");
+            assert_eq!(cache.get(&newest_read, 1).is_none(), is_removed, "{key:?} {end:?}");
+            cache_read(&mut cache, key, end, 0);
+            cache.on_writes(vec![b"z", b"b", b"A"]);
             assert_eq!(cache.get(&newest_read, 1).is_none(), is_removed, "{key:?} {end:?}");
             assert!(cache.get(&read_at_revision_5, 1).is_some(), "old revisions do not change");
             assert!(cache.get(&read_at_revision_5, LIFETIME_SECONDS_MAX).is_none(), "it has expired");

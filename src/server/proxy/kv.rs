@@ -81,13 +81,18 @@ impl ReadCache {
 
 /// Removes the cached reads of all keys that a transaction may have changed, no matter which branch was executed.
 fn on_txn(cache: &mut Cache, txn: &TxnRequest) {
+    let mut keys = Vec::new();
     for op in txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()) {
         match op {
             Op::RequestRange(_) => {}
-            Op::RequestPut(put) => cache.on_write(&put.key, b""),
+            Op::RequestPut(put) => keys.push(&put.key[..]),
+            Op::RequestDeleteRange(delete) if delete.range_end.is_empty() => keys.push(&delete.key),
             Op::RequestDeleteRange(delete) => cache.on_write(&delete.key, &delete.range_end),
             Op::RequestTxn(txn) => on_txn(cache, txn),
         }
+    }
+    if !keys.is_empty() {
+        cache.on_writes(keys);
     }
 }
 

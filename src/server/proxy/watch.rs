@@ -31,7 +31,7 @@ use actd_store::watch;
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::{
-    sync::{Notify, mpsc},
+    sync::{Notify, mpsc, oneshot},
     task::AbortHandle,
 };
 use tonic::{Request, Response, Status, Streaming};
@@ -42,9 +42,8 @@ use crate::api::{body, incoming::ResponseStream};
 /// Maximum number of responses that are queued for a client. If the queue is full, the client is too slow and its
 /// stream is closed.
 const RESPONSES_MAX: usize = 1024;
-/// Responses from this size on have a gate of their own, so that they never delay the event of a single put.
-const WHOLE_BYTES_MIN: usize = 4 << 20;
-const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
+/// Responses from this size on pass one at a time if memory is short, so that they never delay the event of a single put.
+const LARGE_REVISION_BYTES: usize = 4 << 20;
 
 /// The queue of responses for one client.
 #[derive(Clone, Debug)]
@@ -155,8 +154,8 @@ enum Message {
     /// A new watcher, and the `catch_up_revision` for its watch: the cluster's revision at the time of the request,
     /// plus 1.
     Join(Watcher, i64),
-    /// The watcher with this number has ended.
-    Leave(u64),
+    /// The watcher with this number has ended. The sender is dropped when the watcher gets no more responses.
+    Leave(u64, Option<oneshot::Sender<()>>),
     /// A response that the watch with this number has received.
     Received(u64, Result<Box<Delivery>, Status>),
 }
@@ -188,7 +187,7 @@ impl Drop for SharedWatch {
 /// The groups of all topics, and metrics about shared watches.
 #[derive(Debug)]
 pub(crate) struct WatchGroups {
-    whole_answers: Gate,
+    large_revisions: Gate,
     /// The inbox of each group.
     inboxes: Mutex<HashMap<Topic, mpsc::UnboundedSender<Message>>>,
     next_number: AtomicU64,
@@ -201,7 +200,7 @@ pub(crate) struct WatchGroups {
 impl Default for WatchGroups {
     fn default() -> Self {
         Self {
-            whole_answers: Gate::new("answers_whole", usize::MAX, WHOLE_ANSWERS_BYTES_MAX),
+            large_revisions: Gate::new("large_revisions", 1, usize::MAX),
             inboxes: Mutex::default(),
             next_number: 0.into(),
             shared_events: 0.into(),
@@ -225,7 +224,7 @@ impl Group {
             let old_count = self.shared_watchers();
             match message {
                 Message::Join(watcher, catch_up_revision) => self.join(watcher, catch_up_revision),
-                Message::Leave(number) => {
+                Message::Leave(number, _left) => {
                     self.watches.iter_mut().for_each(|watch| watch.watchers.retain(|watcher| watcher.number != number));
                 }
                 Message::Received(number, response) => self.on_response(number, response),
@@ -322,7 +321,7 @@ impl WatchGroups {
         let bytes = message.encoded_len();
         let gate = match bytes {
             ..=SMALL_BYTES => None,
-            WHOLE_BYTES_MIN.. => Some(self.whole_answers.clone()),
+            LARGE_REVISION_BYTES.. if bytes > clients.spare_response_bytes() => Some(self.large_revisions.clone()),
             _ => Some(clients.response_gate().clone()),
         };
         if let Some(gate) = &gate {
@@ -375,7 +374,7 @@ struct WatcherHandle {
 impl Drop for ClientStream {
     fn drop(&mut self) {
         for watcher in self.watchers.values() {
-            let _ = watcher.group.send(Message::Leave(watcher.number));
+            let _ = watcher.group.send(Message::Leave(watcher.number, None));
         }
     }
 }
@@ -445,9 +444,12 @@ impl ClientStream {
         self.watchers.insert(id, WatcherHandle { number, group, alive });
     }
 
-    fn cancel(&mut self, id: i64) {
+    async fn cancel(&mut self, id: i64) {
         if let Some(watcher) = self.watchers.remove(&id) {
-            let _ = watcher.group.send(Message::Leave(watcher.number));
+            let (left_tx, left) = oneshot::channel();
+            let _ = watcher.group.send(Message::Leave(watcher.number, Some(left_tx)));
+            // No event may follow the response.
+            let _ = left.await;
             self.responses.send(Ok(WatchResponse { watch_id: id, canceled: true, ..Default::default() }));
         }
     }
@@ -475,7 +477,7 @@ impl Proxy {
                 };
                 match request.map(|request| request.and_then(|request| request.request_union)) {
                     Ok(Some(RequestUnion::CreateRequest(create))) => stream.create(create).await,
-                    Ok(Some(RequestUnion::CancelRequest(cancel))) => stream.cancel(cancel.watch_id),
+                    Ok(Some(RequestUnion::CancelRequest(cancel))) => stream.cancel(cancel.watch_id).await,
                     Ok(Some(RequestUnion::ProgressRequest(_))) => {
                         // Like etcd, ignore the request. The watchers of this stream use several watches with different
                         // progress, so there is no common answer.

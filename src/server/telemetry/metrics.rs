@@ -230,8 +230,13 @@ actd_kit::metrics_table! {
         thread_stalls: MetricFamily, "actd_thread_stall_seconds",
             "How long a new task waits for the thread, which is how long one task delays all others. Checked one to ten times a second.", COARSE_TIME_BUCKETS;
 
+        disk_read_times: MetricFamily, "actd_disk_read_seconds",
+            "Time to read the rows of one short request, or of one step of a watcher, that were not in memory. Long lists and the applier do not count.", COARSE_TIME_BUCKETS;
+        oldest_disk_read: Gauge, "actd_disk_read_oldest_seconds", "Age of the oldest of these reads that has not ended; 0 if there is none.";
+        cache_hits: Counter, "actd_value_cache_hits_total", "Number of rows that were found in the value cache.";
+        cache_misses: Counter, "actd_value_cache_misses_total", "Number of rows that were not in the value cache, and were read from the files.";
         memory: Labeled<Gauge>, "actd_memory_bytes",
-            "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, inboxes of actors, and responses that clients have not read. Events for watchers are in actd_watch_queued_bytes.";
+            "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, inboxes of actors, and responses that clients have not read. Shared bytes count once. Short new events are only in actd_watch_queued_bytes.";
         cpu: MetricFamily, "process_cpu_seconds_total", "User and system CPU time spent by the process.";
         virtual_memory: Gauge, "process_virtual_memory_bytes", "Virtual memory size of the process.";
         virtual_memory_max: Gauge, "process_virtual_memory_max_bytes",

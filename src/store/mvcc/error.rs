@@ -20,9 +20,12 @@ pub enum Error {
     /// `Compacted`.
     #[error("mvcc: the view is outdated")]
     ViewOutdated,
-    /// The read takes too long, or its response would exceed its limits, see [`ReadLimits`](super::range::ReadLimits).
+    /// The read would exceed its limits, see [`ReadLimits`](super::range::ReadLimits).
     #[error("mvcc: the response is too long")]
     TooLong,
+    /// The read may use only rows in memory, but needs the disk. The caller must repeat it on another thread.
+    #[error("mvcc: a row is not in memory")]
+    NotInMemory,
     #[error(transparent)]
     Storage(#[from] storage::Error),
 }

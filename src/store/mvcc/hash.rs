@@ -8,7 +8,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    KeyRange, Revision, error::Error, index::Index, range::key_of_record, store::newest_compaction, view::View,
+    KeyRange, Revision, error::Error, index::Index, rows::key_of_record, store::newest_compaction, view::View,
 };
 use crate::storage::{self, Bucket, Snapshot, Storage};
 

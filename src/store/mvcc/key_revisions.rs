@@ -8,7 +8,7 @@
 //! copies O(log n) rows on average, and a lookup visits O(log n) chunks and searches one of them. Chunks stop growing
 //! at [`chunk_rows_max`].
 
-use std::sync::Arc;
+use std::{ops::Deref, sync::Arc};
 
 use actd_client::pb::record::KeyValue;
 use actd_kit::sim::{self, Bug};
@@ -105,15 +105,34 @@ enum StoredRows {
 #[derive(Debug)]
 struct Chunk {
     /// The rows of this chunk in ascending order. There is at least one. All are newer than the rows in `older_chunk`.
-    rows: Vec<Row>,
+    rows: ChunkRows,
     /// Total size of these rows. With it, the size of a long history is known without visiting all rows.
     bytes: u64,
     older_chunk: Option<Arc<Chunk>>,
 }
 
+#[derive(Clone, Debug)]
+enum ChunkRows {
+    Few(Vec<Row>),
+    /// They never change. A compaction links all chunks anew, but need not copy these rows.
+    Many(Arc<[Row]>),
+}
+
+impl Deref for ChunkRows {
+    type Target = [Row];
+
+    fn deref(&self) -> &[Row] {
+        match self {
+            Self::Few(rows) => rows,
+            Self::Many(rows) => rows,
+        }
+    }
+}
+
 impl Chunk {
     fn new(rows: Vec<Row>, older_chunk: Option<Arc<Chunk>>) -> Arc<Self> {
         let bytes = rows.iter().map(|row| u64::from(row.bytes)).sum();
+        let rows = if rows.len() > NEWEST_CHUNK_ROWS_MAX { ChunkRows::Many(rows.into()) } else { ChunkRows::Few(rows) };
         Arc::new(Self { rows, bytes, older_chunk })
     }
 }
@@ -189,6 +208,27 @@ impl History {
         }
     }
 
+    /// Calls `visit` for the rows from the main revision `first` on, oldest first, until it returns false.
+    pub(crate) fn visit_from(&self, first: i64, mut visit: impl FnMut(Row) -> bool) {
+        let mut visit_rows =
+            |rows: &[Row]| rows[rows.partition_point(|row| row.revision.main < first)..].iter().all(|row| visit(*row));
+        match &self.0 {
+            StoredRows::One { main, .. } if *main < first => {}
+            StoredRows::One { .. } => _ = visit_rows(&[self.newest()]),
+            StoredRows::Many(newest) => {
+                let is_needed = |chunk: &&Chunk| chunk.rows.last().expect(NOT_EMPTY).revision.main >= first;
+                let older: Vec<_> = chunks(newest).skip(1).take_while(is_needed).collect();
+                older.into_iter().rev().chain([&**newest]).all(|chunk| visit_rows(&chunk.rows));
+            }
+        }
+    }
+
+    /// The newest chunk comes first.
+    fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        let newest = if let StoredRows::Many(newest) = &self.0 { Some(&**newest) } else { None };
+        newest.into_iter().flat_map(chunks)
+    }
+
     /// Appends a row, which must be newer than all other rows of the key.
     pub fn push(&mut self, row: Row) {
         let newest = self.newest();
@@ -199,11 +239,11 @@ impl History {
                 *newest_chunk = Chunk::new(vec![row], Some(merge_chunks(newest_chunk)));
             }
             StoredRows::Many(newest_chunk) => match Arc::get_mut(newest_chunk) {
-                Some(chunk) => {
-                    chunk.rows.push(row);
-                    chunk.bytes += u64::from(row.bytes);
+                Some(Chunk { rows: ChunkRows::Few(rows), bytes, .. }) => {
+                    rows.push(row);
+                    *bytes += u64::from(row.bytes);
                 }
-                None => {
+                _ => {
                     let mut rows = Vec::with_capacity(newest_chunk.rows.len() + 1);
                     rows.extend_from_slice(&newest_chunk.rows);
                     rows.push(row);
@@ -229,12 +269,20 @@ impl History {
     /// Removes the rows that a compaction at `compact_revision` makes obsolete. Appends them to `removed`, oldest
     /// first. If no row would remain, leaves the history unchanged and returns false. The caller must then remove the key.
     ///
-    /// This function visits all rows, so call it only if [`Self::has_obsolete_rows`] returns true.
+    /// This function copies a chunk, so call it only if [`Self::has_obsolete_rows`] returns true.
     pub fn compact(&mut self, compact_revision: i64, removed: &mut Vec<ObsoleteRow>) -> bool {
         let first_removed = removed.len();
         let mut kept: Vec<Row> = Vec::new();
         let mut is_newest = true;
-        for row in self.rows_up_to(i64::MAX) {
+        let mut unchanged: Vec<_> =
+            self.chunks().take_while(|chunk| chunk.rows[0].revision.main > compact_revision).collect();
+        // Short chunks are copied, so that they are merged.
+        while unchanged.pop_if(|chunk| matches!(chunk.rows, ChunkRows::Few(_))).is_some() {}
+        let older_rows = match unchanged.last().map(|chunk| chunk.older_chunk.as_deref()) {
+            Some(chunk) => Rows { inline_row: None, chunk, rows_left: chunk.map_or(0, |chunk| chunk.rows.len()) },
+            None => self.rows_up_to(i64::MAX),
+        };
+        for row in older_rows {
             if row.revision.main <= compact_revision
                 && is_obsolete(&row, std::mem::take(&mut is_newest), compact_revision)
             {
@@ -244,12 +292,12 @@ impl History {
             }
         }
         removed[first_removed..].reverse();
-        if kept.is_empty() {
+        if kept.is_empty() && unchanged.is_empty() {
             return false;
         }
         if removed.len() > first_removed {
             kept.reverse();
-            *self = Self::from_rows(&kept);
+            *self = Self::from_parts(&kept, &unchanged);
         }
         true
     }
@@ -268,13 +316,21 @@ impl History {
 
     /// Creates a history from its rows in ascending order. There must be at least one row.
     pub(crate) fn from_rows(rows: &[Row]) -> Self {
+        Self::from_parts(rows, &[])
+    }
+
+    /// `newer_chunks` begins with the newest one.
+    fn from_parts(rows: &[Row], newer_chunks: &[&Chunk]) -> Self {
         debug_assert!(rows.is_sorted_by(|a, b| a.revision < b.revision), "rows must be in ascending order");
-        if let [row] = rows {
+        if let ([row], []) = (rows, newer_chunks) {
             return Self::new(*row);
         }
         let mut newest: Option<Arc<Chunk>> = None;
         for rows in rows.chunks(chunk_rows_max()) {
             newest = Some(Chunk::new(rows.to_vec(), newest));
+        }
+        for chunk in newer_chunks.iter().rev() {
+            newest = Some(Arc::new(Chunk { rows: chunk.rows.clone(), bytes: chunk.bytes, older_chunk: newest }));
         }
         Self(StoredRows::Many(newest.expect("a history is never empty")))
     }

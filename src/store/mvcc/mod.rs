@@ -32,8 +32,11 @@ mod load;
 mod model_tests;
 pub mod prefix_sizes;
 pub mod range;
+#[cfg(test)]
+mod read_tests;
 pub mod replay;
 pub(crate) mod revision;
+pub mod rows;
 pub mod saved_index;
 pub mod store;
 #[cfg(test)]

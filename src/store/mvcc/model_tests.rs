@@ -40,6 +40,7 @@ fn error_name(err: Error) -> &'static str {
         Error::LeaseNotFound => "lease",
         Error::KeyNotFound => "key",
         Error::ViewOutdated => "outdated",
+        Error::NotInMemory => "not in memory",
         Error::TooLong => "too long",
         Error::Storage(err) => panic!("{err}"),
     }
@@ -805,7 +806,7 @@ impl ModelTest {
         let by_key = self.generator.chance(50);
         while next <= view.revision {
             let found = if by_key {
-                replay::changes_of_keys(view, &*self.test_store.storage, range, next, view.revision, limit)
+                replay::changes_of_keys(view, &*self.test_store.storage, range, next, limit)
             } else {
                 replay::scan(view, &*self.test_store.storage, next, limit)
             };

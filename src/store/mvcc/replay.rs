@@ -1,8 +1,10 @@
 //! Reads earlier changes from the store, for watchers that start at an old revision or have fallen behind.
 //!
-//! There are two ways to read these changes. [`scan`] reads the rows of all keys in the order of their revisions.
-//! [`changes_of_keys`] finds the changes of one key range in the key index, and then reads only the rows of this range.
-//! [`has_few_changes`] estimates which way takes less time.
+//! Usually the index gives a [`Plan`]: the next rows of a range, so that no others are read. A search for a plan may visit all keys
+//! of the range, so a plan has enough rows for many steps. Only if that search is long, and the range has most of the store,
+//! [`scan`] reads the rows of all keys instead.
+
+use std::ops::Range;
 
 use actd_client::pb::record::RawKeyValue;
 
@@ -10,12 +12,26 @@ use super::{
     KeyRange, Revision,
     change::{Change, PrevRow},
     error::Error,
-    index::KeyChange,
-    range::{RowReader, StorageRows, WantedRow, decode_key_value, missing_row_error},
+    range::decode_key_value,
+    rows::{RowReader, StorageRows, WantedRow, missing_row_error},
     store::tombstone_record,
     view::View,
 };
-use crate::storage::{Bucket, Storage};
+use crate::storage::{Bucket, Fetch, Storage};
+
+/// A search visits at most this number of keys for each row of its plan, unless the plan would exceed [`PLANNED_ROWS_MAX`].
+const KEYS_PER_PLANNED_ROW: usize = 8;
+const PLANNED_ROWS_MAX: usize = 64 << 10;
+
+/// The rows of one range in some revisions.
+#[derive(Debug)]
+pub struct Plan {
+    pub revisions: Range<i64>,
+    /// In ascending order, with their sizes.
+    rows: Vec<(WantedRow, u32)>,
+    /// The size of all rows. If the plan does not reach the newest revision, that of the whole range.
+    series_bytes: u64,
+}
 
 /// A part of the earlier changes. The changes of one revision are never divided between two replays.
 #[derive(Debug)]
@@ -40,20 +56,17 @@ impl ReplayLimit {
     }
 }
 
-/// Returns whether [`changes_of_keys`] is faster than [`scan`], because `range` has few changes since `first_revision`.
-pub(crate) fn has_few_changes(view: &View, range: KeyRange<'_>, first_revision: i64) -> bool {
-    /// Average number of changes that one search in the index returns.
-    const CHANGES_PER_SEARCH: usize = 64;
-    /// A search in the index visits this many keys in the time that a scan needs for one row.
-    const KEYS_PER_ROW: usize = 4;
-    let in_range = view.index.summary(range);
-    let total = view.index.summary(KeyRange::ALL);
-    let revisions = usize::try_from(view.revision - first_revision + 1).unwrap_or(0);
-    // Assumes that a range with 10 % of all stored rows also has 10 % of the changes since `first_revision`.
-    let expected_changes = revisions / (total.rows / in_range.rows.max(1)).max(1);
-    let searches = 1 + expected_changes / CHANGES_PER_SEARCH;
-    // Reading a row separately takes twice as long as reading it in a scan.
-    searches * in_range.keys / KEYS_PER_ROW + 2 * expected_changes < revisions
+/// Returns whether [`Plan::new`] may take more than about a millisecond.
+pub(crate) fn is_search_long(view: &View, range: KeyRange<'_>, first_revision: i64) -> bool {
+    /// A change makes the search visit all keys of its leaf.
+    const KEYS_PER_CHANGE: i64 = 32;
+    let keys_max = actd_kit::limit!(50_000, in_tests: 200);
+    let sum = view.index.summary(range);
+    sum.keys > keys_max && (sum.newest_revision - first_revision) * KEYS_PER_CHANGE > keys_max as i64
+}
+
+pub(crate) fn has_most_rows(view: &View, range: KeyRange<'_>) -> bool {
+    view.index.summary(range).stored_bytes() > view.index.summary(KeyRange::ALL).stored_bytes() / 2
 }
 
 /// Returns the changes of all keys since `first_revision`. Stops at the revision of the view, or earlier if `limit` is
@@ -110,49 +123,87 @@ fn change_of_row(view: &View, rev: Revision, tombstone: bool, row: RawKeyValue) 
     Ok(build_change(view, rev, tombstone, record.key, kv, creates_key))
 }
 
-/// Returns the changes of `range` since `first_revision`. Stops at `last_revision`, at the revision of the view, or
-/// when `limit` is reached. Fails if `first_revision` is below the compact revision.
+impl Plan {
+    /// Finds the next rows of `range`, from `first_revision` on. Fails if that is below the compact revision.
+    pub(crate) fn new(view: &View, range: KeyRange<'_>, first_revision: i64) -> Result<Self, Error> {
+        if first_revision < view.compact_revision {
+            return Err(Error::Compacted);
+        }
+        let sum = view.index.summary(range);
+        let wanted = (sum.keys / KEYS_PER_PLANNED_ROW).clamp(actd_kit::limit!(1_024, in_tests: 4), PLANNED_ROWS_MAX);
+        let mut last_revision = view.revision;
+        let mut rows: Vec<(WantedRow, u32)> = Vec::new();
+        let mut rows_max = 2 * wanted;
+        view.index.visit_changes(range, first_revision, &mut |key, row| {
+            if row.revision.main > last_revision {
+                return false;
+            }
+            let mut found = WantedRow::new(key, row.revision);
+            found.is_tombstone = row.tombstone;
+            rows.push((found, row.bytes));
+            if rows.len() >= rows_max {
+                // Drop the newer rows, but never a part of a revision.
+                let (_, (newest_kept, _), _) = rows.select_nth_unstable(wanted);
+                last_revision = newest_kept.revision.main;
+                rows.retain(|(row, _)| row.revision.main <= last_revision);
+                rows_max = 2 * rows.len();
+            }
+            true
+        });
+        rows.sort_unstable();
+        rows.shrink_to_fit();
+        let series_bytes = match last_revision == view.revision {
+            true => rows.iter().map(|(_, bytes)| u64::from(*bytes)).sum(),
+            false => sum.row_bytes,
+        };
+        Ok(Self { revisions: first_revision..first_revision.max(last_revision + 1), rows, series_bytes })
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + size_of_val(&self.rows[..])
+    }
+
+    /// Reads the changes from `first_revision` on, until `limit` is reached or the plan ends. `view` may be newer than the plan,
+    /// but must have the same compact revision.
+    pub(crate) fn read(
+        &self,
+        view: &View,
+        storage: &dyn Storage,
+        first_revision: i64,
+        limit: ReplayLimit,
+        fetch: Fetch,
+    ) -> Result<Replay, Error> {
+        let mut next = self.revisions.end;
+        let mut wanted: Vec<WantedRow> = Vec::new();
+        let mut bytes = 0;
+        for (row, row_bytes) in &self.rows[self.rows.partition_point(|(row, _)| row.revision.main < first_revision)..] {
+            let is_next_revision = wanted.last().is_some_and(|last| last.revision.main < row.revision.main);
+            if is_next_revision && limit.is_reached(wanted.len(), bytes) {
+                next = row.revision.main;
+                break;
+            }
+            wanted.push(*row);
+            bytes += *row_bytes as usize - super::revision::ROW_KEY_LEN;
+        }
+        let mut records = Vec::with_capacity(wanted.len());
+        StorageRows::new(view, storage, fetch.for_series(self.series_bytes))
+            .rows(&wanted, &mut |record| records.push(record))?;
+        let changes =
+            wanted.iter().zip(records).map(|(row, record)| change_of_row(view, row.revision, row.is_tombstone, record));
+        Ok(Replay { changes: changes.collect::<Result<_, _>>()?, next })
+    }
+}
+
+/// Makes a plan, and reads its first changes.
+#[cfg(test)]
 pub(crate) fn changes_of_keys(
     view: &View,
     storage: &dyn Storage,
     range: KeyRange<'_>,
     first_revision: i64,
-    last_revision: i64,
     limit: ReplayLimit,
 ) -> Result<Replay, Error> {
-    /// Number of revisions that the first search in the index covers. Each further search covers twice as many as the
-    /// one before.
-    const FIRST_SEARCH_REVISIONS: i64 = 1024;
-    if first_revision < view.compact_revision {
-        return Err(Error::Compacted);
-    }
-    let last_revision = last_revision.min(view.revision);
-    let rows = StorageRows::for_view(view, storage);
-    let mut replay = Replay { changes: Vec::new(), next: first_revision };
-    let mut bytes = 0;
-    let mut step = FIRST_SEARCH_REVISIONS;
-    while replay.next <= last_revision && !range.is_empty() {
-        let end = last_revision.min(replay.next.saturating_add(step - 1));
-        for KeyChange { revision: rev, is_delete: tombstone, key } in view.index.changes(range, replay.next, end) {
-            let is_next_revision = replay.changes.last().is_some_and(|last| last.revision.main < rev.main);
-            if is_next_revision && limit.is_reached(replay.changes.len(), bytes) {
-                replay.next = rev.main;
-                return Ok(replay);
-            }
-            let kv =
-                if tombstone { tombstone_record(key.clone(), rev.main) } else { rows.row(WantedRow::new(&key, rev))? };
-            let creates_key = !tombstone && decode_key_value(&kv)?.create_revision == rev.main;
-            bytes += kv.0.len();
-            replay.changes.push(build_change(view, rev, tombstone, key, kv, creates_key));
-        }
-        replay.next = end + 1;
-        if limit.is_reached(replay.changes.len(), bytes) {
-            return Ok(replay);
-        }
-        step = step.saturating_mul(2);
-    }
-    replay.next = replay.next.max(last_revision + 1);
-    Ok(replay)
+    Plan::new(view, range, first_revision)?.read(view, storage, first_revision, limit, Fetch::Disk)
 }
 
 fn build_change(

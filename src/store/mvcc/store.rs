@@ -23,7 +23,8 @@ use super::{
     index::{Index, KeyMeta},
     key_revisions::ObsoleteRow,
     load::{IndexLoader, LoadedState},
-    range::{KeySpaceState, RowReader, WantedRow, decode_key_value, header},
+    range::{KeySpaceState, decode_key_value, header},
+    rows::{RowReader, WantedRow},
     saved_index::{self, SavedIndex},
     view::{Sizes, View},
 };
@@ -183,7 +184,8 @@ impl RowReader for WriterRows<'_> {
         }
         // The store removes a row from the key index before it deletes the row from storage. So if a row of the index
         // is missing, the storage is damaged.
-        super::range::record_at(self.storage, wanted)?.ok_or_else(|| Error::missing_row(rev))
+        super::rows::record_at(self.storage, wanted, crate::storage::Fetch::Disk)?
+            .ok_or_else(|| Error::missing_row(rev))
     }
 }
 
@@ -220,6 +222,7 @@ impl Store {
             loaded.index.remove_obsolete_rows(compact_revision, &[], usize::MAX, &mut obsolete_rows);
         }
         for (key, lease) in &loaded.lease_by_key {
+            loaded.index.load_lease(key, *lease);
             if leases.exists(*lease) {
                 leases.attach(*lease, key);
             }

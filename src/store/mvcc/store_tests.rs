@@ -15,7 +15,7 @@ use super::{
     test_support::*,
     txn::{is_read_only, put_cost, txn_cost, txn_read_only, txn_read_only_with_limits},
 };
-use crate::storage::{Bucket, Storage, WriteBatch};
+use crate::storage::{Bucket, Fetch, Storage, WriteBatch};
 
 const NO_LIMIT: ReplayLimit = ReplayLimit { changes: usize::MAX, bytes: usize::MAX };
 
@@ -569,8 +569,8 @@ fn read_fails_if_it_exceeds_its_limits() {
         let limits = ReadLimits { keys, bytes };
         let once = txn(vec![], vec![op(req.clone())], vec![]);
         let twice = txn(vec![], vec![op(req.clone()), op(req.clone())], vec![]);
-        let in_txn = |txn| txn_read_only_with_limits(&view, &*db.storage, limits, &|| false, txn);
-        match range_with_limits(&view, &*db.storage, limits, &|| false, req) {
+        let in_txn = |txn| txn_read_only_with_limits(&view, &*db.storage, limits, Fetch::Disk, txn);
+        match range_with_limits(&view, &*db.storage, limits, Fetch::Disk, req) {
             Ok(found) => {
                 assert_eq!(found, read(&view, &*db.storage, req).unwrap());
                 assert!(in_txn(&once).is_ok());
@@ -583,7 +583,7 @@ fn read_fails_if_it_exceeds_its_limits() {
     };
     for (req, keys, bytes) in [
         (&all, 4, 4 * row_bytes),
-        (&sorted, 4, row_bytes),
+        (&sorted, 1, row_bytes),
         (&RangeRequest { sort_target: SortTarget::Value.into(), ..sorted.clone() }, 4, 4 * row_bytes),
         // This request returns three keys, but the read visits a fourth one, to set `more`. The fourth key does not
         // count towards the read limits.
@@ -597,8 +597,9 @@ fn read_fails_if_it_exceeds_its_limits() {
     assert!(fits(&keys_only, 4, 4 * row_bytes + 100) && !fits(&keys_only, 3, 4 * row_bytes + 100));
     assert!(fits(&count_only, 0, 0));
     let compare_only = txn(vec![compare("a", "\0", 0, Version(1))], vec![], vec![]);
-    let within =
-        |keys| txn_read_only_with_limits(&view, &*db.storage, ReadLimits { keys, bytes: 0 }, &|| false, &compare_only);
+    let within = |keys| {
+        txn_read_only_with_limits(&view, &*db.storage, ReadLimits { keys, bytes: 0 }, Fetch::Disk, &compare_only)
+    };
     assert!(within(4).is_ok() && matches!(within(3), Err(Error::TooLong)));
     assert!(estimate_bytes(&view, &all) >= 4 * row_bytes && estimate_bytes(&view, &count_only) == 0);
 }
@@ -740,7 +741,7 @@ fn changes_since_the_compact_revision_can_be_read() {
     assert_eq!(db.changes_as_text(3), ["a@3", "a@4"]);
     let view = db.store.view();
     let below = [
-        replay::changes_of_keys(&view, &*db.storage, KeyRange::ALL, 2, 4, NO_LIMIT),
+        replay::changes_of_keys(&view, &*db.storage, KeyRange::ALL, 2, NO_LIMIT),
         replay::scan(&view, &*db.storage, 2, NO_LIMIT),
     ];
     assert!(below.iter().all(|found| matches!(found, Err(Error::Compacted))));
@@ -760,7 +761,7 @@ fn replay_returns_all_changes_of_a_revision_together() {
             let mut next_revision = 2;
             while next_revision <= view.revision {
                 let chunk = if by_key {
-                    replay::changes_of_keys(&view, &*db.storage, KeyRange::ALL, next_revision, view.revision, limit)
+                    replay::changes_of_keys(&view, &*db.storage, KeyRange::ALL, next_revision, limit)
                 } else {
                     replay::scan(&view, &*db.storage, next_revision, limit)
                 };
@@ -771,8 +772,8 @@ fn replay_returns_all_changes_of_a_revision_together() {
             assert_eq!(sizes, [10, 1], "{limit:?}");
         }
     }
-    let (range, last_revision) = (KeyRange::new(b"q", b""), view.revision);
-    let none = replay::changes_of_keys(&view, &*db.storage, range, 2, last_revision, NO_LIMIT).unwrap();
+    let range = KeyRange::new(b"q", b"");
+    let none = replay::changes_of_keys(&view, &*db.storage, range, 2, NO_LIMIT).unwrap();
     assert_eq!((none.changes.len(), none.next), (0, view.revision + 1));
 }
 

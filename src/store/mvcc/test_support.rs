@@ -2,7 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use actd_client::pb::{
@@ -21,7 +24,7 @@ use super::{
 };
 use crate::{
     mvcc::key_revisions::Row,
-    storage::{MemStorage, Storage},
+    storage::{self, Bucket, Fetch, MemStorage, RowVisitor, Snapshot, Storage, WriteBatch},
 };
 
 pub type TestStorage = MemStorage;
@@ -208,4 +211,69 @@ pub fn record_fields(raw: &RawKeyValue) -> RecordFields {
 
 pub fn kv(key: &str, value: &str, create: i64, modified: i64, version: i64, lease: i64) -> RecordFields {
     (key.into(), value.into(), create, modified, version, lease)
+}
+
+/// Counts the rows of `Bucket::Key` that are read, and their size.
+pub struct CountingStorage {
+    inner: Arc<MemStorage>,
+    rows: AtomicUsize,
+    bytes: AtomicUsize,
+}
+
+impl CountingStorage {
+    pub fn new(inner: Arc<MemStorage>) -> Self {
+        Self { inner, rows: 0.into(), bytes: 0.into() }
+    }
+
+    pub fn rows_read(&self) -> usize {
+        self.rows.load(Relaxed)
+    }
+
+    pub fn bytes_read(&self) -> usize {
+        self.bytes.load(Relaxed)
+    }
+
+    fn count(&self, bucket: Bucket, value: Option<&Bytes>) {
+        if let Some(value) = value.filter(|_| bucket == Bucket::Key) {
+            self.bytes.fetch_add(value.len(), Relaxed);
+            assert!(self.rows.fetch_add(1, Relaxed) < 1_000_000, "the same rows are read again and again");
+        }
+    }
+}
+
+impl Storage for CountingStorage {
+    fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, storage::Error> {
+        self.inner.get(bucket, key).inspect(|value| self.count(bucket, value.as_ref()))
+    }
+
+    fn get_row(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, storage::Error> {
+        self.inner.get_row(key, fetch).inspect(|value| self.count(Bucket::Key, value.as_ref()))
+    }
+
+    fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), storage::Error> {
+        self.inner.scan(bucket, from, to, &mut |key, value| {
+            self.count(bucket, Some(&value));
+            visit(key, value)
+        })
+    }
+
+    fn commit(&self, batch: WriteBatch) -> Result<(), storage::Error> {
+        self.inner.commit(batch)
+    }
+
+    fn checkpoint(&self) -> Result<(), storage::Error> {
+        self.inner.checkpoint()
+    }
+
+    fn record_applied(&self, index: u64) -> Result<(), storage::Error> {
+        self.inner.record_applied(index)
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        self.inner.snapshot()
+    }
+
+    fn backlog(&self) -> storage::Backlog {
+        self.inner.backlog()
+    }
 }

@@ -17,11 +17,12 @@ use super::{
     KeyRange, KeySet,
     error::Error,
     index::KeyMeta,
-    range::{self, KeySpaceState, ReadLimits, StorageRows, WantedRow, decode_key_value, header},
+    range::{self, KeySpaceState, ReadLimits, decode_key_value, header},
+    rows::{StorageRows, WantedRow},
     store::{Leases, Store, UnfinishedWrite},
     view::View,
 };
-use crate::storage::Storage;
+use crate::storage::{Fetch, Storage};
 
 /// Returns whether both branches of a transaction contain only ranges. Such a transaction needs no log entry and is
 /// executed on a view.
@@ -32,7 +33,7 @@ pub fn is_read_only(req: &TxnRequest) -> bool {
 /// Executes a read-only transaction on a view. The header of the response contains only the revision. Also returns how
 /// many ranges and compares were executed, for metrics.
 pub fn txn_read_only(view: &View, storage: &dyn Storage, req: &TxnRequest) -> Result<(TxnResponse, u64), Error> {
-    execute_read_only(&KeySpaceState::for_view(view, &StorageRows::for_view(view, storage)), req)
+    execute_read_only(&KeySpaceState::for_view(view, &StorageRows::new(view, storage, Fetch::DiskInBulk)), req)
 }
 
 /// Like [`txn_read_only`], but fails with [`Error::TooLong`] in the same cases as [`range::range_with_limits`].
@@ -40,10 +41,10 @@ pub fn txn_read_only_with_limits(
     view: &View,
     storage: &dyn Storage,
     limits: ReadLimits,
-    is_late: &dyn Fn() -> bool,
+    fetch: Fetch,
     req: &TxnRequest,
 ) -> Result<(TxnResponse, u64), Error> {
-    let rows = StorageRows::for_view(view, storage).until(is_late);
+    let rows = StorageRows::new(view, storage, fetch);
     execute_read_only(&KeySpaceState::for_view(view, &rows).with_limits(limits), req)
 }
 
@@ -351,7 +352,9 @@ fn compare_key(
         Ok(CompareTarget::Version) => meta.version.cmp(&number),
         Ok(CompareTarget::Create) => meta.created.cmp(&number),
         Ok(CompareTarget::Mod) => meta.modified.main.cmp(&number),
-        Ok(CompareTarget::Lease) => record()?.lease.cmp(&number),
+        Ok(CompareTarget::Lease) => {
+            meta.known_lease().map_or_else(|| record().map(|record| record.lease), Ok)?.cmp(&number)
+        }
         Ok(CompareTarget::Value) => {
             let wanted = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => &value[..],

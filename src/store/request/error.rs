@@ -90,7 +90,7 @@ impl TryFrom<mvcc::Error> for Error {
             mvcc::Error::LeaseNotFound => Ok(Error::LeaseNotFound),
             mvcc::Error::KeyNotFound => Ok(Error::KeyNotFound),
             mvcc::Error::TooLong => Ok(Error::ResponseTooLong),
-            mvcc::Error::ViewOutdated => Err(storage::Error::Fatal(e.to_string())),
+            mvcc::Error::ViewOutdated | mvcc::Error::NotInMemory => Err(storage::Error::Fatal(e.to_string())),
             mvcc::Error::Storage(e) => Err(e),
         }
     }

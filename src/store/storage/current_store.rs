@@ -8,7 +8,7 @@ use std::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
-use super::{Backlog, Bucket, Error, FjallStorage, IndexWriter, RowVisitor, Snapshot, Storage, WriteBatch};
+use super::{Backlog, Bucket, Error, Fetch, FjallStorage, IndexWriter, RowVisitor, Snapshot, Storage, WriteBatch};
 
 /// Forwards each call to the current store. After a replacement, readers that still use an older `mvcc::View` read its
 /// rows from the new store. This works because the rows of `Bucket::Key` never change and are equal on all members.
@@ -33,6 +33,18 @@ impl<S> CurrentStore<S> {
 impl<S: Storage> Storage for CurrentStore<S> {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.0.load().get(bucket, key)
+    }
+
+    fn get_row(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error> {
+        self.0.load().get_row(key, fetch)
+    }
+
+    fn on_scanned(&self, key: &[u8], value: &Bytes, fetch: Fetch) {
+        self.0.load().on_scanned(key, value, fetch);
+    }
+
+    fn resize_cache(&self, bytes: u64) -> u64 {
+        self.0.load().resize_cache(bytes)
     }
 
     fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {

@@ -66,7 +66,7 @@ use paced_writer::PacedWriter;
 use tables::{Reads, Tables};
 
 use super::{
-    Error, Files, IndexWriter, Options, PieceStorage, REMEDY, Space, access_error, damaged_error,
+    CacheStats, Error, Fetch, Files, IndexWriter, Options, PieceStorage, REMEDY, Space, access_error, damaged_error,
     pieces::{RowFile, Rows},
     sync_dir,
 };
@@ -89,6 +89,8 @@ const INDEX_FILE: &str = "index";
 const LAST_APPLIED_FILE: &str = "applied";
 /// The size of the number at the start of each key in the engine.
 const NUMBER_BYTES: usize = 8;
+/// A block ends with the row that makes it this large.
+const BLOCK_BYTES: u32 = 4 << 10;
 
 pub struct FjallFiles {
     dir: PathBuf,
@@ -168,8 +170,8 @@ impl FjallStorage {
         shell::exit()
     }
 
-    pub fn value_cache_bytes(&self) -> u64 {
-        self.files.reads.cache_bytes()
+    pub fn value_cache(&self) -> CacheStats {
+        self.files.reads.stats()
     }
 
     /// Returns the memory for cached blocks of tables, and for changes that are not on disk yet.
@@ -271,6 +273,15 @@ impl Files for FjallFiles {
         rows.into_iter().for_each(|(key, value)| self.reads.cache(key, value));
     }
 
+    fn on_scanned(&self, key: &[u8], value: &Bytes, fetch: Fetch) {
+        self.reads.on_miss(key, value, fetch);
+    }
+
+    fn resize_cache(&self, bytes: u64) -> u64 {
+        self.reads.resize_cache(bytes);
+        self.reads.stats().bytes
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.disk_bytes.iter().map(|bytes| bytes.load(Relaxed)).sum()
     }
@@ -355,7 +366,7 @@ fn open_engine(rows_dir: &Path, options: &Options) -> Result<(Database, [Keyspac
             // Tables do not overlap, so their key ranges already show which one can contain a key.
             .filter_policy(FilterPolicy::disabled())
             .expect_point_read_hits(true)
-            .data_block_size_policy(BlockSizePolicy::all(4 << 10))
+            .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
             .data_block_compression_policy(CompressionPolicy::disabled())
             .index_block_partitioning_policy(PartitioningPolicy::all(true))
     };

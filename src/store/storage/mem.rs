@@ -126,7 +126,10 @@ impl RowFile for File {
         &first_key[..]..=&last_key[..]
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+    fn get(&self, key: &[u8], fetch: super::Fetch) -> Result<Option<Bytes>, Error> {
+        if fetch == super::Fetch::Memory {
+            return Ok(None);
+        }
         let Ok(position) = self.rows.binary_search_by_key(&key, |(key, _)| key) else { return Ok(None) };
         let (_, value) = &self.rows[position];
         Ok(Some(value.clone()))

@@ -233,10 +233,49 @@ pub type RowWriter<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), Error>;
 /// Writes the key index to its argument.
 pub type IndexWriter<'a> = &'a mut dyn FnMut(&mut dyn Write) -> io::Result<()>;
 
+/// From where a read may take the rows of `Bucket::Key`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fetch {
+    /// Only rows that are unwritten, or in the value cache. For threads that serve connections.
+    Memory,
+    /// Also from the disk. These rows are cached.
+    Disk,
+    /// Like `Disk`, but the rows push no others out of the cache. For long reads.
+    DiskInBulk,
+}
+
+impl Fetch {
+    /// Returns the way to read rows that belong to a series of `bytes` bytes, such as the pages of a list.
+    pub fn for_series(self, bytes: u64) -> Self {
+        /// An eighth of the default cache.
+        const CACHED_BYTES_MAX: u64 = 4 << 20;
+        if self == Self::Disk && bytes > CACHED_BYTES_MAX { Self::DiskInBulk } else { self }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CacheStats {
+    pub bytes: u64,
+    pub hits: u64,
+    /// Rows that were read from the disk instead.
+    pub misses: u64,
+}
+
 /// A store of rows in buckets. Only one thread may commit at a time, but all threads may read.
 pub trait Storage: Send + Sync + 'static {
     /// May still find a deleted row of `Bucket::Key` in a cache.
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error>;
+
+    /// Like [`Self::get`], for `Bucket::Key`. With [`Fetch::Memory`], `None` does not mean that there is no such row.
+    fn get_row(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error>;
+
+    /// Offers the cache a row of `Bucket::Key` that a scan has read instead of [`Self::get_row`].
+    fn on_scanned(&self, _key: &[u8], _value: &Bytes, _fetch: Fetch) {}
+
+    /// Sets the limit of the value cache. Returns how much of it is used.
+    fn resize_cache(&self, _bytes: u64) -> u64 {
+        0
+    }
 
     /// Calls `visit` for each row whose key is at least `from` and less than `to`, in ascending order. An empty `to`
     /// means no upper bound. Later commits do not affect the scan, and `visit` may wait.

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 
 use super::{
-    Backlog, Bucket, Error, IndexWriter, Options, RowVisitor, RowWriter, Snapshot, Storage, WriteBatch,
+    Backlog, Bucket, Error, Fetch, IndexWriter, Options, RowVisitor, RowWriter, Snapshot, Storage, WriteBatch,
     checkpoint::Manifests,
     fjall::Key,
     state::{State, Stored, row_bytes},
@@ -31,7 +31,7 @@ pub(super) type Rows<'a> = &'a mut dyn Iterator<Item = (Key, Bytes)>;
 pub trait RowFile: Send + Sync {
     /// Returns the first and the last key.
     fn keys(&self) -> RangeInclusive<&[u8]>;
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error>;
+    fn get(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error>;
     fn scan(&self, from: &[u8], visit: RowVisitor<'_>) -> Result<(), Error>;
 }
 
@@ -46,6 +46,10 @@ pub trait Files: Send + Sync + 'static {
     fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<Vec<PathBuf>, Error>;
     /// Offers rows that are likely to be read soon.
     fn cache(&self, _rows: Vec<(Key, Bytes)>) {}
+    fn on_scanned(&self, _key: &[u8], _value: &Bytes, _fetch: Fetch) {}
+    fn resize_cache(&self, _bytes: u64) -> u64 {
+        0
+    }
     /// Lets tests fail a read, even of a row in memory.
     fn check_readable(&self) -> Result<(), Error> {
         Ok(())
@@ -166,6 +170,19 @@ impl<F: Files> Storage for PieceStorage<F> {
     fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.files.check_readable()?;
         self.state.load().get(bucket, key)
+    }
+
+    fn get_row(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error> {
+        self.files.check_readable()?;
+        self.state.load().get_row(key, fetch)
+    }
+
+    fn on_scanned(&self, key: &[u8], value: &Bytes, fetch: Fetch) {
+        self.files.on_scanned(key, value, fetch);
+    }
+
+    fn resize_cache(&self, bytes: u64) -> u64 {
+        self.files.resize_cache(bytes)
     }
 
     fn scan(&self, bucket: Bucket, from: &[u8], to: &[u8], visit: RowVisitor<'_>) -> Result<(), Error> {

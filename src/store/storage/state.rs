@@ -9,7 +9,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use roaring::RoaringTreemap;
 
-use super::{Bucket, Error, Files, RowVisitor, WriteBatch, fjall::Key, pieces::RowFile, scan_with_errors};
+use super::{Bucket, Error, Fetch, Files, RowVisitor, WriteBatch, fjall::Key, pieces::RowFile, scan_with_errors};
 
 /// Estimated memory of a change, in addition to its value. A checkpoint requires as much disk space.
 pub const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -218,10 +218,14 @@ impl State {
             let changed = self.new.others.get(&key).or_else(|| self.writing.others.get(&key));
             return Ok(changed.map_or_else(|| self.stored.others.get(&key).cloned(), Clone::clone));
         }
+        self.get_row(key, Fetch::Disk)
+    }
+
+    pub(super) fn get_row(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error> {
         match self.stored.pieces.get(self.stored.position(key)) {
             _ if self.is_deleted(key) => Ok(None),
             Some(piece) if piece.is_dead(key) => Ok(None),
-            Some(piece) => piece.file.rows.get(key),
+            Some(piece) => piece.file.rows.get(key, fetch),
             None => Ok(self.new.rows.get(key).or_else(|| self.writing.rows.get(key)).cloned()),
         }
     }

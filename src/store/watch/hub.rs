@@ -17,7 +17,7 @@ use actd_kit::{
 use slab::Slab;
 
 use super::{
-    PublishedView,
+    Found, PublishedView, Step,
     hints::{Hint, HintedWatchers, PrefixChange},
     long_events::{Load, Loaded, LongEvents, Selection},
     responses::{self, Response},
@@ -27,13 +27,17 @@ use super::{
 };
 use crate::{
     mvcc::{KeyRange, KeySet, change::Change, view::View},
-    watch::catch_up::{History, HistoryError, HistoryLimit},
+    watch::history::{History, HistoryError},
 };
 
 /// Watch id in responses that belong to no watcher: rejections of create requests, and responses to progress requests.
 const NO_WATCHER: i64 = -1;
-/// Maximum number of revisions in one response while a watcher catches up. The same as in etcd.
-const CATCH_UP_REVISIONS_MAX: usize = 1000;
+/// Maximum number of steps that read the disk at a time. Watchers that are only [`NEAR_REVISIONS`] behind may start as many more,
+/// so that they do not wait for those that replay a long history.
+const READS_MAX: usize = 2;
+const NEAR_REVISIONS: i64 = 1_000;
+/// A step on another thread reads so many times more, because the change of threads takes time.
+const READ_SIZE_FACTOR: usize = 4;
 
 /// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
 /// collects them again after each new watcher, so more would take too long.
@@ -171,8 +175,8 @@ pub struct Hub {
     hinted: HintedWatchers,
     hinted_notifications: u64,
     prefix_changes: u64,
-    /// Number of watchers that are behind.
-    behind_count: usize,
+    /// The watchers that lack changes, for any reason. The value is the time at which [`Self::lag`] first saw them.
+    behind: BTreeMap<Slot, Option<Instant>>,
     /// Encoded size of the queued responses of all streams.
     queued_bytes: usize,
     events_sent: u64,
@@ -181,6 +185,12 @@ pub struct Hub {
     /// Buffer that `deliver` reuses to avoid allocations.
     matched_watchers: Vec<Match>,
     loads: Vec<Load>,
+    /// The watchers whose steps read the disk now.
+    reading: BTreeSet<Slot>,
+    /// The watchers in [`State::Queued`], and the one whose turn it was last.
+    queued: BTreeSet<Slot>,
+    last_queued: Slot,
+    is_memory_used_up: bool,
 }
 
 /// A watcher, and a change that it receives. Sorting groups the changes by watcher, and keeps their order.
@@ -210,12 +220,16 @@ impl Hub {
             hinted: HintedWatchers::default(),
             hinted_notifications: 0,
             prefix_changes: 0,
-            behind_count: 0,
+            behind: BTreeMap::new(),
             queued_bytes: 0,
             events_sent: 0,
             watcher_changes: 0,
             matched_watchers: Vec::new(),
             loads: Vec::new(),
+            reading: BTreeSet::new(),
+            queued: BTreeSet::new(),
+            last_queued: 0,
+            is_memory_used_up: false,
         }
     }
 
@@ -223,7 +237,7 @@ impl Hub {
         HubStats {
             streams: self.streams.len(),
             watchers: self.watchers.len(),
-            behind: self.behind_count,
+            behind: self.behind.len(),
             queued_bytes: self.queued_bytes,
             events_sent: self.events_sent,
             hinted_notifications: self.hinted_notifications,
@@ -231,15 +245,14 @@ impl Hub {
         }
     }
 
-    /// Returns the first [`SLOWEST_MAX`] watchers that fell behind. Visits all streams, so do not call this often.
+    /// Returns the first [`SLOWEST_MAX`] watchers that fell behind. Visits all of them, so do not call this often.
     pub(super) fn lag(&mut self, now: Instant, owner_of: impl Fn(StreamId) -> String) -> Vec<SlowWatcher> {
         let mut behind = Vec::new();
-        for (id, stream) in self.streams.iter_mut().filter(|(_, stream)| !stream.watchers_behind.is_empty()) {
-            let is_blocked = !self.catch_up_streams.contains(id);
-            for (slot, since) in &mut stream.watchers_behind {
-                let revisions = (self.revision + 1 - self.watchers[*slot].next_revision).max(0) as u64;
-                behind.push((*since.get_or_insert(now), Reverse(revisions), *slot, is_blocked));
-            }
+        for (slot, since) in &mut self.behind {
+            let watcher = &self.watchers[*slot];
+            let is_blocked = watcher.state == State::Behind && !self.catch_up_streams.contains(&watcher.stream);
+            let revisions = (self.revision + 1 - watcher.next_revision).max(0) as u64;
+            behind.push((*since.get_or_insert(now), Reverse(revisions), *slot, is_blocked));
         }
         behind.sort_unstable();
         let slowest = behind.into_iter().take(SLOWEST_MAX).map(|(since, Reverse(revisions), slot, is_blocked)| {
@@ -408,6 +421,7 @@ impl Hub {
             // the `created` response.
             min_progress_revision: if sim::has(Bug::EarlyProgress) { view.revision } else { start.max(view.revision) },
             reported_revision: start - 1,
+            first_missed_revision: i64::MAX,
             state: State::Inactive,
             options: Options::from_request(create),
             had_no_events: true,
@@ -478,8 +492,11 @@ impl Hub {
         let mut matches = std::mem::take(&mut self.matched_watchers);
         for (change_index, change) in changes.iter().enumerate() {
             self.watcher_index.for_each_watcher(&change.key, |slot| {
-                if self.watchers[slot].receives(change) {
+                let watcher = &mut self.watchers[slot];
+                if watcher.receives(change) {
                     matches.push(Match { slot, change_index });
+                } else if watcher.state == State::Loading {
+                    watcher.on_missed(revision);
                 }
             });
             if matches.len() > MATCHES_MAX.max(changes.len()).max(self.watchers.len()) {
@@ -498,22 +515,22 @@ impl Hub {
             let changes = watcher_matches.iter().map(|found| &changes[found.change_index]);
             let prev_kv = self.watchers[slot].options.prev_kv && revision > history.view().compact_revision;
             let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
-            let queued = self.streams[&self.watchers[slot].stream].queued_bytes;
+            let Stream { queued_bytes: queued, is_paused, .. } = self.streams[&self.watchers[slot].stream];
             let queued_max = self.config.stream_queue_bytes_max;
             // A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
-            if queued > queued_max / 2 && queued + bytes > queued_max {
+            if is_paused || (queued > queued_max / 2 && queued + bytes > queued_max) {
                 self.fall_behind(slot, revision);
-            } else if bytes >= long_bytes {
-                let events = long_events.entry(Selection::of(changes.clone(), prev_kv));
-                let events =
-                    events.or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes)));
-                self.start_load(slot, revision, events.clone());
-            } else if let Ok(events) = responses::events(changes, prev_kv, history) {
+            } else if bytes < long_bytes
+                && let Ok(events) = responses::events(changes.clone(), prev_kv, history)
+            {
                 self.watchers[slot].reported_revision = revision;
                 self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
             } else {
-                // The watcher reads this revision again. If this fails, too, the watch is cancelled.
-                self.fall_behind(slot, revision);
+                // The events are long, or a previous row is not in memory.
+                let events = long_events.entry(Selection::of(changes.clone(), prev_kv));
+                let events =
+                    events.or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes)));
+                self.start_load(slot, events.clone());
             }
         }
         matches.clear();
@@ -529,10 +546,13 @@ impl Hub {
         }
     }
 
-    fn start_load(&mut self, slot: Slot, revision: i64, events: Arc<LongEvents>) {
-        self.watchers[slot].next_revision = revision;
+    fn start_load(&mut self, slot: Slot, events: Arc<LongEvents>) {
+        let watcher = &mut self.watchers[slot];
+        watcher.next_revision = events.revision();
+        watcher.first_missed_revision =
+            if events.revision() < self.revision { events.revision() + 1 } else { i64::MAX };
         self.set_state(slot, State::Loading);
-        self.loads.push(Load::Start { watcher: slot, stream: self.watchers[slot].stream, events });
+        self.loads.push(Load::Events { watcher: slot, stream: self.watchers[slot].stream, events });
     }
 
     /// Returns the loads that the shell must start or cancel, in this order.
@@ -548,7 +568,8 @@ impl Hub {
         match loaded {
             Ok(long_events) => {
                 watcher.reported_revision = revision;
-                watcher.next_revision += 1;
+                // So the watcher stays current if only other keys have changed, and a compaction cannot cancel it.
+                watcher.next_revision = watcher.first_missed_revision.min(self.revision + 1).max(revision + 1);
                 // A compaction at this very revision may have removed the change, if the revision has another of the same key.
                 if !long_events.is_empty() {
                     self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
@@ -569,7 +590,9 @@ impl Hub {
         for slot in self.watchers.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
             let delivered = self.revision;
             let watcher = &mut self.watchers[slot];
-            if matches!(watcher.state, State::Live | State::Waiting) {
+            if watcher.state == State::Loading {
+                watcher.on_missed(delivered + 1);
+            } else if matches!(watcher.state, State::Live | State::Waiting) {
                 watcher.next_revision = watcher.next_revision.max(delivered + 1);
                 if sim::has(Bug::WatchGoesBack) {
                     watcher.next_revision = (delivered - 1).max(1);
@@ -696,86 +719,101 @@ impl Hub {
     /// more steps are possible now.
     pub fn catch_up(&mut self, steps: usize, history: &mut dyn History, out: &mut Vec<Outgoing>) -> bool {
         for _ in 0..steps {
-            let next_id = StreamId(self.last_catch_up_stream.0 + 1);
-            let next = self.catch_up_streams.range(next_id..).next().or_else(|| self.catch_up_streams.first());
-            let Some(id) = next.copied() else { break };
-            self.last_catch_up_stream = id;
-            let slot =
-                self.stream_mut(id).next_catch_up_watcher().expect("a stream that can catch up has a watcher behind");
-            self.catch_up_watcher(slot, history, out);
-            self.answer_progress_request(id, out);
+            let Some(slot) = self.next_queued_watcher().or_else(|| self.next_watcher_behind()) else { break };
+            let Watcher { stream, options, next_revision: first_revision, ref range, .. } = self.watchers[slot];
+            let HubConfig { catch_up_bytes, long_events_bytes, .. } = self.config;
+            let bytes_max = if self.is_memory_used_up { SMALL_BYTES / READ_SIZE_FACTOR } else { catch_up_bytes };
+            let step = Step { range: range.clone(), options, first_revision, bytes_max, long_events_bytes };
+            let reads_max = if self.revision - first_revision < NEAR_REVISIONS { 2 * READS_MAX } else { READS_MAX };
+            match step.run(history) {
+                Err(error) if error.needs_thread() && self.reading.len() >= reads_max => {
+                    self.set_state(slot, State::Queued)
+                }
+                Err(error) if error.needs_thread() => {
+                    self.set_state(slot, State::Loading);
+                    self.reading.insert(slot);
+                    let step = Step { bytes_max: READ_SIZE_FACTOR * bytes_max, ..step };
+                    self.loads.push(Load::Read { watcher: slot, stream, step });
+                }
+                found => self.on_read(slot, found, history.view(), out),
+            }
         }
         self.can_catch_up()
     }
 
-    /// Whether a catch-up step is possible: a watcher is behind, and at least half of its stream's queue is free.
-    pub(crate) fn can_catch_up(&self) -> bool {
-        !self.catch_up_streams.is_empty()
+    /// These watchers go first, because the read that has just ended may have brought their rows, too.
+    fn next_queued_watcher(&mut self) -> Option<Slot> {
+        while self.reading.len() < READS_MAX {
+            let slot = *self.queued.range(self.last_queued + 1..).next().or(self.queued.first())?;
+            self.last_queued = slot;
+            self.set_state(slot, State::Behind);
+            if self.catch_up_streams.contains(&self.watchers[slot].stream) {
+                return Some(slot);
+            }
+        }
+        None
     }
 
-    /// Reads earlier changes and sends them to a watcher that is behind.
-    fn catch_up_watcher(&mut self, slot: Slot, history: &mut dyn History, out: &mut Vec<Outgoing>) {
-        let current_revision = history.view().revision;
-        let compact_revision = history.view().compact_revision;
-        assert!(current_revision >= self.revision, "the current view must not be older than the published changes");
-        let watcher = &self.watchers[slot];
-        let first_revision = watcher.next_revision;
-        if first_revision < compact_revision {
-            return self.cancel_compacted(slot, compact_revision, out);
+    /// While the memory for responses is used up, watchers catch up in very small steps.
+    pub(super) fn set_memory_used_up(&mut self, is_used_up: bool) {
+        self.is_memory_used_up = is_used_up;
+    }
+
+    /// A paused stream gets no events. Its watchers fall behind.
+    pub(super) fn set_paused(&mut self, id: StreamId, is_paused: bool) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.is_paused = is_paused;
+            self.update_catch_up_streams(id);
         }
-        let limit = HistoryLimit { revisions: CATCH_UP_REVISIONS_MAX, bytes: self.config.catch_up_bytes };
-        let page = match history.changes(watcher.range.as_range(), first_revision, limit) {
-            Ok(page) => page,
-            Err(error) => return self.cancel_after_error(slot, &error, out),
-        };
-        assert!(page.next_from > first_revision, "each page of history must advance");
-        debug_assert!(
-            page.changes.iter().all(|change| (first_revision..page.next_from).contains(&change.revision.main)),
-            "a page must contain only changes of the requested revisions"
-        );
-        let changes: Vec<_> =
-            page.changes.iter().map(Arc::as_ref).filter(|change| watcher.passes_filters(change)).collect();
-        let mut next_revision = page.next_from;
-        let mut last_revision = first_revision;
-        let mut taken_changes = 0;
-        let mut taken_bytes = 0;
-        for changes in changes.chunk_by(|a, b| a.revision.main == b.revision.main) {
-            let revision = changes[0].revision.main;
-            let changes = changes.iter().copied();
-            let bytes = responses::event_bytes_max(changes.clone(), watcher.options.prev_kv);
-            let is_long = bytes >= self.config.long_events_bytes;
-            if is_long && taken_changes == 0 {
-                let selection = Selection::of(changes.clone(), watcher.options.prev_kv);
-                self.watchers[slot].min_progress_revision = current_revision;
-                return self.start_load(slot, revision, Arc::new(LongEvents::new(selection, changes)));
-            }
-            // The size limit of the page does not count the previous records, so limit their size here.
-            if is_long || (watcher.options.prev_kv && taken_bytes >= self.config.catch_up_bytes) {
-                next_revision = revision;
-                break;
-            }
-            last_revision = revision;
-            taken_changes += changes.len();
-            taken_bytes += bytes;
-        }
-        let events = match responses::events(changes[..taken_changes].iter().copied(), watcher.options.prev_kv, history)
-        {
-            Ok(events) => events,
-            Err(error) => return self.cancel_after_error(slot, &error.into(), out),
-        };
+    }
+
+    fn next_watcher_behind(&mut self) -> Option<Slot> {
+        let next_id = StreamId(self.last_catch_up_stream.0 + 1);
+        let id = *self.catch_up_streams.range(next_id..).next().or_else(|| self.catch_up_streams.first())?;
+        self.last_catch_up_stream = id;
+        self.stream_mut(id).next_catch_up_watcher()
+    }
+
+    /// Whether a catch-up step is possible: a watcher is behind, and at least half of its stream's queue is free.
+    pub(crate) fn can_catch_up(&self) -> bool {
+        !self.catch_up_streams.is_empty() || (!self.queued.is_empty() && self.reading.len() < READS_MAX)
+    }
+
+    /// Whether a step is possible, or runs on another thread.
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.can_catch_up() || !self.reading.is_empty()
+    }
+
+    /// Handles the result of a step. `view` must not be older than the one that the step has read.
+    pub fn on_read(&mut self, slot: Slot, found: Result<Found, HistoryError>, view: &View, out: &mut Vec<Outgoing>) {
+        assert!(view.revision >= self.revision, "the current view must not be older than the published changes");
+        self.reading.remove(&slot);
         let watcher = &mut self.watchers[slot];
-        watcher.next_revision = next_revision;
-        if sim::has(Bug::EventTwice) && next_revision > first_revision + 1 {
-            watcher.next_revision -= 1;
+        let Watcher { stream, next_revision: first_revision, .. } = *watcher;
+        watcher.min_progress_revision = view.revision;
+        match found {
+            Ok(Found::Events { events, last_revision, next_revision }) => {
+                watcher.next_revision = next_revision;
+                if sim::has(Bug::EventTwice) && next_revision > first_revision + 1 {
+                    watcher.next_revision -= 1;
+                }
+                if !events.is_empty() {
+                    watcher.reported_revision = last_revision;
+                    let complete_revision =
+                        if sim::has(Bug::HeaderOvertakesEvents) { view.revision } else { next_revision - 1 };
+                    self.send_events(
+                        slot,
+                        complete_revision,
+                        WatchResponse { events, ..Default::default() }.into(),
+                        out,
+                    );
+                }
+                self.update_state(slot);
+            }
+            Ok(Found::Long(events)) => self.start_load(slot, events),
+            Err(error) => self.cancel_after_error(slot, &error, out),
         }
-        watcher.min_progress_revision = current_revision;
-        if !events.is_empty() {
-            watcher.reported_revision = last_revision;
-            let complete_revision =
-                if sim::has(Bug::HeaderOvertakesEvents) { current_revision } else { next_revision - 1 };
-            self.send_events(slot, complete_revision, WatchResponse { events, ..Default::default() }.into(), out);
-        }
-        self.update_state(slot);
+        self.answer_progress_request(stream, out);
     }
 
     /// Updates the state of a watcher after its `next_revision` or `min_progress_revision` has changed.
@@ -801,23 +839,21 @@ impl Hub {
         let stream = self.streams.get_mut(&id).expect("the stream of a watcher is open");
         match old {
             State::Waiting => _ = self.waiting.remove(&(min_progress_revision, slot)),
-            State::Behind => {
-                stream.watchers_behind.remove(&slot);
-                self.behind_count -= 1;
-            }
-            State::Loading => self.behind_count -= 1,
-            State::Live | State::Inactive => {}
+            State::Behind => _ = stream.watchers_behind.remove(&slot),
+            State::Queued => _ = self.queued.remove(&slot),
+            State::Live | State::Loading | State::Inactive => {}
         }
         match state {
             State::Waiting => _ = self.waiting.insert((min_progress_revision, slot)),
-            State::Behind => {
-                stream.watchers_behind.insert(slot, None);
-                self.behind_count += 1;
-            }
-            State::Loading => self.behind_count += 1,
-            State::Live | State::Inactive => {}
+            State::Behind => _ = stream.watchers_behind.insert(slot),
+            State::Queued => _ = self.queued.insert(slot),
+            State::Live | State::Loading | State::Inactive => {}
         }
-        let not_current = |state| usize::from(matches!(state, State::Waiting | State::Behind | State::Loading));
+        match state {
+            State::Behind | State::Queued | State::Loading => _ = self.behind.entry(slot).or_default(),
+            State::Live | State::Waiting | State::Inactive => _ = self.behind.remove(&slot),
+        }
+        let not_current = |state| usize::from(!matches!(state, State::Live | State::Inactive));
         stream.not_current_count = stream.not_current_count + not_current(state) - not_current(old);
         stream.active_count =
             stream.active_count + usize::from(state != State::Inactive) - usize::from(old != State::Inactive);
@@ -828,7 +864,8 @@ impl Hub {
     /// client would cause many steps with few events each.
     fn update_catch_up_streams(&mut self, id: StreamId) {
         let stream = &self.streams[&id];
-        if !stream.watchers_behind.is_empty() && stream.queued_bytes <= self.config.stream_queue_bytes_max / 2 {
+        let has_room = stream.queued_bytes <= self.config.stream_queue_bytes_max / 2;
+        if !stream.watchers_behind.is_empty() && has_room && !stream.is_paused {
             self.catch_up_streams.insert(id);
         } else {
             self.catch_up_streams.remove(&id);
@@ -847,6 +884,7 @@ impl Hub {
     /// Stops sending events to a watcher. Its watch id remains in use.
     fn stop_deliveries(&mut self, slot: Slot) {
         if self.watchers[slot].state == State::Loading {
+            self.reading.remove(&slot);
             self.loads.push(Load::Cancel { watcher: slot });
         }
         if self.watchers[slot].state != State::Inactive {
@@ -945,7 +983,8 @@ impl Hub {
     pub(super) fn is_clean(&self) -> bool {
         let streams = [&self.catch_up_streams, &self.progress_requests].iter().all(|streams| streams.is_empty());
         let watchers = self.waiting.is_empty() && self.watchers.is_empty() && self.watcher_index.is_empty();
-        let counts = self.behind_count == 0 && self.queued_bytes == 0;
+        let counts =
+            self.behind.is_empty() && self.reading.is_empty() && self.queued.is_empty() && self.queued_bytes == 0;
         streams
             && watchers
             && self.hinted.is_empty()

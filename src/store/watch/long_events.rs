@@ -1,12 +1,15 @@
-//! The events of a revision that is long for a watcher: one large value, or many changes.
+//! The events of a revision that is long for a watcher: one large value, or many changes. Short events take the same way
+//! if a previous row is not in memory, but do not wait for memory.
 //!
 //! The hub does not create such events. It asks for a [`Load`], and the watcher gets nothing else until the load has ended. The
 //! other watchers go on, also those of the same stream.
 //!
 //! 1. The size is known before any previous row is read: the changes have it from the index.
-//! 2. The load waits for this memory at a gate. Up to two rows, that is `answers_unread`. Longer events wait at
-//!    `answers_whole`, which admits one response above its limit at a time. So they never delay the event of a single put.
-//! 3. It encodes the events into one buffer, as they are sent. Those of `answers_whole` are read on a thread of their own.
+//! 2. Up to two rows, the load waits for this memory at the gate `answers_unread`. Longer events may use that gate only while
+//!    it stays half empty, so they never delay the event of a single put. Otherwise they wait at the gate `large_revisions`,
+//!    which admits one at a time, of any size.
+//! 3. It encodes the events into one buffer, as they are sent. The disk reader does that if a row is not in memory, and the
+//!    longer events get a thread of their own.
 //! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last slice.
 //!
 //! A load that must wait drops its changes, and later reads them from the store. If a compaction comes first, its watchers are
@@ -16,10 +19,10 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::record::RawEvent;
 use actd_kit::{
-    actor::{Gate, Permit, Source, jobs},
+    actor::{DiskReader, Gate, LARGE_BYTES, Permit, Source, jobs},
     sim,
     weak_map::WeakMap,
-    web::clients::{Client, attach},
+    web::clients::{Client, Clients, attach},
 };
 use bytes::Bytes;
 use futures_util::{
@@ -27,8 +30,11 @@ use futures_util::{
     future::{BoxFuture, Shared},
 };
 
-use super::{History, HistoryError, HistoryLimit, StoreHistory, StreamId, responses, watcher::Slot};
-use crate::mvcc::{self, KeyRange, change::Change};
+use super::{Found, History, HistoryError, HistoryLimit, Step, StoreHistory, StreamId, responses, watcher::Slot};
+use crate::{
+    mvcc::{self, KeyRange, change::Change},
+    storage::Fetch,
+};
 
 /// If the queue of a gate is full, a load tries again after this time.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -37,7 +43,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub enum Load {
     /// Pass the encoded events to [`Hub::on_loaded`](super::Hub::on_loaded).
-    Start { watcher: Slot, stream: StreamId, events: Arc<LongEvents> },
+    Events { watcher: Slot, stream: StreamId, events: Arc<LongEvents> },
+    /// Run the step on a thread that may read the disk, and pass its result to [`Hub::on_read`](super::Hub::on_read).
+    Read { watcher: Slot, stream: StreamId, step: Step },
     /// The hub must not get the result of this watcher's load.
     Cancel { watcher: Slot },
 }
@@ -66,10 +74,12 @@ pub struct LongEvents {
 
 /// Runs the loads of all hubs of a member.
 pub struct Loader {
-    whole_answers: Gate,
-    /// Events from this size on wait at `whole_answers`.
-    whole_bytes_min: usize,
-    loads: WeakMap<Selection, Shared<BoxFuture<'static, Loaded>>>,
+    disk: Arc<DiskReader>,
+    large_revisions: Gate,
+    /// The events of a single put are smaller.
+    large_bytes_min: usize,
+    /// Each load with the gate that counts it.
+    loads: WeakMap<Selection, (Gate, Shared<BoxFuture<'static, Loaded>>)>,
 }
 
 impl Selection {
@@ -118,6 +128,10 @@ impl LongEvents {
         Self { bytes: responses::event_bytes_max(changes.iter(), selection.prev_kv), selection, changes }
     }
 
+    pub(super) fn revision(&self) -> i64 {
+        self.selection.revision
+    }
+
     pub fn encode(&self, history: &mut dyn History) -> Result<Bytes, HistoryError> {
         Ok(self.selection.encode(self.changes.iter(), self.bytes, history)?)
     }
@@ -129,9 +143,25 @@ impl LongEvents {
 }
 
 impl Loader {
-    pub fn new(whole_answers: Gate, row_bytes_max: usize) -> Self {
-        let whole_bytes_min = sim::constant("whole_events_bytes", row_bytes_max.saturating_mul(2));
-        Self { whole_answers, whole_bytes_min, loads: WeakMap::default() }
+    pub fn new(disk: Arc<DiskReader>, large_revisions: Gate, row_bytes_max: usize) -> Self {
+        let large_bytes_min = sim::constant("large_revision_bytes", row_bytes_max.saturating_mul(2));
+        Self { disk, large_revisions, large_bytes_min, loads: WeakMap::default() }
+    }
+
+    /// Runs a step with the disk reader. Also returns the copy of `history` that it has used.
+    pub(super) fn read(
+        &self,
+        step: Step,
+        source: Source,
+        history: &StoreHistory,
+    ) -> impl Future<Output = Result<(Found, StoreHistory), HistoryError>> + use<> {
+        let disk = self.disk.clone();
+        let mut history = history.for_disk(&step.range, step.first_revision);
+        let read = move || {
+            history.refresh();
+            Ok((step.run(&mut history)?, history))
+        };
+        async move { disk.run(enter(&disk.gate, source, 1).await, read).await? }
     }
 
     /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped.
@@ -142,48 +172,61 @@ impl Loader {
         source: Source,
         history: &StoreHistory,
     ) -> impl Future<Output = Loaded> + use<> {
-        let is_whole = events.bytes >= self.whole_bytes_min;
-        let gate = if is_whole { &self.whole_answers } else { client.all().response_gate() }.clone();
-        let load = self.loads.get_or_insert(events.selection.clone(), || {
-            let load = run_load(events, gate.clone(), source, history.without_view(), is_whole);
-            load.map(|result| result.map_err(Arc::new)).boxed().shared()
+        let shared = self.loads.get_or_insert(events.selection.clone(), || {
+            let clients = client.all().clone();
+            let is_large = events.bytes >= self.large_bytes_min;
+            let is_alone =
+                is_large && events.bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
+            let gate = if is_alone { &self.large_revisions } else { clients.response_gate() }.clone();
+            let disk = (!is_large).then(|| self.disk.clone());
+            let load = run_load(events, clients, gate.clone(), source, history.without_view(Fetch::Memory), disk);
+            (gate, load.map(|result| result.map_err(Arc::new)).boxed().shared())
         });
         async move {
-            let encoded = client.wait_at(&gate, load.value.clone()).await?;
-            let claim = client.claim(&gate, encoded.len());
-            Ok(attach(encoded, (load, claim)))
+            let (gate, load) = &shared.value;
+            let encoded = load.clone().await?;
+            let claim = client.claim(gate, encoded.len());
+            Ok(attach(encoded, (shared, claim)))
         }
     }
 }
 
+/// Without `disk`, the load gets a thread of its own.
 async fn run_load(
     events: Arc<LongEvents>,
+    clients: Clients,
     gate: Gate,
     source: Source,
-    mut history: StoreHistory,
-    needs_thread: bool,
+    history: StoreHistory,
+    disk: Option<Arc<DiskReader>>,
 ) -> Result<Bytes, HistoryError> {
     let selection = events.selection.clone();
     let bytes = events.bytes;
     let (permit, events) = match gate.try_enter(bytes) {
         Some(permit) => (permit, Some(events)),
+        None if bytes < LARGE_BYTES && disk.is_some() => (gate.take(bytes), Some(events)),
         None => {
             sim::count_branch("long events wait for memory");
             drop(events);
-            (enter(&gate, source, bytes).await, None)
+            (clients.wait_at(&gate, enter(&gate, source, bytes)).await, None)
         }
     };
-    let encode = move || {
+    let permit = Arc::new(permit);
+    let encode = move |fetch| {
+        let mut history = history.without_view(fetch);
         history.refresh();
-        let encoded = match events {
+        let encoded = match &events {
             Some(events) => events.encode(&mut history)?,
             None => selection.read(bytes, &mut history)?,
         };
-        Ok(attach(encoded, permit))
+        Ok::<_, HistoryError>(attach(encoded, permit.clone()))
     };
-    match needs_thread {
-        true => jobs::run_on_thread("long-events", encode).await?,
-        false => encode(),
+    let Some(disk) = disk else { return jobs::run_on_thread("long-events", move || encode(Fetch::DiskInBulk)).await? };
+    match encode(Fetch::Memory) {
+        Err(error) if error.needs_thread() => {
+            disk.run(enter(&disk.gate, source, 1).await, move || encode(Fetch::DiskInBulk)).await?
+        }
+        result => result,
     }
 }
 

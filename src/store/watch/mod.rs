@@ -34,7 +34,7 @@
 //! * Call [`Hub::on_hint`] for each hint, see [`hints`].
 //! * Call [`Hub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
 //!   keys.
-//! * Call [`Hub::take_loads`] after each call, and [`Hub::on_loaded`] for each load that has ended. See `long_events.rs`.
+//! * Call [`Hub::take_loads`] after each call, and [`Hub::on_loaded`] or [`Hub::on_read`] for each load that has ended. See `long_events.rs`.
 //! * Call [`Hub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
 //!   number of changes for one watcher, so the shell can do other work between two steps.
 //!
@@ -44,10 +44,11 @@
 //!
 //! # Catching up
 //!
-//! Rows are stored in the order of their revisions, which is also the order of events. So the cost per event does not
-//! depend on how far a watcher is behind. Recently read changes are cached for other watchers that need the same
-//! revisions. If a range rarely changes, the hub reads only the rows of this range, which it finds with the key index
-//! of the store (`mvcc::replay`).
+//! The index finds the rows of a watcher's range, so the cost per event depends neither on the other rows nor on how far the
+//! watcher is behind (`mvcc::replay`). Recently read changes are cached for other watchers of the same range.
+//!
+//! The hub never reads the disk. A step that needs it becomes a load, and so do new events whose previous rows are on disk.
+//! Only a few such steps run at a time. All watchers that need no disk go on meanwhile.
 //!
 //! # Memory
 //!
@@ -55,11 +56,12 @@
 //! response with events, which may be large because revisions are not split. It can also exceed the limit by small
 //! responses: one per request, and one progress report per watcher and tick. Loads that end later may add one response per watcher.
 //!
-//! Long events, and the responses of watchers that catch up, count towards the memory for clients. While that is used up, loads
-//! and catching up wait. Short events of current watchers never wait.
+//! Long events count once towards the memory for clients, and a queue of short ones in full, beyond its first 16 KiB. When half
+//! of the memory for responses is used, a stream with such a queue is paused until its connection has taken it.
 
-pub(crate) mod catch_up;
+mod catch_up;
 pub mod hints;
+mod history;
 mod hub;
 mod long_events;
 mod queues;
@@ -76,7 +78,8 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
-pub use catch_up::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
+pub use catch_up::{Found, Step};
+pub use history::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
 pub use hub::{Hub, HubConfig, HubStats, Outgoing, SLOWEST_MAX, SlowWatcher, StreamUsage, WatcherSample};
 pub use long_events::{Load, Loaded, Loader, LongEvents};
 pub use queues::{

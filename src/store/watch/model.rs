@@ -35,6 +35,8 @@ pub(crate) struct Model {
     pub view: View,
     /// Maximum number of revisions per page of history. The limit of the caller applies, too.
     pub page_revisions_max: usize,
+    /// Whether all reads fail, because the rows are on disk.
+    pub is_cold: bool,
 }
 
 pub(crate) enum Op<'a> {
@@ -57,6 +59,7 @@ impl Model {
                 hashes: CompactionHashes::default(),
             },
             page_revisions_max: usize::MAX,
+            is_cold: false,
         }
     }
 
@@ -155,6 +158,9 @@ impl History for Model {
         if first_revision < self.view.compact_revision {
             return Err(HistoryError::Compacted { compact_revision: self.view.compact_revision });
         }
+        if self.is_cold {
+            return Err(mvcc::Error::NotInMemory.into());
+        }
         let mut page = HistoryPage { changes: Vec::new(), next_from: self.view.revision + 1 };
         let (mut bytes, mut revisions, mut last) = (0, 0, 0);
         let rows = self.rows.range(Revision::new(first_revision, 0)..);
@@ -174,6 +180,9 @@ impl History for Model {
     }
 
     fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
+        if self.is_cold {
+            return Err(mvcc::Error::NotInMemory);
+        }
         Ok(self.rows.get(&revision).filter(|row| !row.delete && row.kv.key == key).map(|row| row.kv.to_raw()))
     }
 }

@@ -141,6 +141,10 @@ pub(super) enum HubRequest {
         stream: super::StreamId,
         bytes: usize,
     },
+    /// See [`QueuedResponse::resumes`].
+    Resume {
+        stream: super::StreamId,
+    },
     Close {
         stream: super::StreamId,
     },
@@ -154,8 +158,10 @@ pub(super) enum HubRequest {
 pub(super) struct QueuedResponse {
     pub response: Response,
     pub bytes: usize,
-    /// Counts the events of a watcher that catches up, until the connection takes them.
+    /// Counts this response and some earlier ones.
     pub _memory: Option<Box<(Permit, Claim)>>,
+    /// Whether the stream is paused until the connection takes this response.
+    pub resumes: bool,
 }
 
 /// Sends messages of RPC handlers to the hub.

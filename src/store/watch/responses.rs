@@ -12,7 +12,7 @@ use prost::{
 
 use crate::{
     mvcc::{self, change::Change},
-    watch::catch_up::History,
+    watch::history::History,
 };
 
 /// Field number of `WatchResponse.events`.

@@ -14,9 +14,9 @@ use std::{
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
 use actd_kit::{
-    actor::Permit,
+    actor::Source,
     sim::{self, Bug},
-    web::clients::{Claim, SMALL_BYTES},
+    web::clients::Clients,
 };
 use futures_channel::mpsc;
 use futures_util::{
@@ -28,8 +28,8 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    Hub, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, Response, StoreHistory, StreamClient, StreamId,
-    StreamUsage,
+    Found, HistoryError, Hub, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, Response, StoreHistory,
+    StreamClient, StreamId, StreamUsage,
     hints::PrefixChange,
     hub::PERMISSION_DENIED,
     long_events,
@@ -37,12 +37,16 @@ use super::{
     watched_range,
     watcher::Slot,
 };
-use crate::{apply::ViewCell, auth::Auth, storage::Storage};
+use crate::{
+    apply::ViewCell,
+    auth::Auth,
+    storage::{Fetch, Storage},
+};
 
 /// Units of work after which the hub yields to other tasks of its runtime. One unit is a response or a message, which
 /// takes about a microsecond.
 const WORK_MAX: usize = 128;
-/// Units of work for one catch-up step. A step takes longer than a message, because it may read from disk.
+/// Units of work for one catch-up step. A step takes longer than a message.
 const CATCH_UP_WORK: usize = 32;
 
 /// When all watchers have caught up, a cache of up to this size is kept until the next write or tick. Clients that
@@ -57,6 +61,11 @@ const STREAMS_PER_BURST_MAX: usize = 512;
 /// time, so this is enough for all tasks that the hub has woken.
 const PAUSE_TURNS: usize = 2 * STREAMS_PER_BURST_MAX / 61 + 1;
 
+/// The queue of a stream counts towards the memory for responses in steps of this size.
+const COUNTED_BYTES_MIN: usize = 16 << 10;
+/// The memory of a queued response without its events.
+const RESPONSE_OVERHEAD_BYTES: usize = 256;
+
 /// Interval at which the lag of the slowest watcher is computed.
 const LAG_INTERVAL_MS: u64 = 500;
 
@@ -65,10 +74,10 @@ struct Shell {
     history: StoreHistory,
     loader: Arc<Loader>,
     /// The loads that have not ended at once.
-    loads: FuturesUnordered<Abortable<BoxFuture<'static, (Slot, Loaded)>>>,
+    loads: FuturesUnordered<Abortable<BoxFuture<'static, (Slot, LoadResult)>>>,
     /// Cancels the load of a watcher.
     load_handles: HashMap<Slot, AbortHandle>,
-    /// Set while the memory for responses is used up. No watcher catches up until it has ended.
+    /// Set while the memory for responses is used up. It closes the connections that do not read.
     memory_wait: Option<BoxFuture<'static, ()>>,
     streams: HashMap<StreamId, Stream>,
     /// The users and roles that were current when the permissions of all watchers were last checked.
@@ -78,7 +87,7 @@ struct Shell {
     blocked_requests: HashMap<StreamId, oneshot::Sender<StreamUsage>>,
     out: Vec<Outgoing>,
     /// Responses that must wait, because many others were sent just now.
-    unsent: HashMap<StreamId, Vec<QueuedResponse>>,
+    unsent: HashMap<StreamId, Vec<Outgoing>>,
     /// The streams with responses in `unsent`. The first one is served next.
     unsent_streams: VecDeque<StreamId>,
     /// Number of times that the hub still yields before it sends more of `unsent`.
@@ -95,10 +104,17 @@ struct Shell {
     work: usize,
 }
 
+enum LoadResult {
+    Events(Loaded),
+    Read(Result<(Found, StoreHistory), HistoryError>),
+}
+
 /// The response queue and the client of a stream. The hub stores all other data of the stream.
 struct Stream {
     client: StreamClient,
     responses: ResponseSender,
+    /// The memory of the newest queued responses, which no permit counts yet.
+    uncounted_bytes: usize,
 }
 
 /// Runs a hub. Must run on the thread of the runtime whose streams it serves, and ends with this runtime.
@@ -116,7 +132,7 @@ pub async fn run(
     let mut shell = Shell {
         auth: cell.load().auth.clone(),
         hub: Hub::new(config, seed),
-        history: StoreHistory::new(cell, storage),
+        history: StoreHistory::new(cell, storage, Fetch::Memory),
         loader,
         loads: FuturesUnordered::new(),
         load_handles: HashMap::new(),
@@ -140,7 +156,7 @@ pub async fn run(
         }
         let next_tick = shell.hub.next_tick().map(|ms| shell.start + Duration::from_millis(ms));
         // While an operator has paused the hub, its watchers receive no events and fall behind.
-        let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up() && shell.memory_wait.is_none();
+        let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up();
         let catch_up_at = if can_catch_up { share.wait(Instant::now()) } else { None };
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
@@ -163,10 +179,8 @@ pub async fn run(
                 shell.forward();
             }
             Some(ended) = shell.loads.next(), if !shell.loads.is_empty() => {
-                if let Ok((watcher, loaded)) = ended {
-                    shell.load_handles.remove(&watcher);
-                    shell.hub.on_loaded(watcher, loaded, &mut shell.out);
-                    shell.forward();
+                if let Ok((watcher, result)) = ended {
+                    shell.on_load_ended(watcher, result);
                 }
             }
             Some(()) = OptionFuture::from(shell.memory_wait.as_mut()) => shell.memory_wait = None,
@@ -192,13 +206,6 @@ async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
         None => std::future::pending().await,
-    }
-}
-
-fn send(streams: &HashMap<StreamId, Stream>, stream: StreamId, response: QueuedResponse) {
-    if let Some(stream) = streams.get(&stream) {
-        // Sending fails if the client has disconnected. In this case the stream will be closed soon.
-        let _ = stream.responses.unbounded_send(Ok(Box::new(response)));
     }
 }
 
@@ -318,8 +325,10 @@ impl Shell {
 
     /// Frees the changes that were read from the store, unless watchers still catch up.
     fn release_cached_changes(&mut self) {
-        if !self.hub.can_catch_up() {
+        if self.hub.stats().behind == 0 {
             self.history.clear_cache();
+        } else if !self.hub.is_catching_up() {
+            self.history.clear_pages();
         }
     }
 
@@ -355,7 +364,7 @@ impl Shell {
                 self.inbox.set_active(true);
                 self.refresh_for_request();
                 let stream = self.hub.open_stream(self.now_ms());
-                self.streams.insert(stream, Stream { client, responses });
+                self.streams.insert(stream, Stream { client, responses, uncounted_bytes: 0 });
                 if stream_id_tx.send(stream).is_err() {
                     self.close_stream(stream);
                 }
@@ -389,6 +398,7 @@ impl Shell {
                     let _ = continue_tx.send(self.hub.usage_of(stream));
                 }
             }
+            HubRequest::Resume { stream } => self.hub.set_paused(stream, false),
             HubRequest::Close { stream } => self.close_stream(stream),
             HubRequest::EndStreams(status) => {
                 self.streams.values().for_each(|stream| _ = stream.responses.unbounded_send(Err(status.clone())));
@@ -455,49 +465,71 @@ impl Shell {
     fn run_loads(&mut self) {
         for load in self.hub.take_loads() {
             match load {
-                Load::Start { watcher, stream, events } => {
+                Load::Events { watcher, stream, events } => {
                     let client = &self.streams[&stream].client;
-                    let load = self.loader.load(events, client.memory.clone(), client.source, &self.history);
-                    self.start_load(load.map(move |loaded| (watcher, loaded)).boxed(), watcher);
+                    let mut load =
+                        self.loader.load(events, client.memory.clone(), client.source, &self.history).boxed();
+                    match (&mut load).now_or_never() {
+                        Some(loaded) => self.hub.on_loaded(watcher, loaded, &mut self.out),
+                        None => self.add_load(watcher, load.map(LoadResult::Events)),
+                    }
+                }
+                Load::Read { watcher, stream, step } => {
+                    let read = self.loader.read(step, self.streams[&stream].client.source, &self.history);
+                    self.add_load(watcher, read.map(LoadResult::Read));
                 }
                 Load::Cancel { watcher } => self.load_handles.remove(&watcher).iter().for_each(AbortHandle::abort),
             }
         }
     }
 
-    fn start_load(&mut self, mut load: BoxFuture<'static, (Slot, Loaded)>, watcher: Slot) {
-        if let Some((_, loaded)) = (&mut load).now_or_never() {
-            return self.hub.on_loaded(watcher, loaded, &mut self.out);
-        }
-        let (load, handle) = abortable(load);
+    fn add_load(&mut self, watcher: Slot, load: impl Future<Output = LoadResult> + Send + 'static) {
+        let (load, handle) = abortable(load.map(move |result| (watcher, result)).boxed());
         self.loads.push(load);
         self.load_handles.insert(watcher, handle);
+    }
+
+    fn on_load_ended(&mut self, watcher: Slot, result: LoadResult) {
+        // The load may have read a newer view, in which its client has lost the permission. That cancels the load.
+        self.refresh();
+        if self.load_handles.remove(&watcher).is_none() {
+            return;
+        }
+        match result {
+            LoadResult::Events(loaded) => {
+                self.hub.on_loaded(watcher, loaded, &mut self.out);
+                self.forward();
+            }
+            LoadResult::Read(result) => {
+                let found = result.map(|(found, history)| {
+                    self.history.merge(history);
+                    found
+                });
+                self.hub.on_read(watcher, found, self.history.current_view(), &mut self.out);
+                self.finish_step();
+            }
+        }
     }
 
     /// Sends the responses of the hub to their streams. If there are too many for one burst,
     /// [`Self::continue_forwarding`] sends the others later.
     fn forward(&mut self) {
-        self.forward_with(None);
-    }
-
-    /// The first response holds `memory`.
-    fn forward_with(&mut self, mut memory: Option<Box<(Permit, Claim)>>) {
         self.run_loads();
         self.work += self.out.len();
-        let is_one_burst = self.out.len() <= STREAMS_PER_BURST_MAX && self.unsent_streams.is_empty();
-        for Outgoing { stream, response, bytes } in self.out.drain(..) {
-            let response = QueuedResponse { response, bytes, _memory: memory.take() };
-            if is_one_burst {
-                send(&self.streams, stream, response);
-                continue;
-            }
-            let unsent = self.unsent.entry(stream).or_default();
-            if unsent.is_empty() {
-                self.unsent_streams.push_back(stream);
-            }
-            unsent.push(response);
+        if self.out.len() <= STREAMS_PER_BURST_MAX && self.unsent_streams.is_empty() {
+            let mut out = std::mem::take(&mut self.out);
+            out.drain(..).for_each(|outgoing| self.send(outgoing));
+            self.out = out;
+            return;
         }
-        if !is_one_burst && self.pause_turns == 0 {
+        for outgoing in self.out.drain(..) {
+            let unsent = self.unsent.entry(outgoing.stream).or_default();
+            if unsent.is_empty() {
+                self.unsent_streams.push_back(outgoing.stream);
+            }
+            unsent.push(outgoing);
+        }
+        if self.pause_turns == 0 {
             self.send_unsent();
         }
     }
@@ -514,40 +546,56 @@ impl Shell {
 
     /// Sends all waiting responses of the next [`STREAMS_PER_BURST_MAX`] streams.
     fn send_unsent(&mut self) {
-        for stream in self.unsent_streams.drain(..self.unsent_streams.len().min(STREAMS_PER_BURST_MAX)) {
-            for response in self.unsent.remove(&stream).unwrap_or_default() {
-                send(&self.streams, stream, response);
-            }
+        for _ in 0..STREAMS_PER_BURST_MAX {
+            let Some(stream) = self.unsent_streams.pop_front() else { break };
+            self.unsent.remove(&stream).into_iter().flatten().for_each(|outgoing| self.send(outgoing));
         }
         self.pause_turns = if self.unsent_streams.is_empty() { 0 } else { PAUSE_TURNS };
     }
 
     /// Executes one catch-up step.
     fn catch_up(&mut self) {
-        let has_more_steps = self.hub.catch_up(1, &mut self.history, &mut self.out);
-        if !has_more_steps && self.history.cached_bytes() > IDLE_CACHE_BYTES_MAX {
-            self.history.clear_cache();
-        }
-        self.work += CATCH_UP_WORK;
-        let memory = self.count_caught_up_events();
-        self.forward_with(memory);
+        self.hub.set_memory_used_up(self.memory_wait.is_some());
+        self.hub.catch_up(1, &mut self.history, &mut self.out);
+        self.finish_step();
     }
 
-    /// Counts the response of a catch-up step, because its rows may have been read for this watcher alone.
-    fn count_caught_up_events(&mut self) -> Option<Box<(Permit, Claim)>> {
-        let &Outgoing { stream, bytes, .. } = self.out.first().filter(|outgoing| outgoing.bytes > SMALL_BYTES)?;
-        let StreamClient { memory, source, .. } = &self.streams[&stream].client;
-        let gate = memory.all().response_gate();
-        let permit = gate.try_enter(bytes).unwrap_or_else(|| {
-            let (clients, source) = (memory.all().clone(), *source);
-            self.memory_wait = Some(Box::pin(async move {
-                let gate = clients.response_gate();
-                clients.wait_at(gate, long_events::enter(gate, source, bytes)).await;
-            }));
-            gate.take(bytes)
-        });
-        Some(Box::new((permit, memory.claim(gate, bytes))))
+    fn finish_step(&mut self) {
+        if !self.hub.is_catching_up() && self.history.cached_page_bytes() > IDLE_CACHE_BYTES_MAX {
+            self.history.clear_pages();
+        }
+        self.work += CATCH_UP_WORK;
+        self.forward();
     }
+
+    /// Adds a response to the queue of its stream. If the queue grows, counts its memory. While that is short, the stream is then
+    /// paused until its connection has taken this response.
+    fn send(&mut self, Outgoing { stream: id, response, bytes }: Outgoing) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let earlier_bytes = if stream.responses.is_empty() { 0 } else { stream.uncounted_bytes };
+        stream.uncounted_bytes = earlier_bytes + RESPONSE_OVERHEAD_BYTES + bytes - response.long_events.len();
+        let mut queued = QueuedResponse { response, bytes, _memory: None, resumes: false };
+        if stream.uncounted_bytes >= COUNTED_BYTES_MIN {
+            let bytes = std::mem::take(&mut stream.uncounted_bytes);
+            let StreamClient { memory, source, .. } = &stream.client;
+            let gate = memory.all().response_gate();
+            queued._memory = gate.try_enter(bytes).map(|permit| Box::new((permit, memory.claim(gate, bytes))));
+            if queued._memory.is_none() && self.memory_wait.is_none() {
+                self.memory_wait = Some(wait_for_memory(memory.all().clone(), *source, bytes).boxed());
+            }
+            if queued._memory.is_none() || memory.all().spare_response_bytes() == 0 {
+                queued.resumes = true;
+                self.hub.set_paused(id, true);
+            }
+        }
+        // Sending fails if the client has disconnected. In this case the stream will be closed soon.
+        let _ = stream.responses.unbounded_send(Ok(Box::new(queued)));
+    }
+}
+
+async fn wait_for_memory(clients: Clients, source: Source, bytes: usize) {
+    let gate = clients.response_gate();
+    clients.wait_at(gate, long_events::enter(gate, source, bytes)).await;
 }
 
 /// The response stream of a Watch call.
@@ -629,6 +677,9 @@ impl Responses {
                     let bytes = std::mem::take(&mut self.unreported_bytes);
                     self.hub.sender.control(HubRequest::Dequeued { stream: self.stream, bytes });
                 }
+                if queued.resumes {
+                    self.hub.sender.control(HubRequest::Resume { stream: self.stream });
+                }
                 Poll::Ready(Some(Ok(queued.response)))
             }
             Poll::Ready(Some(Err(status))) => Poll::Ready(Some(Err(*status))),
@@ -645,324 +696,4 @@ impl Drop for Responses {
 }
 
 #[cfg(test)]
-mod tests {
-    use actd_client::pb::etcdserverpb::WatchCreateRequest;
-    use actd_kit::{
-        actor::{Gate, Source, inbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
-        web::clients::Client,
-    };
-    use tokio_stream::Stream as _;
-
-    use super::*;
-    use crate::{
-        apply::{Core, Hub as _, Settings, View},
-        cluster::Version,
-        storage::MemStorage,
-        watch::{
-            PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues,
-            hints::{Hint, PrefixId},
-            model::{Model, create_watch_request, events, progress_request},
-            queues::HubSender,
-        },
-    };
-
-    fn loader() -> Arc<Loader> {
-        Arc::new(Loader::new(Gate::new("test", usize::MAX, usize::MAX), 1 << 20))
-    }
-
-    fn any_client() -> StreamClient {
-        StreamClient {
-            owner: None,
-            source: Source::MEMBER,
-            memory: Client::unlimited(),
-            may_read: Box::new(|_, _| true),
-        }
-    }
-
-    fn open_view_cell(storage: &Arc<MemStorage>) -> ViewCell {
-        let settings = Settings {
-            member_id: 1,
-            release: Version::new(3, 7, 1),
-            min_lease_ttl: 2,
-            max_learners: 1,
-            persist_lease_checkpoints: false,
-            quota_bytes: None,
-        };
-        ViewCell::new(Core::open(storage.clone(), settings).unwrap().view())
-    }
-
-    #[tokio::test]
-    async fn busy_hub_yields_to_other_tasks() {
-        let storage = Arc::new(MemStorage::default());
-        let cell = open_view_cell(&storage);
-        let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, loader(), |_| {});
-        let test = async {
-            let _stream = client.open(any_client()).await.expect("the hub is running");
-            let view = cell.load().kv.clone();
-            for _ in 0..QUEUED_VIEWS_MAX {
-                sender.publish(PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 });
-            }
-            let mut turns = 0;
-            while client.sender.queued_count() > 0 {
-                tokio::task::yield_now().await;
-                turns += 1;
-            }
-            assert!(turns > 1, "the hub did not yield while it processed {QUEUED_VIEWS_MAX} views");
-        };
-        let tasks = tokio::task::LocalSet::new();
-        tasks.spawn_local(hub);
-        tasks.run_until(test).await;
-    }
-
-    #[tokio::test]
-    async fn other_tasks_run_while_a_change_is_sent_to_many_streams() {
-        const STREAMS: usize = 4 * STREAMS_PER_BURST_MAX;
-        let storage = Arc::new(MemStorage::default());
-        let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, loader(), |_| {});
-        let test = async {
-            let mut streams = Vec::new();
-            for _ in 0..STREAMS {
-                let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
-                let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
-                assert!(requests.send(create_watch_request(create), None).await.is_some());
-                streams.push((requests, responses));
-            }
-            let response_count = || streams.iter().map(|(_, responses)| responses.queue.size_hint().0).sum::<usize>();
-            let mut model = Model::new();
-            model.put("a", "1");
-            let mut old_count = response_count();
-            assert_eq!(old_count, STREAMS, "each stream has one response, which reports that the watcher was created");
-            sender.publish(model.published_view(1));
-            while old_count < 2 * STREAMS {
-                tokio::task::yield_now().await;
-                let count = response_count();
-                assert!(
-                    count - old_count <= STREAMS_PER_BURST_MAX,
-                    "{} responses without a turn of other tasks",
-                    count - old_count
-                );
-                old_count = count;
-            }
-        };
-        let tasks = tokio::task::LocalSet::new();
-        tasks.spawn_local(hub);
-        tasks.run_until(test).await;
-    }
-
-    /// A hub with one watcher of the key `a`. It has seen a change of another key, so it wakes only for `a`.
-    struct SleepingHub {
-        model: Model,
-        cell: ViewCell,
-        sender: PublishedViewSender,
-        client: HubClient,
-        queue: HubSender,
-        requests: Requests,
-        responses: Responses,
-    }
-
-    impl SleepingHub {
-        async fn test(config: HubConfig, test: impl AsyncFnOnce(&mut Self)) {
-            let storage = Arc::new(MemStorage::default());
-            let cell = open_view_cell(&storage);
-            let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-            let queue = client.sender.clone();
-            let tasks = tokio::task::LocalSet::new();
-            tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, loader(), |_| {}));
-            let test = async {
-                let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
-                let mut hub = Self { model: Model::new(), cell, sender, client, queue, requests, responses };
-                hub.watch("a").await;
-                hub.put("other").await;
-                test(&mut hub).await;
-            };
-            tokio::time::timeout(Duration::from_secs(10), tasks.run_until(test)).await.expect("the hub responds");
-        }
-
-        async fn watch(&mut self, key: &'static str) {
-            let create = WatchCreateRequest { key: key.into(), progress_notify: true, ..Default::default() };
-            self.requests.send(create_watch_request(create), None).await.expect("the stream is open");
-            assert!(self.next().await.created);
-        }
-
-        /// Makes a change visible to readers. Returns the message for the hub.
-        fn apply(&mut self, key: &str) -> PublishedView {
-            self.model.put(key, "");
-            let published = self.model.published_view(self.model.view.revision - 1);
-            self.cell.publish(Arc::new(View { kv: published.view.clone(), ..View::clone(&self.cell.load()) }));
-            published
-        }
-
-        fn publish(&self, published: PublishedView) {
-            if self.sender.queue(published, true) {
-                self.sender.wake();
-            }
-        }
-
-        /// Publishes a change, and lets the hub run if it was woken.
-        async fn put(&mut self, key: &str) {
-            let published = self.apply(key);
-            self.publish(published);
-            for _ in 0..10 {
-                tokio::task::yield_now().await;
-            }
-        }
-
-        async fn next(&mut self) -> WatchResponse {
-            self.responses.next().await.expect("the stream is open").unwrap()
-        }
-
-        async fn expect_progress(&mut self) {
-            let response = self.next().await;
-            assert_eq!((response.header.unwrap().revision, response.events.len()), (self.model.view.revision, 0));
-        }
-    }
-
-    #[tokio::test]
-    async fn only_watched_keys_wake_the_hub() {
-        SleepingHub::test(HubConfig::default(), async |hub| {
-            hub.put("b").await;
-            assert_eq!(
-                (hub.queue.queued_count(), hub.queue.stats.depth()),
-                (1, 0),
-                "the message is queued, but is no waiting work"
-            );
-            hub.put("a").await;
-            assert_eq!(events(&hub.next().await)[0].kv.key, "a");
-            for _ in 0..UNCOUNTED_MESSAGES_MAX {
-                hub.put("b").await;
-            }
-            assert_eq!(hub.queue.queued_count(), UNCOUNTED_MESSAGES_MAX);
-            hub.put("b").await;
-            assert_eq!(hub.queue.queued_count(), 0, "many messages wake the hub");
-
-            hub.put("b").await;
-            hub.watch("b").await;
-            hub.put("b").await;
-            assert_eq!(events(&hub.next().await)[0].kv.mod_revision, hub.model.view.revision);
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn paused_hub_serves_requests_and_sends_events_later() {
-        SleepingHub::test(HubConfig::default(), async |hub| {
-            hub.queue.stats.set_state(ActorState::Paused);
-            hub.put("a").await;
-            hub.watch("b").await;
-            assert_eq!(hub.queue.queued_count(), 1);
-            hub.queue.stats.set_state(ActorState::Running);
-            hub.queue.wake();
-            assert_eq!(events(&hub.next().await)[0].kv.key, "a");
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn progress_requests_do_not_wait_for_a_watched_key() {
-        SleepingHub::test(HubConfig::default(), async |hub| {
-            hub.put("b").await;
-            hub.requests.send(progress_request(), None).await.expect("the stream is open");
-            hub.expect_progress().await;
-
-            // The request arrives after a change has become visible, but before the applier sends it.
-            let published = hub.apply("b");
-            hub.requests.send(progress_request(), None).await.expect("the stream is open");
-            hub.publish(published);
-            hub.expect_progress().await;
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn hints_do_not_wait_for_a_watched_key() {
-        SleepingHub::test(HubConfig::default(), async |hub| {
-            let (key, range_end) = ("/pods/".into(), "/pods0".into());
-            let create = WatchCreateRequest { key, range_end, progress_notify: true, ..Default::default() };
-            hub.requests.send(create_watch_request(create), None).await.expect("the stream is open");
-            assert!(hub.next().await.created);
-            let hint = |hub: &SleepingHub| {
-                hub.client.offer_hint(Hint { prefix: PrefixId::of_get(b"/pods"), revision: hub.model.view.revision });
-            };
-            hub.put("b").await;
-            hub.put("b").await;
-            hint(hub);
-            hub.expect_progress().await;
-
-            // The hint arrives before its revision, as it may from another member.
-            let published = hub.apply("b");
-            hint(hub);
-            for _ in 0..10 {
-                tokio::task::yield_now().await;
-            }
-            hub.publish(published);
-            hub.expect_progress().await;
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn periodic_reports_have_the_revision_of_unwatched_changes() {
-        SleepingHub::test(HubConfig { progress_interval_ms: 300, ..HubConfig::default() }, async |hub| {
-            hub.put("b").await;
-            // On a slow machine, there may be earlier reports.
-            while let Some(Some(_)) = hub.responses.next().now_or_never() {}
-            hub.expect_progress().await;
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn requests_of_a_closed_stream_do_not_wait() {
-        let storage = Arc::new(MemStorage::default());
-        let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, loader(), |_| {});
-        let test = async {
-            let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
-            drop(responses);
-            let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
-            let sent = requests.send(create_watch_request(create), None);
-            assert_eq!(tokio::time::timeout(Duration::from_secs(10), sent).await, Ok(None));
-        };
-        tokio::select! {
-            () = hub => panic!("the hub has stopped"),
-            () = test => {}
-        }
-    }
-
-    #[tokio::test]
-    async fn idle_hub_keeps_no_view() {
-        let storage = Arc::new(MemStorage::default());
-        let cell = open_view_cell(&storage);
-        let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-        let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, loader(), |_| {});
-        // Publishes a new view and checks that the old one is released.
-        let expect_release_of_old_view = async |when: &str| {
-            let old = Arc::downgrade(&cell.load().kv);
-            let kv = Arc::new(crate::mvcc::View::clone(&cell.load().kv));
-            cell.publish(Arc::new(View { kv, ..View::clone(&cell.load()) }));
-            for _ in 0..100 {
-                if old.upgrade().is_none() {
-                    return;
-                }
-                tokio::task::yield_now().await;
-            }
-            panic!("the hub keeps an old view {when}");
-        };
-        let test = async {
-            tokio::task::yield_now().await;
-            expect_release_of_old_view("before the first stream").await;
-            let (responses, _queue) = mpsc::unbounded();
-            let (stream_id_tx, stream_id) = oneshot::channel();
-            assert!(client.sender.control(HubRequest::Open { client: any_client(), responses, stream_id_tx }));
-            let stream = stream_id.await.unwrap();
-            assert!(client.sender.control(HubRequest::Close { stream }));
-            expect_release_of_old_view("after the last stream").await;
-        };
-        tokio::select! {
-            () = hub => panic!("the hub has stopped"),
-            () = test => {}
-        }
-    }
-}
+mod tests;

@@ -52,7 +52,7 @@ struct HubSimulation {
     now_ms: u64,
     out: Vec<Outgoing>,
     /// The loads that have not ended, by their watchers.
-    loads: BTreeMap<usize, Arc<LongEvents>>,
+    loads: BTreeMap<usize, Load>,
     largest_response_bytes: usize,
     counts: Counts,
 }
@@ -63,6 +63,7 @@ struct Counts {
     events: usize,
     fragments: usize,
     loads: usize,
+    reads: usize,
     /// Watches that the hub has cancelled because of a compaction.
     compacted_watches: usize,
     /// Progress reports that the hub has sent without a progress request.
@@ -221,6 +222,7 @@ impl HubSimulation {
     }
 
     fn random_step(&mut self) {
+        self.model.is_cold = self.rng.random_bool(0.2);
         let some_client = (!self.clients.is_empty())
             .then(|| *self.clients.keys().nth(self.rng.random_range(0..self.clients.len())).unwrap());
         match (self.rng.random_range(0..116), some_client) {
@@ -269,7 +271,16 @@ impl HubSimulation {
     /// Ends a random load, with its changes from memory or from the store.
     fn end_a_load(&mut self) {
         let Some(&watcher) = Vec::from_iter(self.loads.keys().copied()).choose(&mut self.rng) else { return };
-        let events = self.loads.remove(&watcher).unwrap();
+        self.model.is_cold = false;
+        let events = match self.loads.remove(&watcher).unwrap() {
+            Load::Events { events, .. } => events,
+            Load::Read { step, .. } => {
+                self.counts.reads += 1;
+                let found = step.run(&mut self.model);
+                return self.hub.on_read(watcher, found, &self.model.view, &mut self.out);
+            }
+            Load::Cancel { .. } => unreachable!(),
+        };
         let loaded =
             if self.rng.random() { events.encode(&mut self.model) } else { events.read_again(&mut self.model) };
         self.counts.loads += 1;
@@ -279,7 +290,9 @@ impl HubSimulation {
     fn check_responses(&mut self) {
         for load in self.hub.take_loads() {
             match load {
-                Load::Start { watcher, events, .. } => assert!(self.loads.insert(watcher, events).is_none()),
+                Load::Events { watcher, .. } | Load::Read { watcher, .. } => {
+                    assert!(self.loads.insert(watcher, load).is_none())
+                }
                 Load::Cancel { watcher } => _ = self.loads.remove(&watcher),
             }
         }
@@ -493,6 +506,7 @@ fn responses_are_correct_on_random_histories() {
         total.events += counts.events;
         total.fragments += counts.fragments;
         total.loads += counts.loads;
+        total.reads += counts.reads;
         total.compacted_watches += counts.compacted_watches;
         total.periodic_progress += counts.periodic_progress;
         total.hinted_progress += counts.hinted_progress;
@@ -506,6 +520,7 @@ fn responses_are_correct_on_random_histories() {
             total.events,
             total.fragments,
             total.loads,
+            total.reads,
             total.compacted_watches,
             total.periodic_progress,
             total.hinted_progress,

@@ -1,6 +1,6 @@
 //! A watch stream with its watch ids, queue size and progress reports.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::watcher::Slot;
 
@@ -20,8 +20,10 @@ pub(super) struct Stream {
     pub active_count: usize,
     /// Number of watchers that are waiting, loading or behind. The hub must not report progress to them yet.
     pub not_current_count: usize,
-    /// Watchers that are behind. They catch up by reading earlier changes. The value is the time at which `Hub::lag` first saw them.
-    pub watchers_behind: BTreeMap<Slot, Option<Instant>>,
+    /// Watchers that are behind. They catch up by reading earlier changes.
+    pub watchers_behind: BTreeSet<Slot>,
+    /// Whether the stream gets no events, as if its queue were full.
+    pub is_paused: bool,
     /// The watcher of the last catch-up step.
     last_catch_up_watcher: Slot,
     /// Encoded size of the responses that wait for the HTTP/2 connection.
@@ -42,7 +44,8 @@ impl Stream {
             next_watch_id: 0,
             active_count: 0,
             not_current_count: 0,
-            watchers_behind: BTreeMap::new(),
+            watchers_behind: BTreeSet::new(),
+            is_paused: false,
             last_catch_up_watcher: 0,
             queued_bytes: 0,
             progress_request_revision: None,
@@ -67,7 +70,7 @@ impl Stream {
     /// The watcher for the next catch-up step. Watchers take turns.
     pub(crate) fn next_catch_up_watcher(&mut self) -> Option<Slot> {
         let next = self.watchers_behind.range(self.last_catch_up_watcher + 1..).next();
-        let (&watcher, _) = next.or_else(|| self.watchers_behind.first_key_value())?;
+        let &watcher = next.or_else(|| self.watchers_behind.first())?;
         self.last_catch_up_watcher = watcher;
         Some(watcher)
     }

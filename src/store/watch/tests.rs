@@ -85,7 +85,9 @@ impl HubTest {
         loop {
             while self.hub.catch_up(1, &mut self.model, &mut self.out) {}
             for load in self.hub.take_loads() {
-                let Load::Start { watcher, events, .. } = load else { panic!("no test cancels a load") };
+                let Load::Events { watcher, events, .. } = load else {
+                    panic!("these tests cancel no load, and have no disk")
+                };
                 self.hub.on_loaded(watcher, events.encode(&mut self.model).map_err(Into::into), &mut self.out);
             }
             if self.out.is_empty() {
@@ -951,4 +953,17 @@ fn a_hint_notifies_a_limited_number_of_watchers() {
     (0..100).for_each(|_| _ = test.watch_prefix("/pods", WatchCreateRequest::default()));
     test.hint("/pods", 1);
     assert_eq!(test.take_notifications().len(), hints::NOTIFIED_WATCHERS_MAX);
+}
+
+#[test]
+fn a_compaction_of_other_keys_does_not_cancel_a_watcher_that_waits_for_a_load() {
+    let mut test = HubTest::new();
+    let id = test.watch("a");
+    test.put("a", &"x".repeat(100_000));
+    test.put("b", "");
+    test.put("b", "");
+    test.model.compact(4);
+    assert_eq!(test.take_revisions(id), [[2]]);
+    test.put("a", "");
+    assert_eq!(test.take_revisions(id), [[5]]);
 }

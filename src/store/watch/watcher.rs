@@ -41,7 +41,9 @@ pub(super) enum State {
     Waiting,
     /// The watcher has missed changes and reads them from history.
     Behind,
-    /// The watcher waits for the long events of its next revision, see [`super::long_events`].
+    /// Like `Behind`, but the next step needs the disk, and waits until the hub may start another read.
+    Queued,
+    /// The watcher waits for a [`Load`](super::Load).
     Loading,
     /// The watcher receives no events, because the hub has cancelled it. Its id remains in use until the client cancels
     /// the watcher, too. This is also the initial state of each watcher.
@@ -58,6 +60,11 @@ pub(super) struct Options {
 }
 
 impl Options {
+    /// Whether the filters let `change` pass.
+    pub(crate) fn lets_pass(&self, change: &Change) -> bool {
+        if change.is_delete { !self.no_delete } else { !self.no_put }
+    }
+
     pub(crate) fn from_request(create: &WatchCreateRequest) -> Self {
         Self {
             prev_kv: create.prev_kv,
@@ -86,6 +93,8 @@ pub(super) struct Watcher {
     pub min_progress_revision: i64,
     /// The client knows that it has received all events up to this revision.
     pub reported_revision: i64,
+    /// While it waits for the events of `next_revision`: the first later revision that it may have missed, or `i64::MAX`.
+    pub first_missed_revision: i64,
     pub state: State,
     pub options: Options,
     /// The watcher has received no events since the last tick of its stream.
@@ -93,7 +102,7 @@ pub(super) struct Watcher {
 }
 
 /// Memory of a watcher without its range.
-const WATCHER_BYTES: usize = 208;
+const WATCHER_BYTES: usize = 216;
 
 impl Watcher {
     /// Memory that the watcher needs.
@@ -101,14 +110,14 @@ impl Watcher {
         WATCHER_BYTES + self.range.key.len() + self.range.end.len()
     }
 
-    /// Whether the watcher's filters let `change` pass.
-    pub(crate) fn passes_filters(&self, change: &Change) -> bool {
-        if change.is_delete { !self.options.no_delete } else { !self.options.no_put }
+    /// Records that a load keeps the watcher from receiving `revision`.
+    pub(crate) fn on_missed(&mut self, revision: i64) {
+        self.first_missed_revision = self.first_missed_revision.min(revision);
     }
 
     /// Whether the watcher receives `change` when it is published.
     pub(crate) fn receives(&self, change: &Change) -> bool {
         let is_current = matches!(self.state, State::Live | State::Waiting);
-        is_current && self.next_revision <= change.revision.main && self.passes_filters(change)
+        is_current && self.next_revision <= change.revision.main && self.options.lets_pass(change)
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use actd_kit::{
-    actor::{self, Actor, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT},
+    actor::{self, Actor, Knob, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT},
     sim::{self, Bug},
 };
 
@@ -98,6 +98,7 @@ pub(super) struct Core {
     /// The store to which `index` belongs.
     known_store: Weak<dyn Storage>,
     status: Arc<Status>,
+    cache_bytes: Knob,
     checkpoints: Checkpoints,
     rewrites: Rewrites,
     index: IndexSchedule,
@@ -122,6 +123,7 @@ impl Core {
         wiring: Wiring,
         current_store: Box<dyn Fn() -> Arc<dyn Storage> + Send>,
         status: Arc<Status>,
+        cache_bytes: Knob,
     ) -> Self {
         Self {
             checkpoints: Checkpoints::new(wiring.snapshot_count, wiring.snapshot_index, wiring.replay_end),
@@ -131,6 +133,7 @@ impl Core {
             wiring,
             current_store,
             status,
+            cache_bytes,
             step: None,
             wait_for_log: None,
             is_rewrite_next: false,
@@ -152,6 +155,7 @@ impl Core {
         if self.is_stopping {
             return;
         }
+        self.cache_bytes.set_used((self.current_store)().resize_cache(self.cache_bytes.value()) as f64);
         let view = self.wiring.view.load_full();
         let position = self.position(&view);
         turn.at_next_tick(self.checkpoints.on_tick(position), Message::Tick);

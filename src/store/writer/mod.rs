@@ -134,7 +134,7 @@ impl StoreWriter {
     ) -> io::Result<()> {
         let store = files.store.clone();
         let current_store = Box::new(move || store.load() as Arc<dyn Storage>);
-        let core = Core::new(wiring, current_store, self.status.clone());
+        let core = Core::new(wiring, current_store, self.status.clone(), inbox.stats.knob("cache_bytes"));
         actor_threads.start(inbox, environment::Threads::start(files, self.status.clone())?, || core);
         Ok(())
     }

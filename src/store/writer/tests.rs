@@ -59,7 +59,12 @@ impl Member {
             is_space_short: Box::new(|| false),
         };
         let current = store.clone();
-        let core = Core::new(wiring, Box::new(move || current.load() as Arc<dyn Storage>), status.clone());
+        let core = Core::new(
+            wiring,
+            Box::new(move || current.load() as Arc<dyn Storage>),
+            status.clone(),
+            actd_kit::actor::Knob::all_of("store_writer").remove(0),
+        );
         let (now, running, log) = (Instant::now(), Vec::new(), Vec::new());
         let mut member = Self {
             core,

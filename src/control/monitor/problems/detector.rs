@@ -122,6 +122,8 @@ pub struct Observation {
     pub greedy_reader: Option<Greedy>,
     /// The owner that sends most passwords.
     pub main_login: Option<String>,
+    /// How slow the reads from the disk are.
+    pub slow_reads: Option<String>,
     pub slow_watchers: Vec<String>,
     /// Texts that name the owners behind many lists or watchers, and behind full prefixes.
     pub heavy_reads: Vec<String>,
@@ -808,11 +810,14 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
             found.push((kind, actors.into_iter().cloned().collect::<Vec<_>>().join(", ")));
         }
     }
+    found.extend(now.slow_reads.clone().map(|details| (&kinds::READS_SLOW, details)));
+    // Watchers that wait for the disk are not to blame.
+    let slow_watchers = if now.slow_reads.is_some() { &Vec::new() } else { &now.slow_watchers };
     for (kind, texts) in [
         (&kinds::PREFIX_FULL, &now.full_prefixes),
         (&kinds::BUDGET_REACHED, &now.reached_limits),
         (&kinds::LIMIT_TOO_LOW, &now.exhausted_knobs),
-        (&kinds::WATCHERS_BEHIND, &now.slow_watchers),
+        (&kinds::WATCHERS_BEHIND, slow_watchers),
         (&kinds::HEAVY_READS, &now.heavy_reads),
     ] {
         if !texts.is_empty() {

@@ -13,7 +13,7 @@ use std::{
     collections::BTreeMap,
     pin::pin,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{
             AtomicU64, AtomicUsize,
             Ordering::{Relaxed, SeqCst},
@@ -27,15 +27,19 @@ use tokio::time::{Instant, timeout};
 
 use super::{Client, Clients, HeldMemory, SMALL_BYTES, State};
 use crate::{
-    actor::{Gate, Permit, Source, gate::QueueFull},
+    actor::{
+        Gate, Permit, Source,
+        gate::{QueueFull, Usage},
+    },
     weak_map::WeakMap,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A connection must read fast enough to finish its responses in this time. But this rate stays between the next two values.
-const READ_TIME: Duration = Duration::from_secs(60);
-const REQUIRED_RATE_MIN: usize = 64 << 10;
-const REQUIRED_RATE_MAX: usize = 1 << 20;
+/// The bytes per second that a connection must read. The rate grows with its part of the gate's limit, up to a quarter.
+const REQUIRED_RATE_MIN: f64 = 65_536.0;
+const REQUIRED_RATE_MAX: f64 = 1_048_576.0;
+/// A single response may take so much longer than all of them need at that rate.
+const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(60);
 /// A connection is too slow when it is so far behind its required rate.
 const LAG_MAX: Duration = Duration::from_secs(3);
 
@@ -47,13 +51,7 @@ pub(super) struct Unread {
     /// The permits of [`Client::hold_shared`], by the address and the length of their data.
     shared: WeakMap<(usize, usize), Permit>,
     /// By the name of the gate.
-    waits: Mutex<BTreeMap<&'static str, Waits>>,
-}
-
-#[derive(Default)]
-struct Waits {
-    waiters: usize,
-    last_check: Option<Instant>,
+    last_checks: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
 /// The unread responses of one connection.
@@ -64,10 +62,9 @@ pub(super) struct Reader {
     backlogs: Mutex<BTreeMap<&'static str, Box<Backlog>>>,
 }
 
-/// What one connection holds and wants at one gate.
+/// What one connection holds at one gate.
 #[derive(Default)]
 struct Backlog {
-    waiters: usize,
     /// For the number of each claim, the value of `checks` when it began.
     claims: BTreeMap<u64, u32>,
     next_claim: u64,
@@ -90,17 +87,13 @@ pub struct Claim {
 
 /// The memory of a response that only one connection holds.
 pub struct HeldResponse {
-    memory: HeldMemory,
     _permit: Permit,
+    _own: OwnBytes,
     _claim: Claim,
 }
 
-/// Counts a caller as waiting.
-struct Waiter<'a> {
-    clients: &'a Clients,
-    client: Option<&'a Client>,
-    gate: &'a Gate,
-}
+/// Counts bytes of the gate as the memory of one connection, too.
+struct OwnBytes(HeldMemory);
 
 /// Returns the same bytes. `value` is dropped when these bytes and all slices of them have been dropped.
 pub fn attach(data: Bytes, value: impl Send + 'static) -> Bytes {
@@ -123,7 +116,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Unread {
     pub(super) fn new(memory_max: usize) -> Self {
         let gate = Gate::new("answers_unread", usize::MAX, usize::MAX);
-        let unread = Self { gate, unshared_bytes: 0.into(), shared: WeakMap::default(), waits: Mutex::default() };
+        let unread = Self { gate, unshared_bytes: 0.into(), shared: WeakMap::default(), last_checks: Mutex::default() };
         unread.set_limit(memory_max, 0);
         unread
     }
@@ -147,33 +140,57 @@ impl Clients {
         &self.0.unread.gate
     }
 
-    /// Like [`Client::wait_at`], for a caller that serves several connections.
-    pub async fn wait_at<T>(&self, gate: &Gate, work: impl Future<Output = T>) -> T {
-        self.wait_as(None, gate, work).await
+    /// Returns how much responses may still use until half of their memory is taken. Whatever can do without stops there.
+    pub fn spare_response_bytes(&self) -> usize {
+        let Usage { used, max } = self.response_gate().byte_usage();
+        (max / 2).saturating_sub(used)
     }
 
-    async fn wait_as<T>(&self, client: Option<&Client>, gate: &Gate, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        let mut waiter = None;
+    /// Waits for a permit of `gate`. Meanwhile, closes the connections that hold memory there and read too slowly.
+    pub async fn wait_at<T>(&self, gate: &Gate, enter: impl Future<Output = T>) -> T {
+        let mut enter = pin!(enter);
         loop {
-            match timeout(CHECK_INTERVAL, &mut work).await {
+            match timeout(CHECK_INTERVAL, &mut enter).await {
                 Ok(result) => return result,
-                Err(_) => waiter.get_or_insert_with(|| Waiter::new(self, client, gate)).close_slow_readers(),
+                Err(_) if self.is_check_due(gate) => self.close_slow_readers(gate),
+                Err(_) => {}
             }
+        }
+    }
+
+    /// However many callers wait, only one of them checks in each interval.
+    fn is_check_due(&self, gate: &Gate) -> bool {
+        let mut last_checks = lock(&self.0.unread.last_checks);
+        let is_due = last_checks.get(gate.name()).is_none_or(|last| last.elapsed() >= CHECK_INTERVAL);
+        if is_due {
+            last_checks.insert(gate.name(), Instant::now());
+        }
+        is_due
+    }
+
+    fn close_slow_readers(&self, gate: &Gate) {
+        let connections = self.0.lock_connections();
+        let mut slow = Vec::new();
+        for state in connections.values().filter(|state| !state.is_closing.load(Relaxed)) {
+            if let Some(backlog) = lock(&state.reader.backlogs).get_mut(gate.name())
+                && backlog.check(state.reader.sent_bytes.load(Relaxed), gate.byte_usage().max)
+            {
+                slow.push((state, backlog.bytes));
+            }
+        }
+        // Close several at once, because shared bytes stay until their last holder is gone. That may save the smaller ones.
+        let largest = slow.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        for (state, bytes) in slow.into_iter().filter(|(_, bytes)| *bytes >= largest / 2) {
+            state.close_holder("responses wait for memory; closed a connection that reads too slowly", bytes);
         }
     }
 }
 
 impl Client {
-    /// Runs `work`, which may wait at `gate`. Meanwhile, closes other connections that hold memory there and read too slowly.
-    pub async fn wait_at<T>(&self, gate: &Gate, work: impl Future<Output = T>) -> T {
-        self.all().wait_as(Some(self), gate, work).await
-    }
-
     /// Waits until there is memory for a large response. Keep the permit until the response is counted.
     pub async fn reserve_response(&self, source: Source, bytes: usize) -> Result<Permit, QueueFull> {
         let gate = self.all().response_gate();
-        self.wait_at(gate, gate.enter_from(source, bytes)).await
+        self.all().wait_at(gate, gate.enter_from(source, bytes)).await
     }
 
     /// Records that the socket has taken `bytes` bytes.
@@ -190,15 +207,17 @@ impl Client {
 
     /// Counts the memory of a response until the result is dropped. Returns `None` if it is too small to be counted.
     pub fn hold_response(&self, bytes: usize) -> Option<HeldResponse> {
-        (bytes > SMALL_BYTES).then(|| {
-            let Unread { gate, unshared_bytes, .. } = &self.all().0.unread;
-            unshared_bytes.fetch_add(bytes, SeqCst);
-            HeldResponse {
-                _permit: gate.take(bytes),
-                _claim: self.claim(gate, bytes),
-                memory: self.hold_transfer(bytes),
-            }
+        let gate = self.all().response_gate();
+        (bytes > SMALL_BYTES).then(|| HeldResponse {
+            _permit: gate.take(bytes),
+            _own: self.own(bytes),
+            _claim: self.claim(gate, bytes),
         })
+    }
+
+    fn own(&self, bytes: usize) -> OwnBytes {
+        self.all().0.unread.unshared_bytes.fetch_add(bytes, SeqCst);
+        OwnBytes(self.hold_transfer(bytes))
     }
 
     /// Counts a part of a response until it is dropped.
@@ -214,7 +233,10 @@ impl Client {
         let Unread { gate, shared, .. } = &self.all().0.unread;
         let permit = shared.get_or_insert((data.as_ptr().addr(), data.len()), || gate.take(data.len()));
         let claim = self.claim(gate, data.len());
-        attach(data, (permit, claim))
+        // So a connection that alone holds many rows still exceeds its share.
+        let is_first = data.len() > SMALL_BYTES && Arc::strong_count(&permit) == 1;
+        let own = is_first.then(|| self.own(data.len()));
+        attach(data, (permit, own, claim))
     }
 }
 
@@ -225,9 +247,11 @@ impl State {
 
     /// The part of [`Unread::shared_bytes`] that this connection keeps in memory, approximately.
     pub(super) fn shared_bytes(&self) -> usize {
-        let unread = &self.clients.0.unread;
-        let claimed = lock(&self.reader.backlogs).get(unread.gate.name()).map_or(0, |backlog| backlog.bytes);
-        claimed.saturating_sub(self.transfers.load(SeqCst)).min(unread.shared_bytes())
+        self.claimed_bytes().saturating_sub(self.transfers.load(SeqCst)).min(self.clients.0.unread.shared_bytes())
+    }
+
+    fn claimed_bytes(&self) -> usize {
+        lock(&self.reader.backlogs).get(self.clients.response_gate().name()).map_or(0, |backlog| backlog.bytes)
     }
 }
 
@@ -245,16 +269,17 @@ impl Backlog {
     }
 
     /// Records that others have waited for another [`CHECK_INTERVAL`]. Returns whether the connection reads too slowly.
-    fn check(&mut self, sent_bytes: u64) -> bool {
+    fn check(&mut self, sent_bytes: u64, gate_bytes_max: usize) -> bool {
         let Some(&oldest_claim) = self.claims.values().next() else { return false };
-        let rate = (self.bytes / READ_TIME.as_secs() as usize).clamp(REQUIRED_RATE_MIN, REQUIRED_RATE_MAX);
-        let time_to_read = |bytes: u64, rate: usize| Duration::from_secs_f64(bytes as f64 / rate as f64);
+        let share = self.bytes as f64 / gate_bytes_max.max(1) as f64;
+        let rate = (4.0 * share * REQUIRED_RATE_MAX).clamp(REQUIRED_RATE_MIN, REQUIRED_RATE_MAX);
+        let time_to_read = |bytes: u64| Duration::from_secs_f64(bytes as f64 / rate);
         let read_bytes = sent_bytes.saturating_sub(self.checked_bytes);
-        self.lag = (self.lag + CHECK_INTERVAL).saturating_sub(time_to_read(read_bytes, rate));
+        self.lag = (self.lag + CHECK_INTERVAL).saturating_sub(time_to_read(read_bytes));
         self.checked_bytes = sent_bytes;
         self.checks += 1;
         // A client may read some of its streams quickly, and another one never.
-        let time_for_all = READ_TIME + time_to_read(self.peak_bytes as u64, REQUIRED_RATE_MAX);
+        let time_for_all = RESPONSE_DELAY_MAX + time_to_read(self.peak_bytes as u64);
         self.lag >= LAG_MAX || CHECK_INTERVAL * (self.checks - oldest_claim) > time_for_all
     }
 }
@@ -269,56 +294,9 @@ impl Drop for Claim {
     }
 }
 
-impl Drop for HeldResponse {
+impl Drop for OwnBytes {
     fn drop(&mut self) {
-        self.memory.client().all().0.unread.unshared_bytes.fetch_sub(self.memory.bytes(), SeqCst);
-    }
-}
-
-impl<'a> Waiter<'a> {
-    fn new(clients: &'a Clients, client: Option<&'a Client>, gate: &'a Gate) -> Self {
-        let waiter = Self { clients, client, gate };
-        waiter.count(|waiters| *waiters += 1);
-        waiter
-    }
-
-    fn count(&self, change: fn(&mut usize)) {
-        let mut waits = lock(&self.clients.0.unread.waits);
-        change(&mut waits.entry(self.gate.name()).or_default().waiters);
-        if let Some(client) = self.client {
-            client.0.with_backlog(self.gate.name(), |backlog| change(&mut backlog.waiters));
-        }
-    }
-
-    fn close_slow_readers(&self) {
-        let mut waits = lock(&self.clients.0.unread.waits);
-        let waits = waits.entry(self.gate.name()).or_default();
-        if self.gate.waiting() == 0 || waits.last_check.is_some_and(|last| last.elapsed() < CHECK_INTERVAL) {
-            return;
-        }
-        waits.last_check = Some(Instant::now());
-        let connections = self.clients.0.lock_connections();
-        let mut slow = Vec::new();
-        for state in connections.values().filter(|state| !state.is_closing.load(Relaxed)) {
-            // A connection that only waits for itself harms nobody.
-            if let Some(backlog) = lock(&state.reader.backlogs).get_mut(self.gate.name())
-                && backlog.waiters < waits.waiters
-                && backlog.check(state.reader.sent_bytes.load(Relaxed))
-            {
-                slow.push((state, backlog.bytes));
-            }
-        }
-        // Close several at once, because shared bytes stay until their last holder is gone. That may save the smaller ones.
-        let largest = slow.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        for (state, bytes) in slow.into_iter().filter(|(_, bytes)| *bytes >= largest / 2) {
-            state.close_holder("responses wait for memory; closed a connection that reads too slowly", bytes);
-        }
-    }
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        self.count(|waiters| *waiters -= 1);
+        self.0.client().all().0.unread.unshared_bytes.fetch_sub(self.0.bytes(), SeqCst);
     }
 }
 
@@ -330,7 +308,7 @@ mod tests {
     fn seconds_until_slow(bytes: usize, rate: u64) -> u64 {
         let mut backlog = Backlog::default();
         backlog.add_claim(bytes);
-        (1..).find(|checks| backlog.check(checks * rate / 4)).unwrap() / 4
+        (1..).find(|checks| backlog.check(checks * rate / 4, 300 << 20)).unwrap() / 4
     }
 
     #[test]
@@ -342,7 +320,7 @@ mod tests {
 
     #[test]
     fn other_streams_do_not_excuse_an_unread_response_for_ever() {
-        assert_eq!(seconds_until_slow(1 << 20, 64 << 10), 61);
+        assert_eq!(seconds_until_slow(1 << 20, 64 << 10), 76);
         assert_eq!(seconds_until_slow(500 << 20, 100 << 20), 560);
     }
 
@@ -360,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_slow_connections_are_closed_and_only_for_others() {
+    async fn only_slow_connections_that_hold_memory_are_closed() {
         let clients = Clients::new(10, 1_000_000);
         let gate = clients.response_gate();
         let open = async || clients.open(None, true).await.unwrap();
@@ -368,18 +346,10 @@ mod tests {
         let [slow, fast, idle] = connections.each_ref().map(|open| &open.client);
         let data = Bytes::from(vec![0; 700_000]);
         let _held = [slow, fast].map(|client| client.hold_shared(data.clone()));
-        let mut entering = pin!(gate.enter(700_000));
-        assert!(timeout(Duration::ZERO, &mut entering).await.is_err());
-        let closed_after_wait_of = |client| {
-            let waiter = Waiter::new(&clients, Some(client), gate);
-            for _ in 0..20 {
-                fast.on_sent(20_000);
-                waiter.close_slow_readers();
-                lock(&clients.0.unread.waits).values_mut().for_each(|waits| waits.last_check = None);
-            }
-            [slow, fast, idle].map(|client| client.0.is_closing.load(Relaxed))
-        };
-        assert_eq!(closed_after_wait_of(slow), [false, false, false]);
-        assert_eq!(closed_after_wait_of(idle), [true, false, false]);
+        for _ in 0..20 {
+            fast.on_sent(300_000);
+            clients.close_slow_readers(gate);
+        }
+        assert_eq!([slow, fast, idle].map(|client| client.0.is_closing.load(Relaxed)), [true, false, false]);
     }
 }

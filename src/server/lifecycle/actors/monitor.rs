@@ -379,6 +379,7 @@ fn observe(node: &Node) -> Observation {
         greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
         greedy_reader: owners::greedy_reader(&owners),
         main_login: owners::main_login(&owners),
+        slow_reads: replica.limits().disk_reader.describe_slowness(now),
         slow_watchers: node.watches.describe_slowest(shows_keys),
         heavy_reads: owners::heavy_reads(&owners, shows_keys),
         full_prefixes: node.full_prefixes(shows_keys),

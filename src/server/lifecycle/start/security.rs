@@ -64,8 +64,8 @@ impl Security {
             ServedEndpoints::Grpc => &self.grpc_acceptor,
             ServedEndpoints::Metrics => &self.metrics_acceptor,
         };
-        let (common_name_is_user, runtime) = (self.common_name_is_user, tokio::runtime::Handle::current());
-        acceptor.clone().map(|acceptor| runtime::Tls { acceptor, accepts_plain, common_name_is_user, runtime })
+        let common_name_is_user = self.common_name_is_user;
+        acceptor.clone().map(|acceptor| runtime::Tls { acceptor, accepts_plain, common_name_is_user })
     }
 }
 

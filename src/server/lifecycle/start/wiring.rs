@@ -368,13 +368,15 @@ pub(crate) fn node(
     peer_client: Client,
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
+    let memory_max = client_memory_max(config.max_client_memory_bytes);
+    let limits = Limits::new(&handles.registry, &handles.raft.stats, memory_max, hubs.len());
     let wiring = node::Wiring {
         apply,
         hubs,
         accounts,
         member_connections,
         peer_client,
-        limits: Limits::new(&handles.registry, &handles.raft.stats, client_memory_max(config.max_client_memory_bytes)),
+        limits,
         request_ids: RequestIds::new(handles.settings.member_id, unix_time().as_millis() as u64),
         tracing: tracing(config)?,
     };

@@ -45,7 +45,7 @@ impl IndexBuilder {
 
     fn finish_leaf(&mut self) {
         let keys = KeyBuffer::new(self.keys.iter().map(|range| (&[][..], &self.key_bytes[range.clone()])));
-        let leaf = Leaf { keys, histories: self.histories.drain(..).collect() };
+        let leaf = Leaf { keys, histories: self.histories.drain(..).collect(), leases: Default::default() };
         self.leaves.push((take(&mut self.bound), SubTree::new(Node::Leaf(leaf))));
         self.keys.clear();
         self.key_bytes.clear();

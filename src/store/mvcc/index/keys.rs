@@ -6,7 +6,7 @@
 //! The "head" of a key is the first four bytes of its suffix. A binary search compares only the heads, which are stored
 //! separately. Usually only one key has the same head as the searched key, and only this key is compared completely.
 
-use std::{cmp::Ordering, ops::Range};
+use std::cmp::Ordering;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyBuffer {
@@ -99,7 +99,7 @@ impl KeyBuffer {
     /// Calls `visit` with the position and the key, until it returns false. Each key is put together in `buffer`.
     pub(crate) fn all(
         &self,
-        mut positions: Range<usize>,
+        mut positions: impl Iterator<Item = usize>,
         buffer: &mut Vec<u8>,
         mut visit: impl FnMut(usize, &[u8]) -> bool,
     ) -> bool {

@@ -7,9 +7,12 @@
 
 mod builder;
 mod keys;
+mod leases;
 mod node;
 #[cfg(test)]
 mod tests;
+
+use std::cell::Cell;
 
 pub use builder::IndexBuilder;
 pub use node::Summary;
@@ -31,6 +34,23 @@ pub struct KeyMeta {
     pub row_bytes: u32,
     /// Size of the lease field in this row; 0 without a lease.
     pub lease_bytes: u8,
+    /// 0 if it is not known. Use [`Self::known_lease`].
+    lease: i64,
+}
+
+impl KeyMeta {
+    /// Returns the lease, or 0 for none. The index knows only that of a key's newest row.
+    pub fn known_lease(&self) -> Option<i64> {
+        (self.lease_bytes == 0 || self.lease != 0).then_some(self.lease)
+    }
+}
+
+/// How [`Index::walk`] visits a range.
+pub(super) struct Walk {
+    pub revision: i64,
+    pub is_backwards: bool,
+    /// Keys that were last changed before this revision may be skipped. The visitor may raise it.
+    pub modified_min: Cell<i64>,
 }
 
 /// A put or delete of a key, as [`Index::changes`] returns it.
@@ -75,7 +95,8 @@ impl Index {
 
     /// Returns the state of `key` at main revision `revision`, or `None` if the key did not exist at this revision.
     pub fn get(&self, key: &[u8], revision: i64) -> Option<KeyMeta> {
-        self.root.find(key)?.row_at(revision).filter(|row| !row.tombstone).map(meta)
+        let (leaf, position) = self.root.find_position(key)?;
+        leaf.meta_at(position, revision)
     }
 
     /// Counts the keys in `range` that existed at `revision`. Takes O(log n) for the current revision. For an older
@@ -141,12 +162,17 @@ impl Index {
     /// Calls `visit` for each key in `range` that existed at `revision`, in ascending order, until `visit` returns
     /// false.
     pub fn visit(&self, range: KeyRange<'_>, revision: i64, visit: &mut dyn FnMut(&[u8], KeyMeta) -> bool) {
+        self.walk(range, &Walk { revision, is_backwards: false, modified_min: Cell::new(0) }, visit);
+    }
+
+    /// Like [`Self::visit`], in either direction, and without the sub-trees whose keys are all too old.
+    pub(super) fn walk(&self, range: KeyRange<'_>, walk: &Walk, visit: &mut dyn FnMut(&[u8], KeyMeta) -> bool) {
         if range.is_single() {
-            if let Some(meta) = self.get(range.key, revision) {
+            if let Some(meta) = self.get(range.key, walk.revision) {
                 visit(range.key, meta);
             }
         } else if let Some(span) = span(range) {
-            self.root.visit(span, revision, &mut Vec::new(), &mut |key, row| visit(key, meta(row)));
+            self.root.walk(span, walk, &mut Vec::new(), visit);
         }
     }
 
@@ -159,17 +185,32 @@ impl Index {
     /// order. Skips sub-trees without a change since `first_revision`.
     pub fn changes(&self, range: KeyRange<'_>, first_revision: i64, last_revision: i64) -> Vec<KeyChange> {
         let mut found = Vec::new();
-        if range.is_single() {
-            let rows = self.root.find(range.key).into_iter().flat_map(|history| history.rows_up_to(last_revision));
-            let rows = rows.take_while(|row| row.revision.main >= first_revision);
-            let key = bytes::Bytes::copy_from_slice(range.key);
-            let change = |row: Row| KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.clone() };
-            found.extend(rows.map(change));
-        } else if let Some(span) = span(range) {
-            self.root.changes(span, first_revision, last_revision, &mut found);
-        }
+        self.visit_changes(range, first_revision, &mut |key, row| {
+            let is_wanted = row.revision.main <= last_revision;
+            if is_wanted {
+                found.push(KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.to_vec().into() });
+            }
+            is_wanted
+        });
         found.sort_unstable_by_key(|change| change.revision);
         found
+    }
+
+    /// Calls `visit` for the rows in `range` from `first_revision` on, key by key, and oldest first. If it returns false, the
+    /// later rows of that key are skipped.
+    pub(super) fn visit_changes(
+        &self,
+        range: KeyRange<'_>,
+        first_revision: i64,
+        visit: &mut dyn FnMut(&[u8], Row) -> bool,
+    ) {
+        if range.is_single() {
+            if let Some(history) = self.root.find(range.key) {
+                history.visit_from(first_revision, |row| visit(range.key, row));
+            }
+        } else if let Some(span) = span(range) {
+            self.root.visit_changes(span, first_revision, &mut Vec::new(), visit);
+        }
     }
 
     /// Adds a put without a lease at revision `rev`, which must be higher than all earlier revisions.
@@ -180,23 +221,27 @@ impl Index {
     /// Like [`Self::put`], for a record with this lease.
     pub(crate) fn put_with_lease(&mut self, key: &[u8], rev: Revision, row_bytes: u32, lease: i64) -> KeyMeta {
         let new_row = |newest| Row::put_after(newest, rev, row_bytes).with_lease(lease);
-        meta(self.add_newest_row(key, rev, new_row).after)
+        KeyMeta { lease, ..meta(self.add_newest_row(key, rev, lease, new_row).after) }
     }
 
     /// Adds a tombstone for `key` at revision `rev`. Returns the state of the key before the deletion. If the key does
     /// not exist, adds nothing and returns `None`.
     pub fn delete(&mut self, key: &[u8], rev: Revision, row_bytes: u32) -> Option<KeyMeta> {
         // `add_newest_row` copies nodes even if the key does not exist. So check first whether the key exists.
-        if !self.root.find(key).is_some_and(History::is_alive) {
-            return None;
-        }
-        self.add_newest_row(key, rev, |_| Row::tombstone(rev, row_bytes)).before.map(meta)
+        let before = self.get(key, i64::MAX)?;
+        self.add_newest_row(key, rev, 0, |_| Row::tombstone(rev, row_bytes));
+        Some(before)
     }
 
     /// Adds a row from storage when the index is built at startup. The rows of a key must be added in ascending order,
     /// but keys can be added in any order.
     pub fn load_row(&mut self, key: &[u8], row: Row) {
-        self.add_row(key, |_| row);
+        self.add_row(key, 0, |_| row);
+    }
+
+    /// Sets the lease of the newest row of `key`, after all rows are loaded.
+    pub(super) fn load_lease(&mut self, key: &[u8], lease: i64) {
+        self.root.set_lease(key, lease);
     }
 
     /// Removes rows that the compaction at `compact_revision` has made obsolete. Visits up to `keys_max` keys, starting
@@ -259,13 +304,19 @@ impl Index {
         revisions
     }
 
-    fn add_newest_row(&mut self, key: &[u8], rev: Revision, new_row: impl FnOnce(Option<Row>) -> Row) -> RowChange {
+    fn add_newest_row(
+        &mut self,
+        key: &[u8],
+        rev: Revision,
+        lease: i64,
+        new_row: impl FnOnce(Option<Row>) -> Row,
+    ) -> RowChange {
         assert!(rev.main >= self.root.sum.newest_revision, "changes must be in ascending order");
-        self.add_row(key, new_row)
+        self.add_row(key, lease, new_row)
     }
 
-    fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> RowChange {
-        let (row_change, split) = self.root.add_row(key, new_row);
+    fn add_row(&mut self, key: &[u8], lease: i64, new_row: impl FnOnce(Option<Row>) -> Row) -> RowChange {
+        let (row_change, split) = self.root.add_row(key, lease, new_row);
         if let Some(split) = split {
             self.root.add_level(split);
         }
@@ -286,6 +337,7 @@ fn meta(row: Row) -> KeyMeta {
         version: row.version,
         row_bytes: row.bytes,
         lease_bytes: row.lease_bytes,
+        lease: 0,
     }
 }
 

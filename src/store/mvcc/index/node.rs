@@ -10,11 +10,12 @@
 use std::sync::Arc;
 
 use actd_kit::sim;
-use bytes::Bytes;
 
 use super::{
-    KeyChange,
+    KeyMeta, Walk,
     keys::{KeyBuffer, common_prefix_len, whole_key},
+    leases::LeafLeases,
+    meta,
 };
 use crate::mvcc::{
     Revision,
@@ -115,6 +116,7 @@ pub(super) struct Leaf {
     /// The keys of the leaf in ascending order.
     pub keys: KeyBuffer,
     pub histories: Vec<History>,
+    pub leases: LeafLeases,
 }
 
 #[derive(Clone)]
@@ -202,10 +204,14 @@ impl SubTree {
     }
 
     pub(crate) fn find(&self, key: &[u8]) -> Option<&History> {
+        self.find_position(key).map(|(leaf, i)| &leaf.histories[i])
+    }
+
+    pub(crate) fn find_position(&self, key: &[u8]) -> Option<(&Leaf, usize)> {
         let mut node = &*self.node;
         loop {
             match node {
-                Node::Leaf(leaf) => return leaf.keys.search(key).ok().map(|i| &leaf.histories[i]),
+                Node::Leaf(leaf) => return leaf.keys.search(key).ok().map(|i| (leaf, i)),
                 Node::Inner(inner) => node = &inner.children[inner.bounds.count_at_or_below(key)].node,
             }
         }
@@ -268,38 +274,44 @@ impl SubTree {
         }
     }
 
-    /// Calls `visit` for each key in `span` that existed at `revision`, until `visit` returns false. Returns false if
-    /// `visit` has stopped the search. `buffer` holds the current key.
-    pub(crate) fn visit(
+    /// See [`super::Index::walk`]. Returns false if `visit` has stopped the search. `buffer` holds the current key.
+    pub(crate) fn walk(
         &self,
         span: KeySpan<'_>,
-        revision: i64,
+        walk: &Walk,
         buffer: &mut Vec<u8>,
-        visit: &mut dyn FnMut(&[u8], Row) -> bool,
+        visit: &mut dyn FnMut(&[u8], KeyMeta) -> bool,
     ) -> bool {
-        if self.sum.live_keys == 0 && self.sum.newest_revision <= revision {
+        let Summary { live_keys, newest_revision, .. } = self.sum;
+        if (live_keys == 0 && newest_revision <= walk.revision) || newest_revision < walk.modified_min.get() {
             return true;
         }
         match &*self.node {
             Node::Leaf(leaf) => {
-                leaf.keys.all(leaf.positions(span), buffer, |i, key| match leaf.histories[i].row_at(revision) {
-                    Some(row) if !row.tombstone => visit(key, row),
-                    _ => true,
-                })
+                let visit = |i, key: &[u8]| leaf.meta_at(i, walk.revision).is_none_or(|meta| visit(key, meta));
+                match walk.is_backwards {
+                    true => leaf.keys.all(leaf.positions(span).rev(), buffer, visit),
+                    false => leaf.keys.all(leaf.positions(span), buffer, visit),
+                }
             }
             Node::Inner(inner) => {
-                inner.children_in(span).all(|(child, span)| child.visit(span, revision, buffer, visit))
+                let visit = |(child, span): (&SubTree, _)| child.walk(span, walk, buffer, visit);
+                if walk.is_backwards {
+                    inner.children_in(span).rev().all(visit)
+                } else {
+                    inner.children_in(span).all(visit)
+                }
             }
         }
     }
 
-    /// Adds to `found` all changes in `span` with a main revision from `first_revision` to `last_revision`.
-    pub(crate) fn changes(
+    /// See [`super::Index::visit_changes`].
+    pub(crate) fn visit_changes(
         &self,
         span: KeySpan<'_>,
         first_revision: i64,
-        last_revision: i64,
-        found: &mut Vec<KeyChange>,
+        buffer: &mut Vec<u8>,
+        visit: &mut dyn FnMut(&[u8], Row) -> bool,
     ) {
         if self.sum.newest_revision < first_revision {
             return;
@@ -307,20 +319,25 @@ impl SubTree {
         match &*self.node {
             Node::Leaf(leaf) => {
                 sim::count_branch("a leaf of the key index was searched for changes");
-                for i in leaf.positions(span) {
-                    let mut key = None;
-                    let rows = leaf.histories[i].rows_up_to(last_revision);
-                    for row in rows.take_while(|row| row.revision.main >= first_revision) {
-                        let key = key.get_or_insert_with(|| Bytes::from(leaf.keys.get(i)));
-                        found.push(KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.clone() });
-                    }
-                }
+                let changed =
+                    leaf.positions(span).filter(|i| leaf.histories[*i].newest().revision.main >= first_revision);
+                leaf.keys.all(changed, buffer, |i, key| {
+                    leaf.histories[i].visit_from(first_revision, |row| visit(key, row));
+                    true
+                });
             }
             Node::Inner(inner) => {
                 for (child, span) in inner.children_in(span) {
-                    child.changes(span, first_revision, last_revision, found);
+                    child.visit_changes(span, first_revision, buffer, visit);
                 }
             }
+        }
+    }
+
+    pub(crate) fn set_lease(&mut self, key: &[u8], lease: i64) {
+        match Arc::make_mut(&mut self.node) {
+            Node::Leaf(leaf) => leaf.keys.search(key).into_iter().for_each(|i| leaf.leases.set(i, lease)),
+            Node::Inner(inner) => inner.children[inner.bounds.count_at_or_below(key)].set_lease(key, lease),
         }
     }
 
@@ -340,12 +357,13 @@ impl SubTree {
     pub(crate) fn add_row(
         &mut self,
         key: &[u8],
+        lease: i64,
         new_row: impl FnOnce(Option<Row>) -> Row,
     ) -> (RowChange, Option<Split>) {
         let node = Arc::make_mut(&mut self.node);
         let (row_change, split) = match node {
-            Node::Leaf(leaf) => leaf.add_row(key, new_row),
-            Node::Inner(inner) => inner.add_row(key, new_row),
+            Node::Leaf(leaf) => leaf.add_row(key, lease, new_row),
+            Node::Inner(inner) => inner.add_row(key, lease, new_row),
         };
         if split.is_some() {
             self.sum = node.summary();
@@ -473,6 +491,16 @@ impl Node {
 }
 
 impl Leaf {
+    /// Returns the state of the key at position `i`, or `None` if it did not exist at `revision`.
+    pub(super) fn meta_at(&self, i: usize, revision: i64) -> Option<KeyMeta> {
+        let newest = self.histories[i].newest();
+        if newest.revision.main > revision {
+            return self.histories[i].row_at(revision).filter(|row| !row.tombstone).map(meta);
+        }
+        let lease = if newest.lease_bytes > 0 { self.leases.get(i) } else { 0 };
+        (!newest.tombstone).then(|| KeyMeta { lease, ..meta(newest) })
+    }
+
     fn summary_at(&self, i: usize) -> Summary {
         Summary::of_key(self.keys.key_len(i), &self.histories[i])
     }
@@ -484,17 +512,24 @@ impl Leaf {
         start..end.max(start)
     }
 
-    fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> (RowChange, Option<Split>) {
+    fn add_row(
+        &mut self,
+        key: &[u8],
+        lease: i64,
+        new_row: impl FnOnce(Option<Row>) -> Row,
+    ) -> (RowChange, Option<Split>) {
         match self.keys.search(key) {
             Ok(i) => {
                 let before = Some(self.histories[i].newest());
                 let after = new_row(before);
                 self.histories[i].push(after);
+                self.leases.set(i, lease);
                 (RowChange { before, after }, None)
             }
             Err(i) => {
                 let after = new_row(None);
                 self.keys.insert(i, key);
+                self.leases.insert(i, lease);
                 super::insert_with_small_growth(&mut self.histories, i, History::new(after));
                 (RowChange { before: None, after }, self.split_if_full(i))
             }
@@ -523,7 +558,8 @@ impl Leaf {
         let bound = shortest_separator(&self.keys.get(left_len - 1), &self.keys.get(left_len)).to_vec();
         let histories = self.histories.split_off(left_len);
         self.histories.shrink_to_fit();
-        let right = Leaf { keys: self.keys.split_off(left_len), histories };
+        let right = Leaf { keys: self.keys.split_off(left_len), histories, leases: self.leases.select(left_len..len) };
+        self.leases = self.leases.select(0..left_len);
         Some(Split { bound, right: SubTree::new(Node::Leaf(right)) })
     }
 
@@ -560,6 +596,7 @@ impl Leaf {
         }
         let rest: Vec<usize> = (0..self.keys.len()).filter(|i| positions.binary_search(i).is_err()).collect();
         self.histories = rest.iter().map(|&i| self.histories[i].clone()).collect();
+        self.leases = self.leases.select(rest.iter().copied());
         self.keys = KeyBuffer::new(rest.iter().map(|&i| self.keys.parts(i)));
     }
 }
@@ -576,9 +613,14 @@ impl Inner {
         })
     }
 
-    fn add_row(&mut self, key: &[u8], new_row: impl FnOnce(Option<Row>) -> Row) -> (RowChange, Option<Split>) {
+    fn add_row(
+        &mut self,
+        key: &[u8],
+        lease: i64,
+        new_row: impl FnOnce(Option<Row>) -> Row,
+    ) -> (RowChange, Option<Split>) {
         let i = self.bounds.count_at_or_below(key);
-        let (row_change, split) = self.children[i].add_row(key, new_row);
+        let (row_change, split) = self.children[i].add_row(key, lease, new_row);
         let Some(Split { bound, right }) = split else { return (row_change, None) };
         self.bounds.insert(i, &bound);
         super::insert_with_small_growth(&mut self.children, i + 1, right);
@@ -640,6 +682,7 @@ impl Inner {
         match (Arc::make_mut(&mut left.node), &*right.node) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 left.keys = KeyBuffer::new(left.keys.iter().chain(right.keys.iter()));
+                (0..right.keys.len()).for_each(|i| left.leases.set(left.histories.len() + i, right.leases.get(i)));
                 left.histories.extend_from_slice(&right.histories);
             }
             (Node::Inner(left), Node::Inner(right)) => {

@@ -433,11 +433,11 @@ fn read_at_a_revision_includes_all_changes_of_this_revision() {
     assert_eq!(index.get(b"k", 1), None);
     assert_eq!(
         index.get(b"k", 3),
-        Some(KeyMeta { modified: rev(3, 0), created: 2, version: 2, row_bytes: 10, lease_bytes: 0 })
+        Some(KeyMeta { modified: rev(3, 0), created: 2, version: 2, row_bytes: 10, lease_bytes: 0, lease: 0 })
     );
     assert_eq!(
         index.get(b"k", 4),
-        Some(KeyMeta { modified: rev(4, 1), created: 4, version: 1, row_bytes: 20, lease_bytes: 0 })
+        Some(KeyMeta { modified: rev(4, 1), created: 4, version: 1, row_bytes: 20, lease_bytes: 0, lease: 0 })
     );
     assert_eq!(index.get(b"k", i64::MAX), Some(created_again));
     assert_eq!(index.delete(b"k", rev(5, 0), 18), Some(created_again));
@@ -502,7 +502,7 @@ fn compaction_keeps_rows_that_are_readable_at_its_revision() {
     );
     assert_eq!(
         index.get(b"a", 6),
-        Some(KeyMeta { modified: rev(6, 0), created: 2, version: 3, row_bytes: 30, lease_bytes: 0 })
+        Some(KeyMeta { modified: rev(6, 0), created: 2, version: 3, row_bytes: 30, lease_bytes: 0, lease: 0 })
     );
     assert_eq!(keys_at(&index, KeyRange::ALL, 6), ["a"]);
     assert_eq!(index.len(), 2, "b is removed from the tree");
@@ -573,14 +573,14 @@ fn put_after_restart_continues_the_version_of_the_loaded_row() {
     let mut index = Index::default();
     index.load_row(b"dead", Row::tombstone(rev(8, 0), 18));
     index.load_row(b"k", Row::put(rev(9, 2), 4, 1 << 33, 50));
-    let meta = KeyMeta { modified: rev(9, 2), created: 4, version: 1 << 33, row_bytes: 50, lease_bytes: 0 };
+    let meta = KeyMeta { modified: rev(9, 2), created: 4, version: 1 << 33, row_bytes: 50, lease_bytes: 0, lease: 0 };
     assert_eq!(index.get(b"k", 9), Some(meta));
     assert_eq!(index.get(b"k", 8), None);
     assert_eq!(index.get(b"dead", 9), None);
     assert_eq!(index.put(b"k", rev(10, 0), 51).version, (1 << 33) + 1);
     assert_eq!(
         index.put(b"dead", rev(11, 0), 51),
-        KeyMeta { modified: rev(11, 0), created: 11, version: 1, row_bytes: 51, lease_bytes: 0 }
+        KeyMeta { modified: rev(11, 0), created: 11, version: 1, row_bytes: 51, lease_bytes: 0, lease: 0 }
     );
 }
 

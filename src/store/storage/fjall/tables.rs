@@ -2,20 +2,33 @@
 //!
 //! A read through the keyspace would take the lock of the engine's list of tables, which each write holds over five syncs.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use lsm_tree::{InternalValue, SeqNo, Slice, Table};
 use quick_cache::{OptionsBuilder, Weighter, sync::Cache};
 
-use super::{Key, NUMBER_BYTES};
-use crate::storage::{Error, REMEDY, RowVisitor, Space, pieces::RowFile};
+use super::{BLOCK_BYTES, Key, NUMBER_BYTES};
+use crate::storage::{CacheStats, Error, Fetch, REMEDY, RowVisitor, Space, pieces::RowFile};
 
 /// What the reads of all files of a store share.
 pub(super) struct Reads {
     /// Values of `Bucket::Key`. They never change, so entries need no invalidation.
     values: Option<Cache<Key, Bytes, ValueWeighter>>,
+    cache_bytes_max: AtomicU64,
+    /// What may still be cached without pushing anything out. Asking the cache would lock all its shards.
+    free_bytes: AtomicU64,
+    hits: AtomicU64,
+    misses: AtomicU64,
     /// The error of the last read that has found damaged data.
     damage: ArcSwapOption<String>,
 }
@@ -31,17 +44,47 @@ pub(super) struct Tables {
 
 impl Reads {
     pub(super) fn new(cache_bytes: u64) -> Self {
-        Self { values: value_cache(cache_bytes), damage: ArcSwapOption::empty() }
+        Self {
+            values: value_cache(cache_bytes),
+            cache_bytes_max: cache_bytes.into(),
+            free_bytes: free_bytes(cache_bytes, 0).into(),
+            hits: 0.into(),
+            misses: 0.into(),
+            damage: ArcSwapOption::empty(),
+        }
     }
 
     pub(super) fn cache(&self, key: Key, value: Bytes) {
         if let Some(values) = &self.values {
+            let weight = ValueWeighter.weight(&key, &value);
+            let _ =
+                self.free_bytes.fetch_update(Relaxed, Relaxed, |free| (free > 0).then(|| free.saturating_sub(weight)));
             values.insert(key, value);
         }
     }
 
-    pub(super) fn cache_bytes(&self) -> u64 {
-        self.values.as_ref().map_or(0, Cache::weight)
+    fn would_cache(&self, bytes: usize, fetch: Fetch) -> bool {
+        fetch == Fetch::Disk || self.free_bytes.load(Relaxed) > bytes as u64
+    }
+
+    pub(super) fn on_miss(&self, key: &[u8], value: &Bytes, fetch: Fetch) {
+        self.misses.fetch_add(1, Relaxed);
+        if self.would_cache(value.len(), fetch) {
+            self.cache(key.into(), value.clone());
+        }
+    }
+
+    pub(super) fn resize_cache(&self, bytes: u64) {
+        let Some(values) = &self.values else { return };
+        if self.cache_bytes_max.swap(bytes, Relaxed) != bytes {
+            values.set_capacity(bytes);
+        }
+        self.free_bytes.store(free_bytes(bytes, values.weight()), Relaxed);
+    }
+
+    pub(super) fn stats(&self) -> CacheStats {
+        let bytes = self.values.as_ref().map_or(0, Cache::weight);
+        CacheStats { bytes, hits: self.hits.load(Relaxed), misses: self.misses.load(Relaxed) }
     }
 
     pub(super) fn damage(&self) -> Option<String> {
@@ -116,18 +159,28 @@ impl RowFile for Tables {
     }
 
     /// Only for pieces, because the cache does not know to which file a key belongs.
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+    fn get(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error> {
         let key = Key::from(key);
         if let Some(value) = self.reads.values.as_ref().and_then(|values| values.get(&key)) {
+            self.reads.hits.fetch_add(1, Relaxed);
             return Ok(Some(value));
+        }
+        if fetch == Fetch::Memory {
+            return Ok(None);
         }
         let engine_key = self.engine_key(&key);
         let Some(table) = self.tables_from(&engine_key).first() else { return Ok(None) };
         // A table hides its rows from lower sequence numbers. The hash is for filters, and our tables have none.
         let found = table.get(&engine_key, SeqNo::MAX, 0).map_err(|e| self.read_error(table, e))?;
         let Some(row) = found else { return Ok(None) };
-        let value = to_bytes(row.value);
-        self.reads.cache(key, value.clone());
+        // A value that fills a block is the last one in it, and at least half of it. That is close enough for a short time.
+        let is_cached = self.reads.would_cache(row.value.len(), fetch);
+        let value = if !is_cached && row.value.len() >= BLOCK_BYTES as usize {
+            Bytes::from_owner(row.value)
+        } else {
+            to_bytes(row.value)
+        };
+        self.reads.on_miss(&key, &value, fetch);
         Ok(Some(value))
     }
 
@@ -140,6 +193,11 @@ impl RowFile for Tables {
         }
         Ok(())
     }
+}
+
+/// Leaves a reserve, because the shards of the cache do not fill evenly.
+fn free_bytes(bytes_max: u64, used: u64) -> u64 {
+    (bytes_max / 8 * 7).saturating_sub(used)
 }
 
 /// Converts a value of the engine. Small values are copied, because a slice would keep its whole block in memory.

@@ -1,0 +1,142 @@
+//! Reads the rows that the index has selected. Each costs at most one block, whatever else is in the store: a scan reads only rows
+//! that directly follow each other, and all others are read one by one.
+
+use actd_client::pb::record::RawKeyValue;
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Revision, error::Error, store::newest_compaction, view::View};
+use crate::storage::{Bucket, Fetch, Storage};
+
+/// Starting a scan takes about as long as this number of separate reads.
+const SCAN_ROWS_MIN: usize = 4;
+
+/// The revision of a row to read, and the key that the index expects in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WantedRow {
+    pub revision: Revision,
+    /// A hash, because a copy of each key would make lists slower.
+    key_hash: u64,
+    pub(super) is_tombstone: bool,
+}
+
+/// Reads records by their revisions.
+pub(super) trait RowReader {
+    fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error>;
+
+    /// Reads the records of `wanted`, which must be in ascending order, and passes each record to `take`.
+    fn rows(&self, wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
+        for row in wanted {
+            take(self.row(*row)?);
+        }
+        Ok(())
+    }
+}
+
+/// Reads the rows of a view from storage. If there was a compaction after the view was created, some of these rows
+/// might already be deleted.
+pub(super) struct StorageRows<'a> {
+    storage: &'a dyn Storage,
+    compact_revision: i64,
+    fetch: Fetch,
+}
+
+impl WantedRow {
+    /// For the row of a put.
+    pub fn new(key: &[u8], revision: Revision) -> Self {
+        Self { revision, key_hash: xxh3_64(key), is_tombstone: false }
+    }
+
+    fn row_key(self) -> Vec<u8> {
+        self.revision.to_row_key(self.is_tombstone)
+    }
+
+    /// Returns whether this row is the next one after `earlier`, unless the write of `earlier` has more rows.
+    fn follows(self, earlier: Self) -> bool {
+        let Revision { main, sub } = earlier.revision;
+        self.revision == Revision::new(main, sub + 1) || self.revision == Revision::new(main + 1, 0)
+    }
+
+    /// Returns the record if it has the right key. Otherwise a client would get data that it may not be allowed to read.
+    fn check(self, storage: &dyn Storage, record: Bytes) -> Result<RawKeyValue, Error> {
+        if xxh3_64(key_of_record(&record)) == self.key_hash {
+            return Ok(RawKeyValue(record));
+        }
+        let Revision { main, sub } = self.revision;
+        Err(storage.reject_index(&format!("row {main}_{sub} belongs to another key")).into())
+    }
+}
+
+/// Returns the key in an encoded record. It is the first field, unless it is empty.
+pub(super) fn key_of_record(record: &[u8]) -> &[u8] {
+    let Some(mut rest) = record.strip_prefix(b"\x0a") else { return &[] };
+    prost::decode_length_delimiter(&mut rest).ok().and_then(|len| rest.get(..len)).unwrap_or_default()
+}
+
+/// Returns `None` if the row does not exist, for example because it was deleted after a compaction.
+pub fn record_at(storage: &dyn Storage, wanted: WantedRow, fetch: Fetch) -> Result<Option<RawKeyValue>, Error> {
+    match storage.get_row(&wanted.row_key(), fetch)? {
+        Some(record) => wanted.check(storage, record).map(Some),
+        None if fetch == Fetch::Memory => Err(Error::NotInMemory),
+        None => Ok(None),
+    }
+}
+
+/// Returns the error for a row that is in a view but not in storage. If there was a compaction after the view was
+/// created, the view is outdated. Otherwise the store is damaged.
+pub(super) fn missing_row_error(storage: &dyn Storage, compact_revision: i64, rev: Revision) -> Error {
+    match newest_compaction(storage) {
+        Ok(newest) if newest > compact_revision => Error::ViewOutdated,
+        Ok(_) => Error::missing_row(rev),
+        Err(e) => e,
+    }
+}
+
+impl<'a> StorageRows<'a> {
+    pub(crate) fn new(view: &View, storage: &'a dyn Storage, fetch: Fetch) -> Self {
+        Self { storage, compact_revision: view.compact_revision, fetch }
+    }
+
+    /// Reads the first rows of `wanted`, as long as there is no other row between them. Returns their number.
+    fn scan(&self, wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<usize, Error> {
+        let mut count = 0;
+        self.storage.try_scan::<Error>(Bucket::Key, &wanted[0].row_key(), &[], |row_key, value| {
+            let row = wanted[count];
+            if Revision::from_row_key(row_key) != Some((row.revision, row.is_tombstone)) {
+                return Ok(false);
+            }
+            self.storage.on_scanned(row_key, &value, self.fetch);
+            take(row.check(self.storage, value)?);
+            count += 1;
+            Ok(wanted.get(count).is_some_and(|next| next.follows(row)))
+        })?;
+        Ok(count)
+    }
+}
+
+impl RowReader for StorageRows<'_> {
+    fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error> {
+        let missing = || missing_row_error(self.storage, self.compact_revision, wanted.revision);
+        record_at(self.storage, wanted, self.fetch)?.ok_or_else(missing)
+    }
+
+    fn rows(&self, mut wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
+        debug_assert!(wanted.is_sorted(), "revisions must be in ascending order");
+        let mut may_scan = self.fetch != Fetch::Memory;
+        while let Some(&row) = wanted.first() {
+            let are_neighbours = |rows: &[WantedRow]| rows.is_sorted_by(|a, b| b.follows(*a));
+            let mut count = 1;
+            if !may_scan || !wanted.get(..SCAN_ROWS_MIN).is_some_and(are_neighbours) {
+                take(self.row(row)?);
+            } else if let Some(record) = self.storage.get_row(&row.row_key(), Fetch::Memory)? {
+                take(row.check(self.storage, record)?);
+            } else {
+                count = self.scan(wanted, take)?;
+                // If these writes have other rows, too, each further scan would read one of them in vain.
+                may_scan = count >= SCAN_ROWS_MIN;
+            }
+            wanted = &wanted[count..];
+        }
+        Ok(())
+    }
+}
