@@ -450,6 +450,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdlimittoolow
           summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
           description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use."
+      - alert: actdSlowDiskReads
+        expr: count_over_time(max without (cause) (actd_problem{problem="reads_slow"})[15m:15s]) >= 16
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdslowdiskreads
+          summary: "{{ $labels.instance }}: Reads from the disk are slow"
+          description: "Requests and watchers that need values outside the cache are slow. If a write needs such a value, all writes of this member wait. Check the device and its limits. `actdctl limit actor store_writer cache_bytes=SIZE` keeps more values in memory."
       - alert: actdWatchLag
         expr: count_over_time(max without (cause) (actd_problem{problem="watchers_behind"})[15m:15s]) >= 16
         for: 1m

@@ -109,7 +109,7 @@ const LOCKS: &[Exception] = &[
     ("server/node/mod.rs", 3, "concurrent requests share one answer about all members; one member is admitted at a time"),
     ("server/node/proposal_window.rs", 1, "only the monitor changes the window, but through the shared node"),
     ("server/proxy/kv.rs", 2, "the proxy's cache: a message to an actor would take longer than the lookup"),
-    ("server/proxy/watch.rs", 1, "the proxy finds or starts the group for a new watcher"),
+    ("server/proxy/watch.rs", 2, "the proxy finds or starts the group for a new watcher"),
     // The client library and the tool, which have no actors.
     ("client/lib.rs", 6, "clones of a client share its endpoints and its token; a call shares its last attempt with its timeout"),
     ("client/tls/files.rs", 5, "one thread at a time reads the certificates again, and replaces them for all handshakes"),
@@ -127,7 +127,7 @@ const LOCKS: &[Exception] = &[
 #[rustfmt::skip]
 const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
-    ("kit/actor/disk_reader.rs", 2, "a request waits while the pool reads its rows"),
+    ("kit/actor/disk_reader.rs", 1, "a request waits while the pool reads its rows"),
     ("kit/actor/jobs.rs", 11, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
@@ -151,7 +151,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("replica/peer/without_data.rs", 2, "serves the peer port and its connections before the member has actors"),
     // Connections of clients, and the requests on them.
     ("server/lifecycle/start/ports.rs", 1, "a task accepts the connections of each port"),
-    ("server/http/runtime.rs", 5, "the RPC threads (tasks in the simulation), each with a task for answers and its hub; a task for each connection and TLS handshake"),
+    ("server/http/runtime.rs", 6, "the RPC threads (tasks in the simulation), each with a task for answers and its hub; the threads for handshakes; a task for each connection and TLS handshake"),
     ("server/http/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
     ("server/admin/pprof.rs", 2, "a request waits while the thread pool finishes a profile or looks up symbols"),
     ("server/api/long_response.rs", 2, "reads a long answer in the thread pool, and releases its permit"),
@@ -382,6 +382,7 @@ fn cores_depend_only_on_their_arguments() {
         "backup/object.rs",
         "backup/spill.rs",
         "backup/target.rs",
+        "watch/loader.rs",
         "watch/shell.rs",
         "monitor/files.rs",
         "apply/actor.rs",

@@ -266,9 +266,9 @@ fn a_member_has_at_most_1500_series_of_its_own() {
         let is_full = |page: &String| page.matches("\nactd_prefix_keys{").count() == 12;
         let page = common::eventually_async(async || Some(page()).filter(is_full)).await;
         let count = |start: &str| page.matches(&format!("\n{start}")).count();
-        // Each core adds the series of its RPC thread, so the number is for 64 cores.
+        // Each RPC thread adds series, and a large machine has eight of them.
         let per_core = page.matches(r#""rpc-0""#).count() + page.matches(r#""watch_hub-0""#).count();
-        let series = count("actd_") + (64 - count(r#"actd_thread_busy_seconds_total{thread="rpc-"#)) * per_core;
+        let series = count("actd_") + (8 - count(r#"actd_thread_busy_seconds_total{thread="rpc-"#)) * per_core;
         println!("{} series, {per_core} for each core", count("actd_"));
         assert!(series <= 1_500, "{series}");
         assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));

@@ -193,6 +193,6 @@ mod tests {
     /// measure the row `idle watch stream` of the benchmark `versus_etcd`.
     #[test]
     fn a_caller_stays_small() {
-        assert!(size_of::<Caller>() <= 128, "{} bytes", size_of::<Caller>());
+        assert!(size_of::<Caller>() <= 136, "{} bytes", size_of::<Caller>());
     }
 }

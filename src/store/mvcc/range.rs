@@ -42,13 +42,12 @@ pub fn range_with_limits(
 
 /// The whole range counts, because the other pages will probably be read, too.
 fn fetch_for_list(view: &View, req: &RangeRequest) -> Fetch {
+    /// An eighth of the default cache.
+    const CACHED_BYTES_MAX: u64 = 4 << 20;
     let sum = view.index.summary(KeyRange::new(&req.key, &req.range_end));
     // The values of an older revision may have been deleted since.
-    Fetch::Disk.for_series(if (1..sum.newest_revision).contains(&req.revision) {
-        sum.row_bytes
-    } else {
-        sum.live_row_bytes
-    })
+    let bytes = if (1..sum.newest_revision).contains(&req.revision) { sum.row_bytes } else { sum.live_row_bytes };
+    if bytes > CACHED_BYTES_MAX { Fetch::DiskInBulk } else { Fetch::Disk }
 }
 
 /// Returns an upper bound for the memory that the response of [`range`] needs. Uses only the index and reads no rows.
@@ -89,7 +88,7 @@ pub fn count_visited_keys(view: &View, req: &RangeRequest) -> u64 {
     }
     let keys = view.index.count(range, view.revision) as u64;
     match u64::try_from(req.limit) {
-        Ok(limit @ 1..) if RangePlan::new(req).has_enough(usize::MAX) && !has_filter(req) => keys.min(limit + 1),
+        Ok(limit @ 1..) if RangePlan::new(req).stops_early => keys.min(limit + 1),
         _ => keys,
     }
 }

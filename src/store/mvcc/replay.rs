@@ -29,8 +29,6 @@ pub struct Plan {
     pub revisions: Range<i64>,
     /// In ascending order, with their sizes.
     rows: Vec<(WantedRow, u32)>,
-    /// The size of all rows. If the plan does not reach the newest revision, that of the whole range.
-    series_bytes: u64,
 }
 
 /// A part of the earlier changes. The changes of one revision are never divided between two replays.
@@ -152,11 +150,7 @@ impl Plan {
         });
         rows.sort_unstable();
         rows.shrink_to_fit();
-        let series_bytes = match last_revision == view.revision {
-            true => rows.iter().map(|(_, bytes)| u64::from(*bytes)).sum(),
-            false => sum.row_bytes,
-        };
-        Ok(Self { revisions: first_revision..first_revision.max(last_revision + 1), rows, series_bytes })
+        Ok(Self { revisions: first_revision..first_revision.max(last_revision + 1), rows })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -186,8 +180,7 @@ impl Plan {
             bytes += *row_bytes as usize - super::revision::ROW_KEY_LEN;
         }
         let mut records = Vec::with_capacity(wanted.len());
-        StorageRows::new(view, storage, fetch.for_series(self.series_bytes))
-            .rows(&wanted, &mut |record| records.push(record))?;
+        StorageRows::new(view, storage, fetch).rows(&wanted, &mut |record| records.push(record))?;
         let changes =
             wanted.iter().zip(records).map(|(row, record)| change_of_row(view, row.revision, row.is_tombstone, record));
         Ok(Replay { changes: changes.collect::<Result<_, _>>()?, next })

@@ -240,17 +240,8 @@ pub enum Fetch {
     Memory,
     /// Also from the disk. These rows are cached.
     Disk,
-    /// Like `Disk`, but the rows push no others out of the cache. For long reads.
+    /// Like `Disk`, but the rows push no others out of the cache. For long lists, and for old revisions.
     DiskInBulk,
-}
-
-impl Fetch {
-    /// Returns the way to read rows that belong to a series of `bytes` bytes, such as the pages of a list.
-    pub fn for_series(self, bytes: u64) -> Self {
-        /// An eighth of the default cache.
-        const CACHED_BYTES_MAX: u64 = 4 << 20;
-        if self == Self::Disk && bytes > CACHED_BYTES_MAX { Self::DiskInBulk } else { self }
-    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -62,7 +62,8 @@ impl Step {
                 return Ok(Found::Long(Arc::new(LongEvents::new(selection, changes))));
             }
             // The limit of a page does not count the previous records, and a cached page may have had a much higher one.
-            if is_long || taken_bytes >= if options.prev_kv { self.bytes_max } else { 4 * self.bytes_max } {
+            if is_long || taken_bytes >= if options.prev_kv { self.bytes_max } else { self.bytes_max.saturating_mul(4) }
+            {
                 next_revision = revision;
                 break;
             }

@@ -137,7 +137,7 @@ impl StoreHistory {
 
     /// Like [`Self::without_view`], with what is cached for the next changes of `range`. Pass it to [`Self::merge`] afterwards.
     pub(super) fn for_disk(&self, range: &SharedRange, revision: i64) -> Self {
-        let mut other = self.without_view(Fetch::Disk);
+        let mut other = self.without_view(Fetch::DiskInBulk);
         other.cache.compact_revision = self.cache.compact_revision;
         other.cache.pages.extend(self.cache.page(range.as_range(), revision));
         if let Some(plan) = self.cache.plan(range, revision) {

@@ -63,10 +63,12 @@ mod catch_up;
 pub mod hints;
 mod history;
 mod hub;
+mod loader;
 mod long_events;
 mod queues;
 mod responses;
 mod shell;
+mod stats;
 mod stream;
 mod watcher;
 mod watcher_index;
@@ -80,13 +82,15 @@ mod tests;
 
 pub use catch_up::{Found, Step};
 pub use history::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
-pub use hub::{Hub, HubConfig, HubStats, Outgoing, SLOWEST_MAX, SlowWatcher, StreamUsage, WatcherSample};
-pub use long_events::{Load, Loaded, Loader, LongEvents};
+pub use hub::{Hub, HubConfig, Outgoing, SLOWEST_MAX};
+pub use loader::Loader;
+pub use long_events::{Load, Loaded, LongEvents};
 pub use queues::{
     HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, StreamClient, create_hub_queues,
 };
 pub use responses::{Response, join_events};
 pub use shell::{Requests, Responses, run};
+pub use stats::{HubStats, SlowWatcher, StreamUsage, WatcherSample};
 pub use stream::StreamId;
 pub use watcher::watched_range;
 

@@ -32,7 +32,7 @@ use super::{
     StreamClient, StreamId, StreamUsage,
     hints::PrefixChange,
     hub::PERMISSION_DENIED,
-    long_events,
+    loader,
     queues::{HubClient, HubInbox, HubRequest, QueuedResponse, ResponseSender},
     watched_range,
     watcher::Slot,
@@ -595,7 +595,7 @@ impl Shell {
 
 async fn wait_for_memory(clients: Clients, source: Source, bytes: usize) {
     let gate = clients.response_gate();
-    clients.wait_at(gate, long_events::enter(gate, source, bytes)).await;
+    clients.wait_at(gate, loader::enter(gate, source, bytes)).await;
 }
 
 /// The response stream of a Watch call.

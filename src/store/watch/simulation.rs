@@ -281,8 +281,11 @@ impl HubSimulation {
             }
             Load::Cancel { .. } => unreachable!(),
         };
-        let loaded =
-            if self.rng.random() { events.encode(&mut self.model) } else { events.read_again(&mut self.model) };
+        let loaded = if self.rng.random() {
+            events.encode(&mut self.model)
+        } else {
+            events.selection.read(events.bytes, &mut self.model)
+        };
         self.counts.loads += 1;
         self.hub.on_loaded(watcher, loaded.map_err(Arc::new), &mut self.out);
     }
