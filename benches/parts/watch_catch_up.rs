@@ -117,7 +117,7 @@ fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create:
         hub.catch_up(1, &mut history, &mut out);
         for load in hub.take_loads() {
             if let actd_store::watch::Load::Events { watcher, events, .. } = load {
-                hub.on_loaded(watcher, events.encode(&mut history).map_err(Arc::new), &mut out);
+                hub.on_loaded(watcher, events.encode(&history).map_err(Arc::new), &mut out);
             }
         }
         longest_step = longest_step.max(start.elapsed());

@@ -75,7 +75,17 @@ pub(super) fn key_of_record(record: &[u8]) -> &[u8] {
 
 /// Returns `None` if the row does not exist, for example because it was deleted after a compaction.
 pub fn record_at(storage: &dyn Storage, wanted: WantedRow, fetch: Fetch) -> Result<Option<RawKeyValue>, Error> {
-    match storage.get_row(&wanted.row_key(), fetch)? {
+    to_record(storage, wanted, fetch, storage.get_row(&wanted.row_key(), fetch)?)
+}
+
+/// Checks what a read of `wanted` has found.
+pub(crate) fn to_record(
+    storage: &dyn Storage,
+    wanted: WantedRow,
+    fetch: Fetch,
+    found: Option<Bytes>,
+) -> Result<Option<RawKeyValue>, Error> {
+    match found {
         Some(record) => wanted.check(storage, record).map(Some),
         None if fetch == Fetch::Memory => Err(Error::NotInMemory),
         None => Ok(None),

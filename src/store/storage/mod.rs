@@ -61,7 +61,7 @@ pub use self::{
     mem::MemStorage,
     pieces::{Files, PieceStorage, Space},
     rewrite::{Rewrite, RewritePlan, Threshold},
-    state::{CHANGE_OVERHEAD_BYTES, Snapshot},
+    state::{CHANGE_OVERHEAD_BYTES, PinnedRow, Snapshot},
 };
 
 /// The advice for the operator if a store is damaged.

@@ -267,7 +267,48 @@ pub struct Snapshot {
     pub(super) _files: Arc<dyn Files>,
 }
 
+/// A row of `Bucket::Key` that stays readable, even if a compaction deletes it. It keeps only its own value or piece.
+pub struct PinnedRow(Place);
+
+enum Place {
+    Memory(Bytes),
+    Piece { file: Arc<PieceFile>, key: Key, _files: Arc<dyn Files> },
+}
+
+impl From<Bytes> for PinnedRow {
+    fn from(value: Bytes) -> Self {
+        Self(Place::Memory(value))
+    }
+}
+
+impl PinnedRow {
+    /// See [`Storage::get_row`](super::Storage::get_row).
+    pub fn get(&self, fetch: Fetch) -> Result<Option<Bytes>, Error> {
+        match &self.0 {
+            Place::Memory(value) => Ok(Some(value.clone())),
+            Place::Piece { file, key, .. } => file.rows.get(key, fetch),
+        }
+    }
+}
+
+impl std::fmt::Debug for PinnedRow {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("PinnedRow")
+    }
+}
+
 impl Snapshot {
+    /// Reads nothing from the disk.
+    pub fn pin_row(self, key: &[u8]) -> Option<PinnedRow> {
+        let State { new, writing, stored, .. } = &*self.state;
+        match stored.pieces.get(stored.position(key)) {
+            Some(piece) => {
+                Some(PinnedRow(Place::Piece { file: piece.file.clone(), key: key.into(), _files: self._files }))
+            }
+            None => new.rows.get(key).or_else(|| writing.rows.get(key)).cloned().map(PinnedRow::from),
+        }
+    }
+
     pub fn get(&self, bucket: Bucket, key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.state.get(bucket, key)
     }

@@ -59,7 +59,7 @@ impl Step {
             let is_long = bytes >= self.long_events_bytes;
             if is_long && taken_changes == 0 {
                 let selection = Selection::of(changes.clone(), options.prev_kv);
-                return Ok(Found::Long(Arc::new(LongEvents::new(selection, changes))));
+                return Ok(Found::Long(Arc::new(LongEvents::new(selection, changes, history))));
             }
             // The limit of a page does not count the previous records, and a cached page may have had a much higher one.
             if is_long || taken_bytes >= if options.prev_kv { self.bytes_max } else { self.bytes_max.saturating_mul(4) }

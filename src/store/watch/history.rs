@@ -22,7 +22,7 @@ use crate::{
         store::newest_compaction,
         view::View,
     },
-    storage::{Fetch, Storage},
+    storage::{Fetch, PinnedRow, Storage},
 };
 
 /// The current view and earlier changes.
@@ -48,6 +48,12 @@ pub trait History {
 
     /// Returns the record that a put of `key` has stored at `revision`, or `None` if the record was deleted after a compaction.
     fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
+
+    /// Keeps the row of a put for [`Self::pinned_record`].
+    fn pin(&self, revision: Revision) -> Option<PinnedRow>;
+
+    /// Like [`Self::record_at`], but no compaction since [`Self::pin`] affects it.
+    fn pinned_record(&self, wanted: WantedRow, row: &PinnedRow) -> Result<Option<RawKeyValue>, mvcc::Error>;
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -316,6 +322,14 @@ impl History for StoreHistory {
 
     fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
         rows::record_at(&*self.storage, WantedRow::new(key, revision), self.fetch)
+    }
+
+    fn pin(&self, revision: Revision) -> Option<PinnedRow> {
+        self.storage.snapshot().pin_row(&revision.to_row_key(false))
+    }
+
+    fn pinned_record(&self, wanted: WantedRow, row: &PinnedRow) -> Result<Option<RawKeyValue>, mvcc::Error> {
+        rows::to_record(&*self.storage, wanted, self.fetch, row.get(self.fetch)?)
     }
 }
 

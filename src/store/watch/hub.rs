@@ -19,7 +19,7 @@ use slab::Slab;
 use super::{
     Found, HubStats, PublishedView, SlowWatcher, Step, StreamUsage, WatcherSample,
     hints::{Hint, HintedWatchers, PrefixChange},
-    long_events::{Load, Loaded, LongEvents, Selection},
+    long_events::{Load, Loaded, LongEvents, Selection, WaitingEvents},
     responses::{self, Response},
     stream::{Stream, StreamId},
     watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
@@ -32,10 +32,8 @@ use crate::{
 
 /// Watch id in responses that belong to no watcher: rejections of create requests, and responses to progress requests.
 const NO_WATCHER: i64 = -1;
-/// Maximum number of steps that read the disk at a time. Watchers that are only [`NEAR_REVISIONS`] behind may start as many more,
-/// so that they do not wait for those that replay a long history.
-const READS_MAX: usize = 2;
-const NEAR_REVISIONS: i64 = 1_000;
+/// Maximum number of steps that read the disk at a time.
+const READS_MAX: usize = 4;
 /// A step on another thread reads so many times more, because the change of threads takes time.
 const READ_SIZE_FACTOR: usize = 4;
 
@@ -137,6 +135,7 @@ pub struct Hub {
     /// Buffer that `deliver` reuses to avoid allocations.
     matched_watchers: Vec<Match>,
     loads: Vec<Load>,
+    waiting_events: WaitingEvents,
     /// The watchers whose steps read the disk now.
     reading: BTreeSet<Slot>,
     /// The watchers in [`State::Queued`], and the one whose turn it was last.
@@ -178,6 +177,7 @@ impl Hub {
             watcher_changes: 0,
             matched_watchers: Vec::new(),
             loads: Vec::new(),
+            waiting_events: WaitingEvents::default(),
             reading: BTreeSet::new(),
             queued: BTreeSet::new(),
             last_queued: 0,
@@ -444,11 +444,8 @@ impl Hub {
         let mut matches = std::mem::take(&mut self.matched_watchers);
         for (change_index, change) in changes.iter().enumerate() {
             self.watcher_index.for_each_watcher(&change.key, |slot| {
-                let watcher = &mut self.watchers[slot];
-                if watcher.receives(change) {
+                if self.watchers[slot].receives(change) {
                     matches.push(Match { slot, change_index });
-                } else if watcher.state == State::Loading {
-                    watcher.on_missed(revision);
                 }
             });
             if matches.len() > MATCHES_MAX.max(changes.len()).max(self.watchers.len()) {
@@ -467,22 +464,25 @@ impl Hub {
             let changes = watcher_matches.iter().map(|found| &changes[found.change_index]);
             let prev_kv = self.watchers[slot].options.prev_kv && revision > history.view().compact_revision;
             let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
-            let Stream { queued_bytes: queued, is_paused, .. } = self.streams[&self.watchers[slot].stream];
-            let queued_max = self.config.stream_queue_bytes_max;
-            // A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
-            if is_paused || (queued > queued_max / 2 && queued + bytes > queued_max) {
+            let is_loading = self.watchers[slot].state == State::Loading;
+            if !self.has_room(self.watchers[slot].stream, bytes) {
                 self.fall_behind(slot, revision);
-            } else if bytes < long_bytes
+            } else if !is_loading
+                && bytes < long_bytes
                 && let Ok(events) = responses::events(changes.clone(), prev_kv, history)
             {
                 self.watchers[slot].reported_revision = revision;
                 self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
             } else {
-                // The events are long, or a previous row is not in memory.
+                // The events are long, a previous row is not in memory, or earlier events must go first.
                 let events = long_events.entry(Selection::of(changes.clone(), prev_kv));
-                let events =
-                    events.or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes)));
-                self.start_load(slot, events.clone());
+                let events = events
+                    .or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes, history)));
+                if !is_loading {
+                    self.start_load(slot, events.clone());
+                } else if !self.waiting_events.push(slot, events.clone()) {
+                    self.fall_behind(slot, revision);
+                }
             }
         }
         matches.clear();
@@ -490,9 +490,18 @@ impl Hub {
         self.matched_watchers = matches;
     }
 
+    /// A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
+    fn has_room(&self, id: StreamId, bytes: usize) -> bool {
+        let Stream { queued_bytes, is_paused, .. } = self.streams[&id];
+        let queued_max = self.config.stream_queue_bytes_max;
+        !is_paused && (queued_bytes <= queued_max / 2 || queued_bytes + bytes <= queued_max)
+    }
+
     fn fall_behind(&mut self, slot: Slot, next_revision: i64) {
         sim::count_branch("slow watcher falls behind");
-        if !sim::has(Bug::SlowWatcherLosesEvents) {
+        if self.watchers[slot].state == State::Loading {
+            self.watchers[slot].on_missed(next_revision);
+        } else if !sim::has(Bug::SlowWatcherLosesEvents) {
             self.watchers[slot].next_revision = next_revision;
             self.set_state(slot, State::Behind);
         }
@@ -525,6 +534,13 @@ impl Hub {
                 // A compaction at this very revision may have removed the change, if the revision has another of the same key.
                 if !long_events.is_empty() {
                     self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
+                }
+                if let Some(events) = self.waiting_events.pop(slot) {
+                    self.watchers[slot].next_revision = events.revision();
+                    if self.has_room(stream, events.bytes) {
+                        return self.loads.push(Load::Events { watcher: slot, stream, events });
+                    }
+                    self.waiting_events.clear(slot);
                 }
                 self.update_state(slot);
             }
@@ -676,13 +692,13 @@ impl Hub {
             let HubConfig { catch_up_bytes, long_events_bytes, .. } = self.config;
             let bytes_max = if self.is_memory_used_up { SMALL_BYTES / READ_SIZE_FACTOR } else { catch_up_bytes };
             let step = Step { range: range.clone(), options, first_revision, bytes_max, long_events_bytes };
-            let reads_max = if self.revision - first_revision < NEAR_REVISIONS { 2 * READS_MAX } else { READS_MAX };
             match step.run(history) {
-                Err(error) if error.needs_thread() && self.reading.len() >= reads_max => {
+                Err(error) if error.needs_thread() && self.reading.len() >= READS_MAX => {
                     self.set_state(slot, State::Queued)
                 }
                 Err(error) if error.needs_thread() => {
                     self.set_state(slot, State::Loading);
+                    self.watchers[slot].on_missed(first_revision);
                     self.reading.insert(slot);
                     let step = Step { bytes_max: READ_SIZE_FACTOR * bytes_max, ..step };
                     self.loads.push(Load::Read { watcher: slot, stream, step });
@@ -837,6 +853,7 @@ impl Hub {
     fn stop_deliveries(&mut self, slot: Slot) {
         if self.watchers[slot].state == State::Loading {
             self.reading.remove(&slot);
+            self.waiting_events.clear(slot);
             self.loads.push(Load::Cancel { watcher: slot });
         }
         if self.watchers[slot].state != State::Inactive {

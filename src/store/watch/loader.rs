@@ -104,8 +104,8 @@ async fn run_load(
         let mut history = history.without_view(fetch);
         history.refresh();
         let encoded = match &events {
-            Some(events) => events.encode(&mut history)?,
-            None => selection.read(bytes, &mut history)?,
+            Some(events) => events.encode(&history)?,
+            None => selection.read(&mut history)?,
         };
         Ok::<_, HistoryError>(attach(encoded, permit.clone()))
     };

@@ -12,16 +12,28 @@
 //!    longer events get a thread of their own.
 //! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last slice.
 //!
-//! A load that must wait drops its changes, and later reads them from the store. If a compaction comes first, its watchers are
+//! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's next events
+//! wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind.
+//!
+//! A load that must wait for memory drops its changes, and later reads them from the store. If a compaction comes first, its watchers are
 //! canceled like all that are too far behind. A load ends when its last watcher is canceled.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use actd_client::pb::record::RawEvent;
 use bytes::Bytes;
 
 use super::{History, HistoryError, HistoryLimit, Step, StreamId, responses, watcher::Slot};
-use crate::mvcc::{self, KeyRange, change::Change};
+use crate::{
+    mvcc::{KeyRange, change::Change, rows::WantedRow},
+    storage::PinnedRow,
+};
+
+/// Limit for the [`WaitingEvents`] of a hub.
+const WAITING_BYTES_MAX: usize = 16 << 20;
 
 /// What the hub asks of its shell.
 #[derive(Debug)]
@@ -53,7 +65,15 @@ pub struct LongEvents {
     pub(super) selection: Selection,
     /// An upper bound for the encoded size.
     pub(super) bytes: usize,
-    changes: Vec<Change>,
+    /// Each with its previous row, if the event has one.
+    changes: Vec<(Change, Option<PinnedRow>)>,
+}
+
+/// The events that each watcher loads next, after its current load.
+#[derive(Debug, Default)]
+pub(super) struct WaitingEvents {
+    by_watcher: BTreeMap<Slot, VecDeque<Arc<LongEvents>>>,
+    bytes: usize,
 }
 
 impl Selection {
@@ -70,43 +90,72 @@ impl Selection {
         }
     }
 
-    /// Reads the changes again, and encodes their events. `bytes` is the expected size.
-    pub(super) fn read(&self, bytes: usize, history: &mut dyn History) -> Result<Bytes, HistoryError> {
+    /// Reads the changes again, and encodes their events.
+    pub(super) fn read(&self, history: &mut dyn History) -> Result<Bytes, HistoryError> {
         let range = KeyRange::new(&self.key, &self.range_end);
         let page = history.changes(range, self.revision, HistoryLimit { revisions: 1, bytes: 1 })?;
         let changes = page.changes.iter().map(Arc::as_ref).filter(|change| {
             change.revision.main == self.revision && if change.is_delete { self.has_deletes } else { self.has_puts }
         });
-        Ok(self.encode(changes, bytes, history)?)
-    }
-
-    fn encode<'a>(
-        &self,
-        changes: impl Iterator<Item = &'a Change>,
-        bytes: usize,
-        history: &mut dyn History,
-    ) -> Result<Bytes, mvcc::Error> {
-        let mut encoded = Vec::with_capacity(bytes);
-        for change in changes {
-            let prev = if self.prev_kv { responses::prev_record(change, history)? } else { None };
-            responses::begin_event(RawEvent::len_of(change.is_delete, &change.kv, prev.as_ref()), &mut encoded);
-            RawEvent::write(change.is_delete, &change.kv, prev.as_ref(), &mut encoded);
-        }
-        Ok(encoded.into())
+        LongEvents::new(self.clone(), changes, history).encode(history)
     }
 }
 
 impl LongEvents {
-    pub(super) fn new<'a>(selection: Selection, changes: impl Iterator<Item = &'a Change>) -> Self {
-        let changes: Vec<_> = changes.cloned().collect();
-        Self { bytes: responses::event_bytes_max(changes.iter(), selection.prev_kv), selection, changes }
+    pub(super) fn new<'a>(
+        selection: Selection,
+        changes: impl Iterator<Item = &'a Change> + Clone,
+        history: &dyn History,
+    ) -> Self {
+        let prev_kv = selection.prev_kv && selection.revision > history.view().compact_revision;
+        let pin = |change: &Change| change.prev.filter(|_| prev_kv).and_then(|prev| history.pin(prev.revision));
+        let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
+        Self { selection, bytes, changes: changes.map(|change| (change.clone(), pin(change))).collect() }
     }
 
     pub(super) fn revision(&self) -> i64 {
         self.selection.revision
     }
 
-    pub fn encode(&self, history: &mut dyn History) -> Result<Bytes, HistoryError> {
-        Ok(self.selection.encode(self.changes.iter(), self.bytes, history)?)
+    pub fn encode(&self, history: &dyn History) -> Result<Bytes, HistoryError> {
+        let mut encoded = Vec::with_capacity(self.bytes);
+        for (change, pinned) in &self.changes {
+            let prev = match change.prev.zip(pinned.as_ref()) {
+                Some((prev, row)) => history.pinned_record(WantedRow::new(&change.key, prev.revision), row)?,
+                None => None,
+            };
+            responses::begin_event(RawEvent::len_of(change.is_delete, &change.kv, prev.as_ref()), &mut encoded);
+            RawEvent::write(change.is_delete, &change.kv, prev.as_ref(), &mut encoded);
+        }
+        Ok(encoded.into())
+    }
+
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + size_of_val(&self.changes[..]) + self.bytes
+    }
+}
+
+impl WaitingEvents {
+    /// Returns false if there is no room.
+    pub(super) fn push(&mut self, watcher: Slot, events: Arc<LongEvents>) -> bool {
+        let has_room = self.bytes + events.memory_bytes() <= WAITING_BYTES_MAX;
+        if has_room {
+            self.bytes += events.memory_bytes();
+            self.by_watcher.entry(watcher).or_default().push_back(events);
+        }
+        has_room
+    }
+
+    pub(super) fn pop(&mut self, watcher: Slot) -> Option<Arc<LongEvents>> {
+        let Some(events) = self.by_watcher.get_mut(&watcher)?.pop_front() else {
+            self.by_watcher.remove(&watcher);
+            return None;
+        };
+        self.bytes -= events.memory_bytes();
+        Some(events)
+    }
+
+    pub(super) fn clear(&mut self, watcher: Slot) {
+        while self.pop(watcher).is_some() {}
     }
 }

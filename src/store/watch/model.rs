@@ -18,6 +18,7 @@ use crate::mvcc::{
     index::Index,
     view::{Sizes, View},
 };
+use crate::storage::{Fetch, PinnedRow};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
@@ -177,6 +178,14 @@ impl History for Model {
             page.changes.push(Arc::new(change));
         }
         Ok(page)
+    }
+
+    fn pin(&self, revision: Revision) -> Option<PinnedRow> {
+        self.rows.get(&revision).map(|row| row.kv.to_raw().0.into())
+    }
+
+    fn pinned_record(&self, _: mvcc::rows::WantedRow, row: &PinnedRow) -> Result<Option<RawKeyValue>, mvcc::Error> {
+        Ok(row.get(Fetch::Memory)?.map(RawKeyValue))
     }
 
     fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {

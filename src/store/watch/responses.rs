@@ -119,7 +119,7 @@ pub(super) fn events<'a>(
 
 /// Returns `None` if the key is new, or if the revision before the change is compacted. Otherwise the record exists, even if it
 /// is older than the compaction, because a compaction keeps the newest record of each key.
-pub(super) fn prev_record(change: &Change, history: &mut dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
+fn prev_record(change: &Change, history: &mut dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
     match change.prev.filter(|_| change.revision.main > history.view().compact_revision) {
         Some(prev) => history.record_at(&change.key, prev.revision),
         None => Ok(None),

@@ -463,7 +463,8 @@ impl Shell {
 
     /// Starts and cancels loads for the hub. Most of them end at once, so that their watchers do not fall behind.
     fn run_loads(&mut self) {
-        for load in self.hub.take_loads() {
+        let mut loads = VecDeque::from(self.hub.take_loads());
+        while let Some(load) = loads.pop_front() {
             match load {
                 Load::Events { watcher, stream, events } => {
                     let client = &self.streams[&stream].client;
@@ -480,6 +481,7 @@ impl Shell {
                 }
                 Load::Cancel { watcher } => self.load_handles.remove(&watcher).iter().for_each(AbortHandle::abort),
             }
+            loads.extend(self.hub.take_loads());
         }
     }
 

@@ -281,11 +281,8 @@ impl HubSimulation {
             }
             Load::Cancel { .. } => unreachable!(),
         };
-        let loaded = if self.rng.random() {
-            events.encode(&mut self.model)
-        } else {
-            events.selection.read(events.bytes, &mut self.model)
-        };
+        let loaded =
+            if self.rng.random() { events.encode(&self.model) } else { events.selection.read(&mut self.model) };
         self.counts.loads += 1;
         self.hub.on_loaded(watcher, loaded.map_err(Arc::new), &mut self.out);
     }
@@ -400,6 +397,8 @@ impl Watch {
             let previous = model.newest_row_before(&row.key, rev.main).map(|(_, row)| row.kv.clone());
             let is_readable = rev.main > model.view.compact_revision;
             counts.missing_prev_kvs += usize::from(self.create.prev_kv && previous.is_some() && !is_readable);
+            // A load may have pinned the row before the compaction.
+            let is_readable = is_readable || event.prev.is_some();
             assert_eq!(event.prev, previous.filter(|_| self.create.prev_kv && is_readable), "{rev:?} {self:?}");
         }
         self.fragment_events.clear();

@@ -88,7 +88,7 @@ impl HubTest {
                 let Load::Events { watcher, events, .. } = load else {
                     panic!("these tests cancel no load, and have no disk")
                 };
-                self.hub.on_loaded(watcher, events.encode(&mut self.model).map_err(Into::into), &mut self.out);
+                self.hub.on_loaded(watcher, events.encode(&self.model).map_err(Into::into), &mut self.out);
             }
             if self.out.is_empty() {
                 return sent;
@@ -966,4 +966,17 @@ fn a_compaction_of_other_keys_does_not_cancel_a_watcher_that_waits_for_a_load() 
     assert_eq!(test.take_revisions(id), [[2]]);
     test.put("a", "");
     assert_eq!(test.take_revisions(id), [[5]]);
+}
+
+#[test]
+fn a_current_watcher_gets_its_previous_rows_from_a_slow_disk_in_spite_of_a_compaction() {
+    let mut test = HubTest::new();
+    test.put("a", "1");
+    test.create("a", WatchCreateRequest { prev_kv: true, ..Default::default() });
+    test.model.is_cold = true;
+    ["2", "3", "4"].into_iter().for_each(|value| test.put("a", value));
+    test.model.compact(5);
+    test.model.delete_obsolete_rows();
+    let events = test.take_responses().iter().flat_map(events).collect::<Vec<_>>();
+    assert_eq!(Vec::from_iter(events.into_iter().map(|event| event.prev.unwrap().value)), ["1", "2", "3"]);
 }

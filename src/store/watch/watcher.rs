@@ -117,7 +117,11 @@ impl Watcher {
 
     /// Whether the watcher receives `change` when it is published.
     pub(crate) fn receives(&self, change: &Change) -> bool {
-        let is_current = matches!(self.state, State::Live | State::Waiting);
-        is_current && self.next_revision <= change.revision.main && self.options.lets_pass(change)
+        let is_due = match self.state {
+            State::Live | State::Waiting => self.next_revision <= change.revision.main,
+            State::Loading => self.first_missed_revision == i64::MAX && self.next_revision < change.revision.main,
+            State::Behind | State::Queued | State::Inactive => false,
+        };
+        is_due && self.options.lets_pass(change)
     }
 }
