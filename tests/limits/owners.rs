@@ -206,7 +206,7 @@ fn doctor_names_the_owners_and_prefixes_behind_many_watchers_and_lists() {
             lister.txn(unconditional_txn(puts)).await.expect("the puts succeed");
         }
         // This list returns nothing, but visits all keys.
-        let list = RangeRequest { min_mod_revision: 1_000, ..get_range("/pods/", "/pods0") };
+        let list = RangeRequest { max_mod_revision: 1, ..get_range("/pods/", "/pods0") };
         let deadline = Instant::now() + TIMEOUT;
         let text = loop {
             for _ in 0..100 {
