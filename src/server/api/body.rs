@@ -6,7 +6,7 @@
 //! An idle stream has no buffer.
 //!
 //! A frame can wait in the HTTP library after its body has ended, and a slice keeps its whole part in memory. So each frame holds
-//! what counts its memory.
+//! the permit for its memory.
 
 use std::{
     collections::VecDeque,
@@ -269,7 +269,7 @@ unsafe impl BufMut for Encoded {
     }
 
     unsafe fn advance_mut(&mut self, count: usize) {
-        // SAFETY: the caller has written so many bytes of the result of `chunk_mut`.
+        // SAFETY: the caller has written `count` bytes into the result of `chunk_mut`.
         unsafe { self.buffer.advance_mut(count) }
     }
 

@@ -37,7 +37,7 @@ use crate::{
 /// The only version of the WebSocket protocol.
 const VERSION: &str = "13";
 const READ_BUFFER_BYTES: usize = 8 << 10;
-/// The library keeps a buffer as large as the largest frame.
+/// Frames are small, because the WebSocket library keeps a buffer of the largest size that it has sent.
 const FRAME_BYTES_MAX: usize = 32 << 10;
 /// Time limit for the client to confirm the close. Closing the socket earlier could lose data that the client has not
 /// received yet.

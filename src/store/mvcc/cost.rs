@@ -209,7 +209,7 @@ impl<'a> Estimator<'a> {
         } else {
             returned.bytes + self.written.limited_to(limit).bytes
         };
-        // With `keys_only`, the rows of keys with a lease are read, too.
+        // With `keys_only`, older rows with a lease are read, too.
         let read = if request.sort_target() == SortTarget::Value { visited } else { returned };
         Cost { visited_keys, response_bytes, ..read.read_cost() }
     }

@@ -56,7 +56,7 @@ impl ReplayLimit {
 
 /// Returns whether [`Plan::new`] may take more than about a millisecond.
 pub(crate) fn is_search_long(view: &View, range: KeyRange<'_>, first_revision: i64) -> bool {
-    /// A change makes the search visit all keys of its leaf.
+    /// For each changed key, the search visits a whole leaf of the index.
     const KEYS_PER_CHANGE: i64 = 32;
     let keys_max = actd_kit::limit!(50_000, in_tests: 200);
     let sum = view.index.summary(range);

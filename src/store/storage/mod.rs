@@ -240,7 +240,7 @@ pub enum Fetch {
     Memory,
     /// Also from the disk. These rows are cached.
     Disk,
-    /// Like `Disk`, but the rows push no others out of the cache. For long lists, and for old revisions.
+    /// Like `Disk`, but rows are cached only while the cache has free room. For long lists, and for old revisions.
     DiskInBulk,
 }
 

@@ -61,7 +61,7 @@ impl Step {
                 let selection = Selection::of(changes.clone(), options.prev_kv);
                 return Ok(Found::Long(Arc::new(LongEvents::new(selection, changes, history))));
             }
-            // The limit of a page does not count the previous records, and a cached page may have had a much higher one.
+            // Limit the size again: previous records make the events larger, and a cached page may come from a larger step.
             if is_long || taken_bytes >= if options.prev_kv { self.bytes_max } else { self.bytes_max.saturating_mul(4) }
             {
                 next_revision = revision;

@@ -73,7 +73,7 @@ struct Shell {
     hub: Hub,
     history: StoreHistory,
     loader: Arc<Loader>,
-    /// The loads that have not ended at once.
+    /// The loads that wait for memory or for another thread.
     loads: FuturesUnordered<Abortable<BoxFuture<'static, (Slot, LoadResult)>>>,
     /// Cancels the load of a watcher.
     load_handles: HashMap<Slot, AbortHandle>,

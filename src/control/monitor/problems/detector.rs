@@ -811,7 +811,7 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
         }
     }
     found.extend(now.slow_reads.clone().map(|details| (&kinds::READS_SLOW, details)));
-    // Watchers that wait for the disk are not to blame.
+    // While reads are slow, do not report slow watchers: they probably wait for the disk.
     let slow_watchers = if now.slow_reads.is_some() { &Vec::new() } else { &now.slow_watchers };
     for (kind, texts) in [
         (&kinds::PREFIX_FULL, &now.full_prefixes),

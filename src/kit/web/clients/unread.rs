@@ -35,10 +35,10 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The bytes per second that a connection must read. The rate grows with its part of the gate's limit, up to a quarter.
+/// Bytes per second that a connection must read. The maximum applies if it holds a quarter of the gate's memory or more.
 const REQUIRED_RATE_MIN: f64 = 65_536.0;
 const REQUIRED_RATE_MAX: f64 = 1_048_576.0;
-/// A single response may take so much longer than all of them need at that rate.
+/// A response may stay unread for this time, plus the time to read the whole backlog at that rate.
 const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(60);
 /// A connection is too slow when it is so far behind its required rate.
 const LAG_MAX: Duration = Duration::from_secs(3);

@@ -25,7 +25,7 @@ pub(super) struct Reads {
     /// Values of `Bucket::Key`. They never change, so entries need no invalidation.
     values: Option<Cache<Key, Bytes, ValueWeighter>>,
     cache_bytes_max: AtomicU64,
-    /// What may still be cached without pushing anything out. Asking the cache would lock all its shards.
+    /// The estimated free room in all shards together. Asking the cache would lock all its shards.
     free_bytes: AtomicU64,
     hits: AtomicU64,
     misses: AtomicU64,
@@ -173,7 +173,7 @@ impl RowFile for Tables {
         // A table hides its rows from lower sequence numbers. The hash is for filters, and our tables have none.
         let found = table.get(&engine_key, SeqNo::MAX, 0).map_err(|e| self.read_error(table, e))?;
         let Some(row) = found else { return Ok(None) };
-        // A value that fills a block is the last one in it, and at least half of it. That is close enough for a short time.
+        // Such a value is at least half of its block. If it is not cached, a slice wastes little memory, so do not copy it.
         let is_cached = self.reads.would_cache(row.value.len(), fetch);
         let value = if !is_cached && row.value.len() >= BLOCK_BYTES as usize {
             Bytes::from_owner(row.value)
