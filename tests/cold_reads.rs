@@ -38,10 +38,7 @@ async fn a_long_list_leaves_the_hot_rows_in_the_cache() {
     let (server, mut client) = start_with_cold_rows().await;
     assert_eq!(knob(server.client_port, "cache_bytes")["name"], "store_writer");
     let misses = || server.metric("actd_value_cache_misses_total").unwrap();
-    // A row that was read only once is not hot. A list that fills free room may evict it from a shard that is full.
-    for _ in 0..3 {
-        client.range(get(key(100))).await.unwrap();
-    }
+    client.range(get(key(100))).await.unwrap();
     for _ in 0..2 {
         client.range(get_range("k", key(100))).await.unwrap();
         client.range(get_range(key(101), "l")).await.unwrap();

@@ -96,19 +96,25 @@ pub(crate) fn stream_response<T, M: Send + 'static>(
     mut encode: impl FnMut(T, &mut Encoded) -> Result<(), Status> + Send + 'static,
 ) -> Response<ResponseStream<M>> {
     let mut end: Option<Box<Status>> = None;
+    let mut last_frame_bytes = 0;
     let source = stream::poll_fn(move |cx| {
-        let mut encoded = Encoded::default();
-        // While memory is short, further events stay in the queue, where the streams share them.
-        let bytes_max = if client.must_wait() { SMALL_BYTES / 2 } else { FRAME_BYTES_MAX };
-        while end.is_none() && encoded.parts.is_empty() && encoded.buffer.len() < bytes_max {
+        let mut frame: Option<Encoded> = None;
+        while end.is_none() && frame.as_ref().is_none_or(|frame| frame.has_room(&client)) {
             let Poll::Ready(next) = messages.poll_next_unpin(cx) else { break };
-            let appended =
-                next.unwrap_or_else(|| Err(Status::ok(""))).and_then(|message| encode(message, &mut encoded));
+            if let Some(frame) = &mut frame {
+                // Bursts tend to repeat, and a buffer that grows in steps is copied at each step.
+                frame.buffer.reserve(usize::saturating_sub(last_frame_bytes, frame.buffer.len()));
+            }
+            let frame = frame.get_or_insert_default();
+            let appended = next.unwrap_or_else(|| Err(Status::ok(""))).and_then(|message| encode(message, frame));
             end = appended.err().map(Box::new);
         }
-        match encoded.len() {
-            0 => end.take().map_or(Poll::Pending, |status| Poll::Ready(Some(Err(*status)))),
-            _ => Poll::Ready(Some(Ok(encoded.counted_for(&client)))),
+        match frame.filter(|frame| frame.len() > 0) {
+            None => end.take().map_or(Poll::Pending, |status| Poll::Ready(Some(Err(*status)))),
+            Some(frame) => {
+                last_frame_bytes = frame.buffer.len().min(FRAME_BYTES_MAX);
+                Poll::Ready(Some(Ok(frame.counted_for(&client))))
+            }
         }
     });
     response(stream::empty().boxed(), source)
@@ -147,15 +153,25 @@ impl Encoded {
         self.parts.iter().map(|part| part.data.len()).sum::<usize>() + self.buffer.len()
     }
 
+    /// Returns whether another message may share this frame. While memory is short, events rather stay in the queues, where the
+    /// streams share them.
+    fn has_room(&self, client: &Client) -> bool {
+        let len = self.buffer.len();
+        self.parts.is_empty() && (len < SMALL_BYTES / 2 || len < FRAME_BYTES_MAX && !client.must_wait())
+    }
+
     /// Appends a message with its head. A long one is never compressed, because that would block the connection's thread.
     pub(super) fn push_message(&mut self, message: &impl Message, compress: bool) -> Result<(), Status> {
         let len = message.encoded_len();
         if compress && len <= SHORT_READ.bytes {
             self.push_compressed(&message.encode_to_vec());
         } else if len <= FRAME_BYTES_MAX {
-            self.buffer.reserve(MESSAGE_HEAD_BYTES + len);
-            self.push_head(len)?;
-            message.encode_raw(&mut self.buffer);
+            // Writes to a slice are inlined, while `BytesMut` calls `memcpy` for each byte of a number.
+            let start = self.buffer.len();
+            self.buffer.resize(start + MESSAGE_HEAD_BYTES + len, 0);
+            let mut room = &mut self.buffer[start + 1..];
+            room.put_u32(len as u32);
+            message.encode_raw(&mut room);
         } else {
             self.push_head(len)?;
             message.encode_raw(self);

@@ -274,7 +274,7 @@ impl Files for FjallFiles {
     }
 
     fn on_scanned(&self, key: &[u8], value: &Bytes, fetch: Fetch) {
-        self.reads.on_miss(key, value, fetch);
+        self.reads.on_miss(key.into(), value, fetch);
     }
 
     fn resize_cache(&self, bytes: u64) -> u64 {

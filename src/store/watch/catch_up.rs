@@ -14,6 +14,8 @@ use super::{
 
 /// Maximum number of revisions in one response. The same as in etcd.
 const REVISIONS_MAX: usize = 1000;
+/// A step on another thread reads so many times more, because the change of threads takes time.
+pub(super) const READ_SIZE_FACTOR: usize = 4;
 
 #[derive(Debug)]
 pub struct Step {
@@ -52,6 +54,8 @@ impl Step {
         let mut last_revision = first_revision;
         let mut taken_changes = 0;
         let mut taken_bytes = 0;
+        // Limit the size again: previous records make the events larger, and a cached page may come from a larger step.
+        let taken_bytes_max = self.bytes_max.saturating_mul(if options.prev_kv { 1 } else { READ_SIZE_FACTOR });
         for changes in changes.chunk_by(|a, b| a.revision.main == b.revision.main) {
             let revision = changes[0].revision.main;
             let changes = changes.iter().copied();
@@ -61,9 +65,7 @@ impl Step {
                 let selection = Selection::of(changes.clone(), options.prev_kv);
                 return Ok(Found::Long(Arc::new(LongEvents::new(selection, changes, history))));
             }
-            // Limit the size again: previous records make the events larger, and a cached page may come from a larger step.
-            if is_long || taken_bytes >= if options.prev_kv { self.bytes_max } else { self.bytes_max.saturating_mul(4) }
-            {
+            if is_long || taken_bytes >= taken_bytes_max {
                 next_revision = revision;
                 break;
             }

@@ -18,6 +18,7 @@ use slab::Slab;
 
 use super::{
     Found, HubStats, PublishedView, SlowWatcher, Step, StreamUsage, WatcherSample,
+    catch_up::READ_SIZE_FACTOR,
     hints::{Hint, HintedWatchers, PrefixChange},
     long_events::{Load, Loaded, LongEvents, Selection, WaitingEvents},
     responses::{self, Response},
@@ -34,8 +35,6 @@ use crate::{
 const NO_WATCHER: i64 = -1;
 /// Maximum number of steps that read the disk at a time.
 const READS_MAX: usize = 4;
-/// A step on another thread reads so many times more, because the change of threads takes time.
-const READ_SIZE_FACTOR: usize = 4;
 
 /// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
 /// collects them again after each new watcher, so more would take too long.

@@ -24,9 +24,9 @@ use crate::storage::{CacheStats, Error, Fetch, REMEDY, RowVisitor, Space, pieces
 pub(super) struct Reads {
     /// Values of `Bucket::Key`. They never change, so entries need no invalidation.
     values: Option<Cache<Key, Bytes, ValueWeighter>>,
-    cache_bytes_max: AtomicU64,
-    /// The estimated free room in all shards together. Asking the cache would lock all its shards.
-    free_bytes: AtomicU64,
+    shard_bytes_max: AtomicU64,
+    /// An upper bound for the weight of each shard. The cache itself tells only their sum.
+    shard_bytes: Vec<AtomicU64>,
     hits: AtomicU64,
     misses: AtomicU64,
     /// The error of the last read that has found damaged data.
@@ -44,10 +44,11 @@ pub(super) struct Tables {
 
 impl Reads {
     pub(super) fn new(cache_bytes: u64) -> Self {
+        let values = value_cache(cache_bytes);
         Self {
-            values: value_cache(cache_bytes),
-            cache_bytes_max: cache_bytes.into(),
-            free_bytes: free_bytes(cache_bytes, 0).into(),
+            shard_bytes_max: values.as_ref().map_or(0, Cache::shard_capacity).into(),
+            shard_bytes: (0..values.as_ref().map_or(0, Cache::num_shards)).map(|_| 0.into()).collect(),
+            values,
             hits: 0.into(),
             misses: 0.into(),
             damage: ArcSwapOption::empty(),
@@ -55,31 +56,35 @@ impl Reads {
     }
 
     pub(super) fn cache(&self, key: Key, value: Bytes) {
-        if let Some(values) = &self.values {
-            let weight = ValueWeighter.weight(&key, &value);
-            let _ =
-                self.free_bytes.fetch_update(Relaxed, Relaxed, |free| (free > 0).then(|| free.saturating_sub(weight)));
-            values.insert(key, value);
+        let Some(values) = &self.values else { return };
+        let shard_bytes = &self.shard_bytes[values.shard_index(&key)];
+        if shard_bytes.load(Relaxed) < self.shard_bytes_max.load(Relaxed) && !values.contains_key(&key) {
+            shard_bytes.fetch_add(weight(value.len()), Relaxed);
         }
+        values.insert(key, value);
     }
 
-    fn would_cache(&self, bytes: usize, fetch: Fetch) -> bool {
-        fetch == Fetch::Disk || self.free_bytes.load(Relaxed) > bytes as u64
+    /// A row of a bulk read is cached only if that evicts no other row.
+    fn would_cache(&self, key: &Key, bytes: usize, fetch: Fetch) -> bool {
+        let Some(values) = &self.values else { return false };
+        let used = || self.shard_bytes[values.shard_index(key)].load(Relaxed);
+        fetch == Fetch::Disk || used() + weight(bytes) <= self.shard_bytes_max.load(Relaxed)
     }
 
-    pub(super) fn on_miss(&self, key: &[u8], value: &Bytes, fetch: Fetch) {
+    pub(super) fn on_miss(&self, key: Key, value: &Bytes, fetch: Fetch) {
         self.misses.fetch_add(1, Relaxed);
-        if self.would_cache(value.len(), fetch) {
-            self.cache(key.into(), value.clone());
+        if self.would_cache(&key, value.len(), fetch) {
+            self.cache(key, value.clone());
         }
     }
 
     pub(super) fn resize_cache(&self, bytes: u64) {
         let Some(values) = &self.values else { return };
-        if self.cache_bytes_max.swap(bytes, Relaxed) != bytes {
+        let shard_bytes_max = bytes.div_ceil(self.shard_bytes.len() as u64);
+        if self.shard_bytes_max.swap(shard_bytes_max, Relaxed) != shard_bytes_max {
             values.set_capacity(bytes);
+            self.shard_bytes.iter().for_each(|used| _ = used.fetch_min(shard_bytes_max, Relaxed));
         }
-        self.free_bytes.store(free_bytes(bytes, values.weight()), Relaxed);
     }
 
     pub(super) fn stats(&self) -> CacheStats {
@@ -174,13 +179,13 @@ impl RowFile for Tables {
         let found = table.get(&engine_key, SeqNo::MAX, 0).map_err(|e| self.read_error(table, e))?;
         let Some(row) = found else { return Ok(None) };
         // Such a value is at least half of its block. If it is not cached, a slice wastes little memory, so do not copy it.
-        let is_cached = self.reads.would_cache(row.value.len(), fetch);
+        let is_cached = self.reads.would_cache(&key, row.value.len(), fetch);
         let value = if !is_cached && row.value.len() >= BLOCK_BYTES as usize {
             Bytes::from_owner(row.value)
         } else {
             to_bytes(row.value)
         };
-        self.reads.on_miss(&key, &value, fetch);
+        self.reads.on_miss(key, &value, fetch);
         Ok(Some(value))
     }
 
@@ -195,11 +200,6 @@ impl RowFile for Tables {
     }
 }
 
-/// Leaves a reserve, because the shards of the cache do not fill evenly.
-fn free_bytes(bytes_max: u64, used: u64) -> u64 {
-    (bytes_max / 8 * 7).saturating_sub(used)
-}
-
 /// Converts a value of the engine. Small values are copied, because a slice would keep its whole block in memory.
 fn to_bytes(value: Slice) -> Bytes {
     const LARGE_VALUE_BYTES: usize = 16 << 10;
@@ -211,10 +211,14 @@ struct ValueWeighter;
 
 impl Weighter<Key, Bytes> for ValueWeighter {
     fn weight(&self, _: &Key, value: &Bytes) -> u64 {
-        /// Estimated memory of the key, the slot in the hash table and allocation headers.
-        const ENTRY_OVERHEAD_BYTES: u64 = 128;
-        value.len() as u64 + ENTRY_OVERHEAD_BYTES
+        weight(value.len())
     }
+}
+
+fn weight(value_bytes: usize) -> u64 {
+    /// Estimated memory of the key, the slot in the hash table and allocation headers.
+    const ENTRY_OVERHEAD_BYTES: u64 = 128;
+    value_bytes as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 fn value_cache(bytes: u64) -> Option<Cache<Key, Bytes, ValueWeighter>> {
@@ -224,4 +228,23 @@ fn value_cache(bytes: u64) -> Option<Cache<Key, Bytes, ValueWeighter>> {
     options.shards((bytes >> 22).clamp(1, 32) as usize).hot_allocation(0.5);
     let options = options.estimated_items_capacity(bytes as usize / 512).weight_capacity(bytes).build().ok()?;
     (bytes > 0).then(|| Cache::with_options(options, ValueWeighter, Default::default(), Default::default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bulk_read_fills_free_room_and_evicts_nothing() {
+        let reads = Reads::new(32 << 20);
+        let values = reads.values.as_ref().unwrap();
+        let value = Bytes::from(vec![0; 200_000]);
+        let keys = (0..1000_u32).map(|n| Key::from(&n.to_be_bytes()[..]));
+        let (mut first_shard, others): (Vec<_>, Vec<_>) = keys.partition(|key| values.shard_index(key) == 0);
+        let hot = Vec::from_iter(first_shard.drain(..20));
+        hot.iter().for_each(|key| reads.on_miss(key.clone(), &value, Fetch::Disk));
+        first_shard.into_iter().chain(others).for_each(|key| reads.on_miss(key, &value, Fetch::DiskInBulk));
+        assert!(hot.iter().all(|key| values.contains_key(key)));
+        assert!(reads.stats().bytes > 28 << 20);
+    }
 }
