@@ -72,7 +72,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#actddiskfull
               summary: "a: The disk is almost full"
-              description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
+              description: "This member refuses writes. While a quorum of others works, it also gets no new data, and sends its clients there. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
   - name: a member whose data differs from that of the others
     interval: 30s
     input_series:

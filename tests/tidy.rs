@@ -107,7 +107,7 @@ const LOCKS: &[Exception] = &[
     ("server/http/write_buffer.rs", 2, "hyper and the connection share a socket within one task, so neither waits"),
     ("server/lifecycle/start/etcd_files.rs", 2, "the import reads through a shared reference, and notes when it last logged its progress"),
     ("server/node/mod.rs", 3, "concurrent requests share one answer about all members; one member is admitted at a time"),
-    ("server/node/proposal_window.rs", 1, "only the monitor changes the window, but through the shared node"),
+    ("server/node/proposal_window.rs", 1, "only the guard changes the window, but through the shared node"),
     ("server/proxy/kv.rs", 2, "the proxy's cache: a message to an actor would take longer than the lookup"),
     ("server/proxy/watch.rs", 2, "the proxy finds or starts the group for a new watcher"),
     // The client library and the tool, which have no actors.
@@ -352,6 +352,7 @@ const CORES: &[&str] = &[
     "src/replica/wal",
     "src/replica/snapshot",
     "src/control/verifier",
+    "src/control/guard",
     "src/control/monitor",
 ];
 

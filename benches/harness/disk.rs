@@ -31,6 +31,19 @@ impl Disk {
         assert!(run("fsfreeze", &["-f".as_ref(), &self.mounted_at]), "cannot freeze the disk");
     }
 
+    /// Leaves only a little space, until [`Self::free`].
+    pub fn fill(&self) {
+        const LEFT_BYTES: u64 = 32 << 20;
+        let space = rustix::fs::statvfs(&self.mounted_at).expect("the disk is mounted");
+        let length = (space.f_bfree * space.f_frsize - LEFT_BYTES).to_string();
+        let ballast = self.mounted_at.join("ballast");
+        assert!(run("fallocate", &["-l".as_ref(), length.as_ref(), &ballast]), "cannot fill the disk");
+    }
+
+    pub fn free(&self) {
+        fs::remove_file(self.mounted_at.join("ballast")).expect("the disk was filled");
+    }
+
     pub fn unfreeze(&self) {
         run("fsfreeze", &["-u".as_ref(), &self.mounted_at]);
     }

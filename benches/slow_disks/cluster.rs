@@ -25,7 +25,7 @@ const KEYS: usize = 30_000;
 const FILL_VALUE_BYTES: usize = 4_000;
 
 pub struct Cluster {
-    members: Vec<Server>,
+    pub members: Vec<Server>,
     delays: Vec<SyncDelay>,
     /// Empty without root.
     disks: Vec<Disk>,
@@ -62,21 +62,26 @@ impl Cluster {
         Ok(Self { members, delays, disks, keys, is_actd: server == "actd" })
     }
 
-    pub fn can_freeze(&self) -> bool {
+    pub fn has_own_disks(&self) -> bool {
         self.disks.len() == self.members.len()
+    }
+
+    /// Returns the positions of the sick members, and of a dead one.
+    pub fn choose(&self, sick: Sick, leader: usize) -> (Vec<usize>, Option<usize>) {
+        let [follower, other] = [1, 2].map(|n| (leader + n) % self.members.len());
+        match sick {
+            Sick::All => (Vec::from_iter(0..self.members.len()), None),
+            Sick::Leader => (vec![leader], None),
+            Sick::Follower => (vec![follower], None),
+            Sick::BothFollowers => (vec![follower, other], None),
+            Sick::FollowerBesideDeadOne => (vec![follower], Some(other)),
+        }
     }
 
     /// Runs the load during the fault, and checks afterwards that no acknowledged write is lost.
     pub async fn measure(&mut self, writes: Writes, fault: Fault, sick: Sick, duration: Duration) -> Measurement {
         let leader = find_leader(&self.members, None).await;
-        let [follower, other] = [1, 2].map(|n| (leader.position + n) % self.members.len());
-        let (sick, dead) = match sick {
-            Sick::All => (Vec::from_iter(0..self.members.len()), None),
-            Sick::Leader => (vec![leader.position], None),
-            Sick::Follower => (vec![follower], None),
-            Sick::BothFollowers => (vec![follower, other], None),
-            Sick::FollowerBesideDeadOne => (vec![follower], Some(other)),
-        };
+        let (sick, dead) = self.choose(sick, leader.position);
         let running = Vec::from_iter((0..self.members.len()).filter(|member| Some(*member) != dead));
         let clients = join_all(running.iter().map(|member| Client::connect(&self.members[*member]))).await;
         let watches = join_all(clients.iter().map(|client| open_watch(client, self.keys))).await;
@@ -147,17 +152,19 @@ impl Cluster {
         seen.into_iter().flat_map(|seen| seen.put_timings).collect()
     }
 
-    fn begin_fault(&self, member: usize, fault: Fault) {
+    pub fn begin_fault(&self, member: usize, fault: Fault) {
         match fault {
             Fault::Syncs(delay) => self.delays[member].set(delay),
             Fault::Freeze => self.disks[member].freeze(),
+            Fault::Full => self.disks[member].fill(),
         }
     }
 
-    fn end_fault(&self, member: usize, fault: Fault) {
+    pub fn end_fault(&self, member: usize, fault: Fault) {
         match fault {
             Fault::Syncs(_) => self.delays[member].set(Duration::ZERO),
             Fault::Freeze => self.disks[member].unfreeze(),
+            Fault::Full => self.disks[member].free(),
         }
     }
 

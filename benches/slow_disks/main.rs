@@ -4,6 +4,7 @@ mod cluster;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod load;
+mod long_faults;
 mod stall_plot;
 mod syncs;
 
@@ -20,7 +21,7 @@ const SLACK_MS: f64 = 5.0;
 const LONGEST_MS_MAX: f64 = 200.0;
 /// Five times the default of the knob `unsynced_bytes`.
 const GROWTH_MIB_MAX: f64 = 5.0 * 64.0;
-const TINY_ROWS: [&str; 1] = ["usual: follower hangs"];
+const TINY_ROWS: [&str; 2] = ["usual: follower hangs", "long: all hang for 3 s"];
 
 #[derive(Clone, Copy, PartialEq)]
 struct Writes {
@@ -33,6 +34,7 @@ struct Writes {
 enum Fault {
     Syncs(Duration),
     Freeze,
+    Full,
 }
 
 #[derive(Clone, Copy)]
@@ -200,6 +202,7 @@ async fn main() {
     {
         println!("skipped: {reason}");
     }
+    long_faults::run(&options, &servers, is_selected).await;
     let mut table = None;
     for mut group in groups() {
         group.rows.iter_mut().for_each(|row| row.name = format!("{}: {}", group.name, row.name));
@@ -230,7 +233,7 @@ fn begin_table() -> Table<'static> {
 
 async fn run_group(options: &Options, group: &Group, server: &str, table: &mut Table<'_>) -> Result<(), String> {
     let mut cluster = Cluster::start(options, server, group.members).await?;
-    let can_freeze = cluster.can_freeze();
+    let can_freeze = cluster.has_own_disks();
     let mut measure = async |fault, sick| {
         let mut runs = Vec::new();
         for _ in 0..options.rounds {

@@ -133,7 +133,9 @@ const NEEDS_TLS: &str = "the server requires TLS; use an address that begins wit
 const NO_GRPC: &str = "the server does not speak gRPC; use the port for clients";
 const USES_NO_TLS: &str = "the server does not use TLS, so use an address that begins with http://";
 const UNKNOWN_HOST: &str = "unknown host";
-pub(super) const BEFORE_REQUEST: [&str; 3] = [CLOSED, NEEDS_TLS, NO_GRPC];
+const REFUSES: &str = "the server refuses clients";
+pub(super) const BEFORE_REQUEST: [&str; 4] = [CLOSED, NEEDS_TLS, NO_GRPC, REFUSES];
+const REASON_CHARS_MAX: usize = 200;
 
 /// Returns whether the text of a connection error shows that the endpoint, the port or the TLS settings are wrong.
 /// Retries cannot fix such an error.
@@ -146,6 +148,12 @@ fn check_first_bytes(bytes: &[u8]) -> io::Result<()> {
     // A TLS server answers with an alert: its type is 21, and 3 is the first number of its version.
     if bytes.starts_with(&[21, 3]) {
         Err(io::Error::other(NEEDS_TLS))
+    } else if bytes.starts_with(b"HTTP/1.1 503") {
+        // A member that has stepped aside sends this instead of its settings.
+        let response = String::from_utf8_lossy(bytes);
+        let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+        let reason = String::from_iter(body.chars().filter(|c| matches!(c, ' '..='~')).take(REASON_CHARS_MAX));
+        Err(io::Error::other(format!("{REFUSES}: {reason}")))
     } else if bytes.starts_with(b"HTTP/1") {
         Err(io::Error::other(NO_GRPC))
     } else {

@@ -22,6 +22,7 @@ use actd_client::{
     admin::{
         keys::MissingMember,
         load::{LoadReport, MemberConnection},
+        problems::STEPPED_ASIDE,
     },
     pb::etcdserverpb::StatusRequest,
 };
@@ -37,7 +38,7 @@ use crate::{connect::Call, output::Format};
 
 /// An endpoint is preferred to the later ones in `--endpoints` if it answers within this time.
 const HEAD_START: Duration = Duration::from_millis(300);
-/// A learner, or a member without a leader, is chosen only if no other endpoint answers within this time.
+/// A learner, or a member that does not serve, is chosen only if no other endpoint answers within this time.
 const WAIT_FOR_VOTER: Duration = Duration::from_secs(1);
 /// A member counts as missing after this time, unless `--command-timeout` is set.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -318,7 +319,8 @@ async fn choose(call: &Call, target: &Target, endpoints: &[String]) -> Result<(S
     let ask = async |(position, endpoint): (usize, &String)| {
         let report = probe(call, target, endpoint, call.timeout()).await?;
         let is_voter = |own: &MemberConnection| own.is_self && ["leader", "follower"].contains(&own.role.as_str());
-        let serves_all = report.member.leader != "0" && report.members.iter().any(is_voter);
+        let is_aside = report.problems.iter().any(|problem| problem.is(&STEPPED_ASIDE));
+        let serves_all = report.member.leader != "0" && report.members.iter().any(is_voter) && !is_aside;
         let wait = if serves_all || endpoints.len() == 1 { Duration::ZERO } else { WAIT_FOR_VOTER };
         tokio::time::sleep_until(began + wait + if position == 0 { Duration::ZERO } else { HEAD_START }).await;
         Ok::<_, String>((endpoint.clone(), report))

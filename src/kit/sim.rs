@@ -214,6 +214,10 @@ pub enum Bug {
     FailedTransferIsNotReported,
     /// A leader that has lost a link believes a report from before the loss.
     HandOverOnOldReport,
+    /// A member with a sick disk sends its clients away, although no quorum of others says that it serves.
+    AsideWithoutEvidence,
+    /// A leader with a stalled disk gives up, although no quorum of others is ahead of this disk.
+    StepDownWithoutEvidence,
 }
 
 static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();

@@ -17,7 +17,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use tonic::body::Body;
 
-use crate::api::{Handler, RECEIVE_TIMEOUT};
+use crate::{
+    api::{Handler, RECEIVE_TIMEOUT},
+    http::step_aside::unless_aside,
+};
 
 const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
 /// Size limit for the body of a request, as in etcd.
@@ -36,7 +39,10 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>, body: impl
     }
     let rest = |prefix| path.strip_prefix(prefix).filter(|rest: &&str| rest.is_empty() || rest.starts_with('/'));
     let mut response = if let Some(key) = rest("/v2/keys") {
-        keys::respond(handler, request, key, body).await.unwrap_or_else(|e| keys::error(&e).map(Body::new))
+        let respond = async {
+            keys::respond(handler, request, key, body).await.unwrap_or_else(|e| keys::error(&e).map(Body::new))
+        };
+        unless_aside(handler, respond).await
     } else if let Some(id) = rest("/v2/members") {
         members::respond(handler, request, id.trim_start_matches('/'), body).await.map(Body::new)
     } else {

@@ -113,14 +113,18 @@ fn clients_do_not_notice_a_stop_of_the_leader() {
 #[ignore = "needs strace"]
 fn a_leader_with_a_slow_disk_hands_over_and_says_why() {
     let strace = common::tool("strace");
-    // With the default limit, nobody would wait for this disk, and the leader would stay for a minute.
+    // With the default limit, nobody would wait for this disk, and the leader would stay.
     let limits = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&limits, "actors: {wal: {unsynced_bytes: 0}}").unwrap();
     let flags = ["--election-timeout=3000", &format!("--limits-file={}", limits.path().display())];
     run(|| {
         expect_no_errors(&flags, async |cluster, leader| {
+            let set_monitors =
+                |state| cluster.members.iter().all(|m| super::problems::set_state(m.client_port, "monitor", state));
+            assert!(set_monitors("paused"));
             let _fault = DiskFault::start(&strace, cluster.members[leader].pid(), ("fdatasync", "delay_enter=300ms"));
             await_log_line(cluster, "ms for a sync of its log").await;
+            assert!(set_monitors("running"));
             await_log_line(cluster, "leader_was_slow").await;
             assert_ne!(cluster.wait_for_agreement().await.0, leader);
         })

@@ -30,6 +30,7 @@ mod snapshots;
 mod sockets;
 mod stalls;
 mod standbys;
+mod step_aside;
 mod suspended_leader;
 mod wrong_data;
 

@@ -174,7 +174,12 @@ fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
         cluster.members[full].terminate().await;
         cluster.members[full].add_flag(&flag);
         cluster.restart(full);
-        expect_problems(&cluster.members[full], &["disk_full"]).await;
+        expect_problems(&cluster.members[full], &["disk_full", "stepped_aside"]).await;
+        let sick = &cluster.members[full];
+        let args =
+            ["--endpoints", &sick.endpoint(), "limit", "actor", "guard", "step_aside=false", "--member", &sick.name];
+        common::run_with_input(Command::new(common::actdctl()).args(args), "").expect("the knob needs no log entry");
+        expect_problems(sick, &["disk_full"]).await;
         let text = expect_problems(&cluster.members[other], &["member_disk_full"]).await;
         assert!(text.ends_with(&cluster.members[full].name), "{text}");
 

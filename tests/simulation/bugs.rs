@@ -58,6 +58,8 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (ProcessIdOutlivesStream, Links, &["does not serve again"]),
     (RefusalAloneIsCrash, Links, &["a needless election"]),
     (HandOverOnOldReport, Links, &["a needless election"]),
+    (AsideWithoutEvidence, SickDisks, &["the wrong members are aside"]),
+    (StepDownWithoutEvidence, SickDisks, &["a needless election"]),
     (ProgressOvertakesEvents, Watches, &["reported before event"]),
     (HintOvertakesEvents, Watches, &["reported before event", "before the start", "reported after events"]),
     (HeaderOvertakesEvents, Watches, &["resumes from the header"]),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use actd_client::{
-    admin::problems::Severity,
+    admin::problems::{ACTOR_PAUSED, Severity},
     pb::{raftpb::ConfChange, record::KeyValue},
 };
 use actd_kit::sim::count_branch;
@@ -159,7 +159,10 @@ impl World {
                     && (line.level <= Level::WARN || line.text.starts_with("not serving clients yet"))
             };
             let is_reported = match machine.node() {
-                Some(node) => node.health().problems.iter().any(|problem| problem.severity == Severity::Critical),
+                Some(node) => node.health().problems.iter().any(|problem| {
+                    problem.severity == Severity::Critical
+                        || problem.is(&ACTOR_PAUSED) && problem.details().starts_with("monitor")
+                }),
                 None => lock(&LINES).iter().rev().take_while(|line| line.time + REPORT_TIME > now()).any(tells_reason),
             };
             assert!(is_reported, "m{} waits without saying for what", machine.id.machine);

@@ -18,6 +18,7 @@ use crate::{
 
 /// The longest delay of a message that is much later than others.
 pub const LATE_MAX: Duration = ms(1500);
+pub const LATE_READ: &str = "a read finishes late";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Delays {
@@ -93,7 +94,7 @@ impl State {
             return Some(stall.end - now());
         }
         if actor == "disk_reads" {
-            return self.chance(10, "a read finishes late").then(|| self.up_to(ms(200)));
+            return self.chance(10, LATE_READ).then(|| self.up_to(ms(200)));
         }
         let slow = self.slow_actors.iter().find(|(key, _)| **key == (machine, actor)).map(|(_, max)| *max);
         match slow.or((actor == "wal").then_some(self.settings.sync_time_max)).filter(|max| !max.is_zero()) {

@@ -150,6 +150,16 @@ impl World {
         }
     }
 
+    /// No reaction to a fault may depend on the monitor.
+    pub fn pause_monitors_at_random(&mut self) {
+        if self.chance(50) {
+            note("the monitors are paused".to_owned());
+            for node in self.machines.iter().filter_map(Machine::node) {
+                node.registry.set_state("monitor", ActorState::Paused).unwrap();
+            }
+        }
+    }
+
     pub fn leader(&self) -> Option<usize> {
         let leaders =
             self.find(|machine| machine.node().is_some_and(|node| node.replica.raft_status().read().is_leader));

@@ -69,6 +69,7 @@ impl World {
         let round_trip = ms(*[0, 10, 30].choose(&mut self.rng).unwrap());
         self.start_healthy(size, round_trip);
         self.ticks_per_write = if case == Case::Flapping { 200 } else { 4 };
+        self.pause_monitors_at_random();
         self.run_between(2000, 6000);
         let (leader, mut term) = self.leader_and_term();
         let follower = |n: usize| (leader + n) % size;

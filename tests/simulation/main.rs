@@ -26,6 +26,7 @@ mod pods;
 mod process;
 mod requests;
 mod short_faults;
+mod sick_disks;
 mod system_calls;
 mod trace;
 mod users;
@@ -168,6 +169,7 @@ fn run_and_exit(seed: u64, dir: PathBuf) {
     host::set_up(&dir, rng);
     let mut world = World::new(seed, mix);
     let result = catch_unwind(AssertUnwindSafe(|| match (seed, focus.action()) {
+        (sick_disks::FIRST_SEED.., _) => world.run_sick_disk(seed),
         (links::FIRST_SEED.., _) => world.run_broken_link(seed),
         (short_faults::FIRST_SEED.., _) => world.run_short_fault(seed),
         _ if is_short_fault => world.run_lease_beside_faults(seed),
@@ -180,7 +182,8 @@ fn run_and_exit(seed: u64, dir: PathBuf) {
     }
     let lines = lock(&log::LINES);
     let logged = REQUIRED_LOG_TEXTS.iter().filter(|text| lines.iter().any(|line| line.text.contains(**text)));
-    logged.chain(sim::take_branch_counts().keys()).for_each(|text| println!("SEEN {text}"));
+    process::collect_branches();
+    logged.chain(&*lock(&process::SEEN_BRANCHES)).for_each(|text| println!("SEEN {text}"));
     lines
         .iter()
         .filter(|line| line.text.starts_with("FAULT "))
@@ -225,7 +228,8 @@ fn no_seed_breaks_a_guarantee() {
     }
     assert!(failures.is_empty(), "{failures:#?}");
     let required = operator::ACTIONS.iter().map(|(name, _)| name).chain(REQUIRED_LOG_TEXTS);
-    let required = required.copied().chain([checks::SNAPSHOT_CONTINUED]).chain(Fault::ALL.map(Fault::name));
+    let required =
+        required.copied().chain([checks::SNAPSHOT_CONTINUED, delays::LATE_READ]).chain(Fault::ALL.map(Fault::name));
     let missing: Vec<_> = required.filter(|text| !seen.contains_key(*text)).collect();
     assert!(count < LONG_RUN_SEEDS || missing.is_empty(), "this has never happened: {missing:?}");
 }
@@ -235,24 +239,29 @@ fn writes_go_on_soon_after_a_fault_of_any_length() {
     use short_faults::{FIRST_SEED, SEED_COUNT};
     // In a short run, the step visits each kind of fault.
     let (count, step) = if is_full_run() { (setting("SIM_SEEDS").unwrap_or(SEED_COUNT), 1) } else { (9, 37) };
-    let mut failures = Vec::new();
-    run_seeds((0..count).map(|n| FIRST_SEED + n * step), None, |report| {
-        failures.extend(report.failure().map(|failure| format!("seed {}: {failure}", report.seed)));
-        true
-    });
-    assert!(failures.is_empty(), "{} of {count} seeds have failed: {failures:#?}", failures.len());
+    expect_to_pass((0..count).map(|n| FIRST_SEED + n * step));
 }
 
 #[test]
 fn a_cluster_works_around_one_broken_link() {
     // In a short run, only one link is cut.
     let count = if is_full_run() { setting("SIM_SEEDS").unwrap_or(5 * links::SEED_COUNT) } else { 1 };
+    expect_to_pass((0..count).map(|n| links::FIRST_SEED + n));
+}
+
+#[test]
+fn a_member_with_a_sick_disk_serves_or_steps_aside() {
+    let count = if is_full_run() { setting("SIM_SEEDS").unwrap_or(5 * sick_disks::SEED_COUNT) } else { 2 };
+    expect_to_pass((0..count).map(|n| sick_disks::FIRST_SEED + n));
+}
+
+fn expect_to_pass(seeds: impl Iterator<Item = u64> + Send) {
     let mut failures = Vec::new();
-    run_seeds((0..count).map(|n| links::FIRST_SEED + n), None, |report| {
+    run_seeds(seeds, None, |report| {
         failures.extend(report.failure().map(|failure| format!("seed {}: {failure}", report.seed)));
         true
     });
-    assert!(failures.is_empty(), "{} of {count} seeds have failed: {failures:#?}", failures.len());
+    assert!(failures.is_empty(), "{} seeds have failed: {failures:#?}", failures.len());
 }
 
 #[test]
@@ -334,7 +343,11 @@ fn every_simulated_bug_is_found() {
     for &(bug, focus, symptoms) in BUGS.iter().filter(|(bug, ..)| wanted.is_none_or(|wanted| wanted == *bug)) {
         let (mut found, mut runs) = (None, 0);
         // The other seeds would only cost time.
-        let first = if focus == Focus::Links { links::FIRST_SEED } else { setting("SIM_FIRST").unwrap_or(0) };
+        let first = match focus {
+            Focus::Links => links::FIRST_SEED,
+            Focus::SickDisks => sick_disks::FIRST_SEED,
+            _ => setting("SIM_FIRST").unwrap_or(0),
+        };
         let seeds = (first..).filter(|seed| Focus::of(*seed) == focus);
         run_seeds(seeds.take(setting("SIM_SEEDS").unwrap_or(300) as usize), Some(bug), |report| {
             runs += 1;

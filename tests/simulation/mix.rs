@@ -48,6 +48,8 @@ pub enum Focus {
     Standbys,
     /// The cases of `links`, which have seeds of their own.
     Links,
+    /// The same for `sick_disks`.
+    SickDisks,
 }
 
 impl Focus {
@@ -58,6 +60,9 @@ impl Focus {
             Balanced, Reads, Snapshots, Leases, Learners, Compaction, Watches, Users, Disks, Balanced, Failover,
             Resets, Standbys,
         ];
+        if seed >= crate::sick_disks::FIRST_SEED {
+            return SickDisks;
+        }
         if seed >= crate::links::FIRST_SEED {
             return Links;
         }
@@ -367,7 +372,7 @@ impl Mix {
                 self.fault_interval_max = ms(1000);
                 &[Resets, Resets, Transfer, Freeze, CutLink]
             }
-            Focus::Links => unreachable!("these seeds have no random faults"),
+            Focus::Links | Focus::SickDisks => unreachable!("these seeds have no random faults"),
             Focus::Standbys => {
                 (self.voters, self.fault_length_max, self.think_time) = (one_of(rng, &[3, 3, 5]), ms(7000), ms(500));
                 (self.delays, self.clock_drift_permille) = (Delays::default(), 0);

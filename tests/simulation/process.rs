@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     future::poll_fn,
     io,
@@ -196,7 +196,10 @@ impl Machine for CurrentMachine {
         // The checker can drop the last view of a store while no process runs.
         let current = lock(&CURRENT).clone();
         if let Some(shared) = current {
-            lock(&shared.new_threads).push(job);
+            lock(&shared.new_threads).push(Box::new(|| {
+                job();
+                collect_branches();
+            }));
         }
     }
 
@@ -520,4 +523,12 @@ async fn run_member(config: &Config, life: &Life) -> anyhow::Result<Exit> {
         lifecycle::set_data_aside(config)?;
     }
     Ok(end.map_or(Exit::Stopped, Exit::Member))
+}
+
+/// The rare branches that have run in any thread.
+pub static SEEN_BRANCHES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+
+/// Each thread counts its own branches, and must call this at its end.
+pub fn collect_branches() {
+    lock(&SEEN_BRANCHES).extend(actd_kit::sim::take_branch_counts().into_keys());
 }

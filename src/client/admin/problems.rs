@@ -159,7 +159,7 @@ problems! {
         "Run `actdctl alarm disarm`.";
     DISK_FULL, Critical, "disk_full", "actdDiskFull",
         "The disk is almost full",
-        "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work.",
+        "This member refuses writes. While a quorum of others works, it also gets no new data, and sends its clients there.",
         "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     DISKS_FULL, Critical, "disks_full", "actdDisksFull",
         "The disks of too many members are almost full",
@@ -167,7 +167,7 @@ problems! {
         "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         "The disk does not respond",
-        "This member stores nothing, so the cluster has one disk less to spare. Its clients are served for a while if the others have a quorum; then they wait.",
+        "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there.",
         "Check the disk and the kernel's log. If the other members are healthy, stop this one.";
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
         "A file of the store is damaged",
@@ -193,6 +193,10 @@ problems! {
         "Requests fail",
         "Clients of this member get errors, or wait for more than 5 s.",
         "Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members.";
+    STEPPED_ASIDE, Warning, "stepped_aside", "actdSteppedAside",
+        "A member sends its clients to the others",
+        "Clients that know other members use those. Clients that know only this member cannot connect.",
+        "Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=NAME`.";
     LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
         "Members run, but do not reach each other",
         "A member serves only while it has a link to the leader. One more fault can stop all writes.",

@@ -60,6 +60,14 @@ impl ListenerKind {
     }
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AcceptOptions {
+    /// Whether a client that begins no handshake gets an unencrypted stream.
+    pub allows_plain: bool,
+    /// Whether a client that offers both versions of HTTP gets HTTP/1.1.
+    pub prefers_http1: bool,
+}
+
 /// Does the server's part of TLS handshakes. The other side, a client or another member, is called client here.
 ///
 /// A handshake takes milliseconds of CPU time. Run [`Acceptor::accept`] on a separate runtime, so that it does not
@@ -99,29 +107,36 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.handshake(PeekedSocket { first_byte: None, socket }, client_address).await
+        self.accept_with(socket, client_address, AcceptOptions::default()).await
     }
 
-    /// Accepts a connection on a port that clients can use with or without TLS. Does the handshake if the client begins
-    /// one. Otherwise returns an unencrypted stream.
-    pub async fn accept_tls_or_plain<S>(
+    /// Like [`Self::accept`], with other options than the defaults.
+    pub async fn accept_with<S>(
         &self,
         mut socket: S,
         client_address: Option<SocketAddr>,
+        options: AcceptOptions,
     ) -> Result<Stream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let first = with_time_limit(FIRST_BYTE_TIMEOUT, socket.read_u8()).await;
-        let first = first.map_err(|e| self.rejected(client_address, e))?;
-        let socket = PeekedSocket { first_byte: Some(first), socket };
-        if first == TLS_FIRST_BYTE { self.handshake(socket, client_address).await } else { Ok(Stream::plain(socket)) }
+        let mut first_byte = None;
+        if options.allows_plain {
+            let first = with_time_limit(FIRST_BYTE_TIMEOUT, socket.read_u8()).await;
+            first_byte = Some(first.map_err(|e| self.rejected(client_address, e))?);
+        }
+        let socket = PeekedSocket { first_byte, socket };
+        match first_byte {
+            None | Some(TLS_FIRST_BYTE) => self.handshake(socket, client_address, options).await,
+            Some(_) => Ok(Stream::plain(socket)),
+        }
     }
 
     async fn handshake<S>(
         &self,
         socket: PeekedSocket<S>,
         client_address: Option<SocketAddr>,
+        options: AcceptOptions,
     ) -> Result<Stream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -133,7 +148,11 @@ impl Acceptor {
         self.reloader.reload().await;
         // `acquire` fails only if the semaphore is closed, which never happens.
         let handshake_slot = self.handshake_slots.acquire().await;
-        let mut handshake = Box::pin(with_time_limit(self.timeout, hello.into_stream(self.config.get())));
+        let mut config = self.config.get();
+        if options.prefers_http1 {
+            Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
+        }
+        let mut handshake = Box::pin(with_time_limit(self.timeout, hello.into_stream(config)));
         let finished = timeout(HANDSHAKE_SLOT_TIMEOUT, &mut handshake).await;
         drop(handshake_slot);
         let stream = match finished {

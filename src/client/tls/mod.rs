@@ -19,7 +19,7 @@ mod stream;
 mod tests;
 mod verify;
 
-pub use accept::{Acceptor, ListenerKind, Rejected};
+pub use accept::{AcceptOptions, Acceptor, ListenerKind, Rejected};
 pub use certificate::Identity;
 pub use connect::Connector;
 pub use settings::{Settings, check_versions};

@@ -128,6 +128,10 @@ pub enum Effect {
     SaveAuthors(Batch<Change>, Option<Search>),
     WriteAudit(Batch<QueuedLine>),
     SampleOwners,
+    /// Sorts the samples of the metrics' histograms into buckets. The exporter keeps each sample in memory until then.
+    TidyMetrics,
+    /// Calls [`Prefixes::update`](crate::accounts::prefixes::Prefixes::update).
+    UpdatePrefixes,
     RemoveExpiredTokens,
 }
 
@@ -232,7 +236,12 @@ impl Core {
             self.repeat_limits(turn);
         }
         self.check_authors(turn);
-        for (ticks, effect) in [(SAMPLE_TICKS, Effect::SampleOwners), (TOKENS_TICKS, Effect::RemoveExpiredTokens)] {
+        for (ticks, effect) in [
+            (1, Effect::UpdatePrefixes),
+            (SAMPLE_TICKS, Effect::SampleOwners),
+            (SAMPLE_TICKS, Effect::TidyMetrics),
+            (TOKENS_TICKS, Effect::RemoveExpiredTokens),
+        ] {
             if self.ticks.is_multiple_of(ticks) {
                 turn.run(effect, ticks * TICK, Message::Done);
             }

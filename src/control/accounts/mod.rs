@@ -11,7 +11,7 @@
 //! | notes its author, or that a prefix was full | adds one of the [`records`], which the actor takes once a second |
 //! | is audited | adds a record, too. Only the first record of a batch wakes the actor |
 //!
-//! The monitor uses the handle, too: it reads the load of owners and prefixes, and publishes the table of groups in [`prefixes`].
+//! The monitor uses the handle, too: it reads the load of owners and prefixes.
 //!
 //! The inbox gets changes of limits and searches for authors. The limits of the cluster come from the view. The effects are the files,
 //! setting the limits, and proposals that end trials or repair old rows. Each file has at most one effect in flight.

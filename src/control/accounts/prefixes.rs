@@ -5,11 +5,11 @@
 //!
 //! - **Groups** need no configuration: see [`group_of`]. They do not overlap. Up to [`GROUPS_MAX`] of them have counters, and
 //!   all other keys share one set of counters. A request for an unknown group proposes it as a candidate. Once a second, the
-//!   monitor calls [`Prefixes::update`], which admits candidates. If the table is full, a busy one replaces a quiet group.
+//!   actor calls [`Prefixes::update`], which admits candidates. If the table is full, a busy one replaces a quiet group.
 //! - **Listed prefixes** are those with a budget. They can overlap each other and the groups.
 //!
-//! Both tables are immutable and have one writer: the monitor publishes the groups, and the actor `accounts` the listed
-//! prefixes. A request hashes the name of its group, and adds to two counters that hardly any other thread uses. It takes
+//! Both tables are immutable and have one writer, the actor `accounts`.
+//! A request hashes the name of its group, and adds to two counters that hardly any other thread uses. It takes
 //! no lock. Only the first request for a candidate in each second allocates memory.
 //!
 //! Names of prefixes are data. While authentication is enabled, only those with `show` are public.

@@ -80,7 +80,13 @@ impl Member {
         self.core.on_turn_end(&mut turn);
         let effect = |request: Request<Core>| match request {
             Request::Effect {
-                effect: Effect::SampleOwners | Effect::RemoveExpiredTokens | Effect::Read(_), ..
+                effect:
+                    Effect::SampleOwners
+                    | Effect::UpdatePrefixes
+                    | Effect::TidyMetrics
+                    | Effect::RemoveExpiredTokens
+                    | Effect::Read(_),
+                ..
             }
             | Request::Wait(..) => None,
             Request::Effect { effect: Effect::ApplyLimits(_, reply), .. } => {

@@ -5,26 +5,30 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::AlarmType;
-use actd_kit::actor::{Actor, Turn, shell::Flow, timers::QUIET_INTERVAL};
-use actd_replica::raft::{self, RaftSender};
+use actd_client::{
+    admin::problems::{ACTOR_PAUSED, Problem},
+    pb::etcdserverpb::AlarmType,
+};
+use actd_kit::actor::{Actor, Turn, shell::Flow, timers::QUIET_INTERVAL, tuning::ActorState};
+use actd_replica::raft;
 use actd_store::{
     apply::{View, ViewCell},
     mvcc::{KeyRange, growth, prefix_sizes},
 };
 
 use super::{
-    Control, Effect, Found, Handle, Health, Message, Period, Timer,
-    incidents::{self, Log},
-    load::{SAMPLE_INTERVAL, Sample},
+    Control, Effect, Found, Handle, Health, Message, Period, Timer, incidents,
+    load::Sample,
     main_writer::{MainWriter, Store},
-    problems::{
-        Detector, DiskObservation, Observation, log_changes,
-        silence::Silences,
-        successor::{self, HandOver},
-    },
+    problems::{Detector, Observation, format_time, log_changes, silence::Silences},
 };
-use crate::monitor::{history::History, periods, periods::Recorder};
+use crate::{
+    guard::{
+        self,
+        activity::{self, BUSY_INTERVAL},
+    },
+    monitor::{periods, periods::Recorder},
+};
 
 /// Interval between two copies of the counters. Rates and quantiles are computed from the older one of the last two
 /// copies, so they cover the last 5 to 10 seconds.
@@ -37,23 +41,22 @@ const INSPECT_TIMEOUT: Duration = Duration::from_millis(50);
 /// its effects, so hanging ones do not pile up, and never use all of [`Actor::EFFECTS_MAX`].
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_TIMEOUT: Duration = Duration::from_secs(50);
-/// The proposal has a shorter timeout of its own, unless the election timeout is very long.
-const ALARM_TIMEOUT: Duration = Duration::from_secs(120);
 
+#[derive(Clone)]
 pub struct Wiring {
     pub member_id: u64,
     pub name: String,
     /// Limit on the size of the store. `None` means no limit.
     pub quota_bytes: Option<u64>,
     pub view: ViewCell,
-    pub raft: RaftSender,
+    pub started_at: Instant,
+    pub guard: Arc<guard::Handle>,
     pub raft_status: Arc<raft::Status>,
     pub handle: Arc<Handle>,
 }
 
 pub struct Monitor {
     wiring: Wiring,
-    started_at: Instant,
     health: Health,
     detector: Detector,
     silences: Silences,
@@ -63,14 +66,10 @@ pub struct Monitor {
     main_writer: MainWriter,
     /// While the member is busy, the time of the next search for problems.
     search_at: Option<Instant>,
-    /// Whether a quorum of other members has disk space, so that this member need not store log entries.
-    others_have_space: bool,
-    /// Whether the store waits for room for a large checkpoint. The disk then counts as full, even if its reserve is free.
-    is_store_overflowing: bool,
-    is_raising_alarm: bool,
     membership_problems: Found,
-    /// What raft was last told in [`raft::Control::AvoidSuccessors`].
-    poor_successors: Vec<u64>,
+    is_paused: bool,
+    /// Whether an earlier core has panicked, and no period of the history has ended since.
+    is_restarted: bool,
 }
 
 #[derive(PartialEq, Eq)]
@@ -87,17 +86,24 @@ impl Actor for Monitor {
     type Effect = Effect;
 
     fn on_start(&mut self, turn: &mut Turn<Self>) {
-        for timer in [Timer::Load, Timer::Disks, Timer::Counters, Timer::Minute] {
-            on_timer(timer, &self.recorder, turn);
+        if self.is_restarted {
+            self.forget_problems(Vec::new());
+        }
+        for timer in [Timer::Load, Timer::Counters, Timer::Minute] {
+            match self.is_restarted {
+                // A panic may repeat, and must not keep the thread busy.
+                true => turn.after(QUIET_INTERVAL, Message::Timer(timer)),
+                false => on_timer(timer, &self.recorder, turn),
+            }
         }
         await_period_end(turn);
+        self.incidents.has_news = !self.is_restarted;
         self.save_incidents(turn);
     }
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
         match message {
             Message::Timer(timer) => on_timer(timer, &self.recorder, turn),
-            Message::QuotaExceeded => self.on_exceeded_quota(turn),
             Message::Event(event) => self.incidents.on_event(event, unix_ms(turn)),
             Message::MembershipProblems(found) => self.membership_problems = found,
             Message::RaftInspected(inspection) => {
@@ -106,13 +112,6 @@ impl Actor for Monitor {
             }
             Message::LoadSampled(sample) => self.on_sample(sample, turn),
             Message::Observed(observation) => self.search_problems(*observation, turn),
-            Message::DisksRead(disks) => {
-                if let Some(disks) = disks {
-                    self.protect_disks(disks);
-                }
-                let interval = if self.health.is_space_short() { SAMPLE_INTERVAL } else { QUIET_INTERVAL };
-                turn.at_next_tick(interval, Message::Timer(Timer::Disks));
-            }
             Message::CertificatesRead(certificates) => self.update(|health| health.certificates = certificates),
             Message::CountersCopied(counters) => self.update(|health| health.load.add_counters(counters)),
             Message::PeriodMeasured(period) => self.add_period(period, turn),
@@ -129,12 +128,6 @@ impl Actor for Monitor {
                 self.update(|health| Arc::make_mut(&mut health.growth).add_sample(sizes));
             }
             Message::WritersFound(writers) => self.main_writer.end_search(writers),
-            Message::AlarmRaised(result) => {
-                if let Err(e) = result {
-                    tracing::warn!("cannot raise the NOSPACE alarm: {e}; retrying when the next write is refused");
-                }
-                self.is_raising_alarm = false;
-            }
             Message::DeletionLocated(_, None) | Message::NoResult => {}
         }
     }
@@ -145,18 +138,24 @@ impl Actor for Monitor {
         self.publish_incidents();
         Flow::Stop
     }
+
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        let is_paused = self.wiring.handle.sender.stats.controls.state() == ActorState::Paused;
+        if !std::mem::replace(&mut self.is_paused, is_paused) && is_paused {
+            let details = "monitor, so no other problem is found";
+            self.forget_problems(vec![Problem::new(&ACTOR_PAUSED, format_time(turn.unix_time), details)]);
+        }
+    }
 }
 
-/// Starts the effects of a timer. The timers for load and disks are set again when the result has arrived, because their
-/// intervals depend on it.
+/// Starts the effects of a timer. The timer for the load is set again when the result has arrived, because its interval depends
+/// on it.
 fn on_timer(timer: Timer, recorder: &Recorder, turn: &mut Turn<Monitor>) {
     match timer {
         Timer::Load => turn.run(Effect::InspectRaft, INSPECT_TIMEOUT, Message::RaftInspected(None)),
-        Timer::Disks => turn.run(Effect::ReadDisks, LONG_TIMEOUT, Message::DisksRead(None)),
         Timer::Counters => {
             turn.at_next_tick(COUNTERS_INTERVAL, Message::Timer(timer));
             turn.run(Effect::CopyCounters, SHORT_TIMEOUT, Message::NoResult);
-            turn.run(Effect::TidyMetrics, SHORT_TIMEOUT, Message::NoResult);
         }
         Timer::History => {
             await_period_end(turn);
@@ -183,34 +182,33 @@ fn await_period_end(turn: &mut Turn<Monitor>) {
 }
 
 impl Monitor {
-    /// Protects `disks` at once: a member that starts with a full disk must not accept all entries that it has missed.
-    pub fn new(
-        wiring: Wiring,
-        (history, log): (History, Log),
-        disks: Vec<DiskObservation>,
-        now: Instant,
-        unix_time: Duration,
-    ) -> Self {
-        let incidents = incidents::Recorder::new(log, wiring.member_id, &wiring.name, unix_time.as_millis() as u64);
-        let mut monitor = Self {
-            recorder: Recorder::new(now, wiring.raft_status.leader_changes.load(Relaxed)),
-            wiring,
-            started_at: now,
-            health: Health { history: Arc::new(history), incidents: incidents.log().clone(), ..Health::default() },
+    /// Continues what [`Handle::restore`] or an earlier core has published.
+    pub fn new(wiring: Wiring, is_restarted: bool) -> Self {
+        let health = Health::clone(&wiring.handle.health());
+        Self {
             detector: Detector::default(),
             silences: Silences::default(),
-            incidents,
+            recorder: Recorder::new(wiring.started_at, wiring.raft_status.leader_changes.load(Relaxed)),
+            incidents: incidents::Recorder::new(health.incidents.clone(), wiring.member_id, &wiring.name),
             incidents_file: FileState::Idle,
             main_writer: MainWriter::default(),
             search_at: None,
-            others_have_space: true,
-            is_store_overflowing: false,
-            is_raising_alarm: false,
             membership_problems: Found::new(),
-            poor_successors: Vec::new(),
-        };
-        monitor.protect_disks(disks);
-        monitor
+            is_paused: false,
+            is_restarted,
+            health,
+            wiring,
+        }
+    }
+
+    /// Called when the observations are interrupted. Until they go on, only `problems` are reported.
+    fn forget_problems(&mut self, problems: Vec<Problem>) {
+        self.detector = Detector::after_interruption();
+        self.incidents.on_interruption();
+        self.update(|health| {
+            health.problems = problems;
+            health.links.clear();
+        });
     }
 
     /// Changes the health, and publishes it.
@@ -227,47 +225,28 @@ impl Monitor {
             sample.is_some_and(|sample| self.update(|health| health.load.add(&sample, &raft, &view, turn.now)));
         // Go by the time, because a member that gets little CPU time takes fewer samples.
         if self.search_at.is_none_or(|time| turn.now >= time) {
-            self.search_at = Some(turn.now + QUIET_INTERVAL - SAMPLE_INTERVAL / 2);
+            self.search_at = Some(turn.now + QUIET_INTERVAL - BUSY_INTERVAL / 2);
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
-            turn.run(Effect::UpdatePrefixes, SHORT_TIMEOUT, Message::NoResult);
             if self.main_writer.begin_search(store_of(&view), self.wiring.quota_bytes, turn.now) {
                 turn.run(Effect::FindWriters, LONG_TIMEOUT, Message::WritersFound(Vec::new()));
             }
         }
         self.search_at = self.search_at.filter(|_| is_busy);
-        turn.at_next_tick(if is_busy { SAMPLE_INTERVAL } else { QUIET_INTERVAL }, Message::Timer(Timer::Load));
+        turn.at_next_tick(activity::interval(is_busy), Message::Timer(Timer::Load));
     }
 
     fn search_problems(&mut self, observed: Observation, turn: &mut Turn<Self>) {
         let mut now = self.complete(observed, turn);
         self.silences.measure(&mut now);
-        self.hand_over_if_due(&now);
-        let (problems, speed) = (self.detector.update(&now), self.detector.slow_leader.speed);
+        let problems = self.detector.update(&now);
         let is_slow = self.detector.is_slow(&now);
         let before = self.update(|health| {
-            (health.speed, health.is_slow) = (speed, is_slow);
+            health.is_slow = is_slow;
             health.links = now.members.iter().filter_map(|member| member.shown_link()).collect();
-            // If no quorum has space, all members refuse new data, but clients can still delete and compact keys.
-            health.lacks_space_quorum = now.lacks_space_quorum();
             std::mem::replace(&mut health.problems, problems)
         });
-        self.others_have_space = now.others_have_space();
-        self.is_store_overflowing = now.store_overflow_bytes.is_some();
         log_changes(&before, &self.health.problems);
         self.record_incidents(&now, turn);
-    }
-
-    fn hand_over_if_due(&mut self, now: &Observation) {
-        let needed = self.detector.unfit_leader.update(now);
-        let wanted = self.detector.slow_leader.update(now);
-        if let Some(HandOver { to, cause }) = needed.or(wanted) {
-            self.wiring.raft.control(raft::Control::TransferLeadership { to, cause });
-        }
-        let poor_successors = successor::poor_successors(now);
-        if poor_successors != self.poor_successors {
-            self.wiring.raft.control(raft::Control::AvoidSuccessors(poor_successors.clone()));
-            self.poor_successors = poor_successors;
-        }
     }
 
     fn record_incidents(&mut self, now: &Observation, turn: &mut Turn<Self>) {
@@ -314,15 +293,13 @@ impl Monitor {
         let (raft, view, load) = (self.wiring.raft_status.read(), self.wiring.view.load(), &self.health.load);
         for member in &mut observed.members {
             member.matched = load.matched_index(member.id);
-            if member.id == member_id {
-                member.is_disk_full = self.health.is_disk_full;
-            }
         }
+        let guard = self.wiring.guard.state();
         let store_bytes = view.store_bytes();
         let is_half_full = quota_bytes.is_some_and(|quota| store_bytes > quota / 2);
         let [largest_prefix, growing_prefix] = if is_half_full { self.public_prefixes(&view) } else { [None, None] };
         Observation {
-            uptime: turn.now.saturating_duration_since(self.started_at),
+            uptime: turn.now.saturating_duration_since(self.wiring.started_at),
             unix_time: turn.unix_time,
             own_id: member_id,
             leader: raft.leader,
@@ -343,8 +320,11 @@ impl Monitor {
             largest_prefix,
             growing_prefix,
             main_writer: self.main_writer.name(store_of(&view)).map(str::to_owned),
-            disks: self.health.disks.clone(),
-            is_disk_full: self.health.is_disk_full,
+            disks: guard.disks.clone(),
+            is_disk_full: guard.is_disk_full,
+            lacks_space_quorum: guard.lacks_space_quorum,
+            aside_for: guard.service.aside_for(),
+            slow_hand_over: guard.slow_hand_over.clone(),
             paused_actors: load.paused_actors.clone(),
             certificates: self.health.certificates.clone(),
             membership_problems: self.membership_problems.clone(),
@@ -365,32 +345,15 @@ impl Monitor {
         [largest, growing.filter(|prefix| !prefix.is_empty())]
     }
 
-    /// While a disk is almost full, this member accepts no writes of its clients. It accepts log entries only if the quorum
-    /// needs it, and only as many as fit. It still votes.
-    fn protect_disks(&mut self, disks: Vec<DiskObservation>) {
-        let was_full = self.health.is_disk_full;
-        let is_full = self.is_store_overflowing || disks.iter().any(|disk| disk.is_full(was_full));
-        self.update(|health| {
-            health.disks = disks;
-            health.is_disk_full = is_full;
-        });
-        // Entries that are not applied yet will need more of the space that is free now.
-        let is_applying = self.wiring.view.load().applied_index < self.wiring.raft_status.read().commit;
-        // `None` lifts the limit.
-        let entry_bytes_max = match (was_full, is_full) {
-            (false, false) => return,
-            (true, false) => None,
-            (_, true) if is_applying || self.others_have_space => Some(0),
-            (_, true) => self.health.disks.iter().map(DiskObservation::room_for_entries).min(),
-        };
-        self.wiring.raft.control(raft::Control::LimitEntries(entry_bytes_max));
-    }
-
     /// Adds a point to the history. The next point does not wait for the file: while the disk hangs, the history is most
     /// interesting.
     fn add_period(&mut self, period: Period, turn: &mut Turn<Self>) {
         let (status, store_bytes) = (&self.wiring.raft_status, self.wiring.view.load().store_bytes());
         let point = self.recorder.end_period(period, status, store_bytes, turn.now);
+        // The start of this period is unknown.
+        if std::mem::take(&mut self.is_restarted) {
+            return;
+        }
         let start = periods::ended_period(unix_ms(turn));
         self.update(|health| Arc::make_mut(&mut health.history).add(start, point));
         if self.recorder.begin_save(turn.now) {
@@ -404,19 +367,5 @@ impl Monitor {
             FileState::Failed => self.incidents_file = FileState::Idle,
             FileState::Writing => {}
         }
-    }
-
-    /// Raises this member's NOSPACE alarm, unless it is already active.
-    fn on_exceeded_quota(&mut self, turn: &mut Turn<Self>) {
-        let alarms = self.wiring.view.load().alarms.list(AlarmType::Nospace as i32);
-        if self.is_raising_alarm || alarms.iter().any(|alarm| alarm.member_id == self.wiring.member_id) {
-            return;
-        }
-        self.is_raising_alarm = true;
-        tracing::warn!(
-            quota = self.wiring.quota_bytes,
-            "the store has reached its quota; raising the NOSPACE alarm: writes are refused until space is freed and the alarm is disarmed"
-        );
-        turn.run(Effect::RaiseSpaceAlarm, ALARM_TIMEOUT, Message::AlarmRaised(Err("timeout".to_owned())));
     }
 }

@@ -10,18 +10,14 @@ use std::{
 };
 
 use actd_client::tls::certificate_ends;
-use actd_kit::disk::{RealDisk, replace_file, space};
+use actd_kit::disk::{RealDisk, replace_file};
 
-use super::{incidents::Log, problems::DiskObservation};
+use super::incidents::Log;
 use crate::monitor::history::{FILE_LEN, HEADER, History, Record, record_offset};
 
 /// What is watched outside of this process.
 #[derive(Clone, Debug, Default)]
 pub struct WatchedFiles {
-    /// The directories of the data and of the log.
-    pub dirs: Vec<String>,
-    /// The free disk space below which the member accepts no writes. `None`: a tenth of the disk, but 128 to 256 MiB, and at most a third.
-    pub reserve_bytes: Option<u64>,
     pub certificate_files: Vec<String>,
     /// Files with the certificates of trusted authorities.
     pub ca_files: Vec<String>,
@@ -36,21 +32,6 @@ impl WatchedFiles {
         let authorities =
             self.ca_files.iter().filter_map(|file| Some((file, certificate_ends(file).into_iter().max()?)));
         own.chain(authorities).map(|(file, end)| (file.clone(), end)).collect()
-    }
-
-    pub fn read_disks(&self) -> Vec<DiskObservation> {
-        self.dirs.iter().filter_map(|dir| self.read_disk(dir)).collect()
-    }
-
-    fn read_disk(&self, dir: &str) -> Option<DiskObservation> {
-        /// Holds what must still be written when writes stop: a segment of the log, and the store's changes in memory.
-        const RESERVE_BYTES_MIN: u64 = 128 << 20;
-        const RESERVE_BYTES_MAX: u64 = 256 << 20;
-        let space = space(Path::new(dir)).ok()?;
-        let total_bytes = space.total_bytes;
-        // A tiny disk must still accept some writes.
-        let default = || (total_bytes / 10).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(total_bytes / 3);
-        Some(DiskObservation { path: dir.to_owned(), space, reserve_bytes: self.reserve_bytes.unwrap_or_else(default) })
     }
 }
 

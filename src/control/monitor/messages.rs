@@ -11,14 +11,13 @@ use super::{
     counters::EarlierCounters,
     incidents::{Event, Log},
     load::Sample,
-    problems::{DiskObservation, Observation},
+    problems::Observation,
 };
 use crate::monitor::history::{History, Record};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timer {
     Load,
-    Disks,
     Counters,
     History,
     Minute,
@@ -27,13 +26,11 @@ pub enum Timer {
 /// In results, `None` stands for a timeout.
 pub enum Message {
     Timer(Timer),
-    QuotaExceeded,
     Event(Event),
     MembershipProblems(Found),
     RaftInspected(Option<Inspection>),
     LoadSampled(Option<Sample>),
     Observed(Box<Observation>),
-    DisksRead(Option<Vec<DiskObservation>>),
     /// The files with certificates, and when they expire: time since 1970.
     CertificatesRead(Vec<(String, Duration)>),
     CountersCopied(Arc<EarlierCounters>),
@@ -46,22 +43,19 @@ pub enum Message {
     DeletionLocated(i64, Option<String>),
     PrefixesMeasured(BTreeMap<Vec<u8>, u64>),
     WritersFound(Vec<Writer>),
-    AlarmRaised(Result<(), String>),
     /// An effect has ended without a result. Its timer repeats it.
     NoResult,
 }
 
 impl actor::Message for Message {
     /// Begins with the timers, in their order.
-    const KINDS: &'static [&'static str] =
-        &["load", "disks", "counters", "history", "minute", "quota", "report", "result"];
+    const KINDS: &'static [&'static str] = &["load", "counters", "history", "minute", "report", "result"];
 
     fn kind(&self) -> usize {
         match self {
             Self::Timer(timer) => *timer as usize,
-            Self::QuotaExceeded => 5,
-            Self::Event(_) | Self::MembershipProblems(_) => 6,
-            _ => 7,
+            Self::Event(_) | Self::MembershipProblems(_) => 4,
+            _ => 5,
         }
     }
 }
@@ -74,16 +68,12 @@ pub enum Control {
 pub enum Effect {
     /// Asks raft for its state. Also measures the delays of the threads.
     InspectRaft,
-    /// Reads how much work waits. Also lets the window of proposals follow the load.
+    /// Reads how much work waits.
     SampleLoad,
-    /// Reads the fields of an [`Observation`] that belong to other parts of the member. Must not wait for anything, because
-    /// the disk guard learns from it which members have space.
+    /// Reads the fields of an [`Observation`] that belong to other parts of the member.
     Observe,
-    ReadDisks,
     ReadCertificates,
     CopyCounters,
-    /// Sorts the samples of the metrics' histograms into buckets. The exporter keeps each sample in memory until then.
-    TidyMetrics,
     /// Measures the period that has just ended. The argument is the period before it.
     MeasurePeriod(Period),
     SaveHistory(Arc<History>),
@@ -93,10 +83,6 @@ pub enum Effect {
     /// Finds the prefix of the keys that were deleted after this revision.
     LocateDeletion(i64),
     MeasurePrefixes,
-    /// Calls [`Prefixes::update`](crate::accounts::prefixes::Prefixes::update).
-    UpdatePrefixes,
     /// Asks all members who has written the stored bytes.
     FindWriters,
-    /// Proposes the NOSPACE alarm of this member.
-    RaiseSpaceAlarm,
 }

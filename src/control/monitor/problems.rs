@@ -9,14 +9,7 @@
 //! - **Other members.** `/cluster` shows all members side by side. The member that gets the request asks the others on
 //!   their peer ports, for at most a second. Members also tell each other every few seconds which release they run,
 //!   whether their disk is full, and which other problems they have.
-//! - **A disk that is almost full** (`--disk-reserve-bytes`): the member refuses new data of its clients before it is
-//!   proposed. While a quorum of others has space, it also drops log entries of the leader, and hands over the
-//!   leadership. It still votes, and continues by itself when there is space again. If no quorum has space, all members
-//!   refuse new data, but accept as many log entries as fit, so that clients can delete and compact keys. The store
-//!   then frees their space, for which it may use the reserve. A disk also counts as full if it lacks inodes, or room for
-//!   the store's full memory. A write or sync that has failed ends the process.
 
-mod broken_link;
 mod detector;
 pub mod failures;
 pub mod leaks;
@@ -25,12 +18,9 @@ pub(crate) mod memory;
 mod old_revisions;
 pub mod settings;
 pub(crate) mod silence;
-mod slow_leader;
 pub mod slowness;
-pub(crate) mod successor;
 #[cfg(test)]
 mod tests;
-mod unfit_leader;
 
 use std::time::Duration;
 
@@ -39,7 +29,7 @@ use actd_client::admin::problems::{
     STORE_DAMAGED, Severity, WRITES_PAUSED,
 };
 use actd_kit::logs::timestamp;
-pub use detector::{Detector, DiskObservation, LogSyncs, MemberObservation, Observation};
+pub use detector::{Detector, MemberObservation, Observation};
 use memory::{IndexHistory, LeaderChanges};
 
 /// The problems that a member tells the others, because clients of all members may notice them.

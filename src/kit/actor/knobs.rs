@@ -107,6 +107,14 @@ pub const KNOBS: &[KnobInfo] = &[
         default: Some(32 << 20),
         help: "The cache for values. Higher: fewer reads need the disk, but the member needs more memory.",
     },
+    KnobInfo {
+        name: "guard",
+        key: "step_aside",
+        range: (0, 1),
+        default: Some(1),
+        help: "Whether a member that cannot serve because of its disk sends its clients to the others. With false, their \
+               requests fail, but clients that know only this member are back as soon as it is.",
+    },
     gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. Usually queue_delay of raft admits fewer."),
     gate("proposals", "bytes", (1 << 10, BYTES_MAX), "The memory for writes in progress."),
     gate(

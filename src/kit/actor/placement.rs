@@ -160,12 +160,21 @@ pub const ACTORS: &[ActorInfo] = &[
         ..HOUSEKEEPING
     },
     ActorInfo {
-        kind: "monitor",
-        task: "measures the load, finds problems, and stops writes before the disk is full",
+        kind: "guard",
+        task: "stops writes before the disk is full, and lets a sick member hand over or step aside",
         reason_against_pause: Some("nothing would stop writes before the disk is full"),
         ..HOUSEKEEPING
     },
+    ActorInfo {
+        kind: "monitor",
+        task: "measures the load, finds problems, and records incidents",
+        is_vital: false,
+        ..HOUSEKEEPING
+    },
 ];
+
+/// While one of these actors is paused, the member stores or applies no writes.
+pub const NEEDED_FOR_WRITES: [&str; 3] = ["raft", "wal", "apply"];
 
 /// Index of the actor's row in [`ACTORS`].
 pub fn table_index(actor: &str) -> Option<usize> {

@@ -68,6 +68,18 @@ impl<A: Actor> SteppedActor<A> {
         deadlines.chain(self.shell.core.next_wake()).min()
     }
 
+    /// Runs all turns that are due in the `time` after `now`. Returns the end of this time.
+    pub fn run_for(&mut self, mut now: Instant, time: Duration) -> Instant {
+        let end = now + time;
+        loop {
+            self.turn(now);
+            if !self.is_due() {
+                let Some(next) = self.next_deadline().filter(|next| *next <= end) else { return end };
+                now = next;
+            }
+        }
+    }
+
     pub fn turn(&mut self, now: Instant) -> Flow {
         let waker = self.shell.inbox.waker.clone();
         waker.scheduled.store(false, Ordering::Release);

@@ -116,7 +116,7 @@ impl Setting {
     pub fn parse(&self, text: &str) -> Result<u64, String> {
         self.range()?;
         let (value, expected) = match (self.key.as_str(), text) {
-            ("show", _) => (text.parse::<bool>().ok().map(u64::from), "true or false"),
+            ("show" | "step_aside", _) => (text.parse::<bool>().ok().map(u64::from), "true or false"),
             ("queue_delay", "auto") => (Some(AUTO), ""),
             (_, "unlimited" | "no limit") => (Some(UNLIMITED), ""),
             _ if self.is_size() => (parse_size(text), "a size, such as 64MiB"),
@@ -134,7 +134,7 @@ impl Setting {
     /// Returns a text that [`Self::parse`] reads as the same value.
     pub fn format(&self, value: u64) -> String {
         match self.key.as_str() {
-            "show" => (value != 0).to_string(),
+            "show" | "step_aside" => (value != 0).to_string(),
             "queue_delay" if value == AUTO => "auto".to_owned(),
             _ if self.is_time() && value != UNLIMITED => format!("{:?}", Duration::from_micros(value)),
             _ if self.is_size() => format_size_limit(Some(value)),

@@ -198,6 +198,11 @@ pub struct MemberReport {
     /// Whether the member's Lock and Election services put a key again when a call adopts it (`node::recipes`). False if it
     /// runs etcd or a release up to 0.2.0.
     pub puts_adopted_keys: bool,
+    /// Whether the member serves clients, and its disk works. False if it runs etcd or a release up to 0.2.0.
+    pub serves: bool,
+    /// `None` if the member runs etcd or a release up to 0.2.0. See [`Self::obstacle`].
+    #[serde(rename = "obstacle")]
+    pub stated_obstacle: Option<Obstacle>,
     /// When this member asked for the report. So the report describes a later moment.
     #[serde(skip)]
     pub asked_at: Option<Instant>,
@@ -208,32 +213,33 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Why a member should not become the leader, from the least serious reason to the most serious one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Obstacle {
     #[default]
     None,
     SlowDisk,
     DamagedStore,
     FullDisk,
-    /// Its disk hangs, or an operator has paused its writes.
-    Stuck,
+    /// An operator has paused an actor that all writes need.
+    PausedWrites,
+    /// Also stands for the obstacles that later releases add.
+    #[serde(other)]
+    HangingDisk,
 }
 
+/// Releases up to 0.2.0 report these obstacles only as problems, and read only those.
+static OBSTACLE_PROBLEMS: [(Obstacle, &ProblemKind); 4] = [
+    (Obstacle::SlowDisk, &DISK_SLOW),
+    (Obstacle::DamagedStore, &STORE_DAMAGED),
+    (Obstacle::PausedWrites, &WRITES_PAUSED),
+    (Obstacle::HangingDisk, &DISK_HANGS),
+];
+
 impl Obstacle {
-    /// `problems` are those of a [`MemberReport`].
-    pub fn of(is_disk_full: bool, problems: &[String]) -> Self {
-        let has = |kind: &ProblemKind| problems.iter().any(|id| id == kind.id);
-        if has(&DISK_HANGS) || has(&WRITES_PAUSED) {
-            Self::Stuck
-        } else if is_disk_full {
-            Self::FullDisk
-        } else if has(&STORE_DAMAGED) {
-            Self::DamagedStore
-        } else if has(&DISK_SLOW) {
-            Self::SlowDisk
-        } else {
-            Self::None
-        }
+    /// Returns whether a member with this obstacle stores log entries.
+    pub fn can_store(self) -> bool {
+        self < Self::FullDisk
     }
 }
 
@@ -271,6 +277,26 @@ impl MemberReport {
             puts_adopted_keys: true,
             ..Self::default()
         }
+    }
+
+    pub fn obstacle(&self) -> Obstacle {
+        self.stated_obstacle.unwrap_or_else(|| {
+            let reported = OBSTACLE_PROBLEMS.iter().filter(|(_, kind)| self.has_problem(kind));
+            let full = self.is_disk_full.then_some(Obstacle::FullDisk);
+            reported.map(|(obstacle, _)| *obstacle).chain(full).max().unwrap_or_default()
+        })
+    }
+
+    /// Makes the obstacle readable for releases up to 0.2.0.
+    pub fn add_obstacle_to_problems(&mut self) {
+        let found = OBSTACLE_PROBLEMS.iter().find(|(obstacle, _)| Some(*obstacle) == self.stated_obstacle);
+        if let Some((_, kind)) = found.filter(|(_, kind)| !self.has_problem(kind)) {
+            self.problems.push(kind.id.to_owned());
+        }
+    }
+
+    fn has_problem(&self, kind: &ProblemKind) -> bool {
+        self.problems.iter().any(|id| id == kind.id)
     }
 
     pub fn runs_actd(&self) -> bool {

@@ -217,6 +217,17 @@ mod tests {
     }
 
     #[test]
+    fn obstacles_pass_between_this_release_and_0_2_0() {
+        use crate::peer::{MemberReport, Obstacle};
+        for obstacle in [Obstacle::None, Obstacle::SlowDisk, Obstacle::DamagedStore, Obstacle::HangingDisk] {
+            let mut report = MemberReport { stated_obstacle: Some(obstacle), ..MemberReport::default() };
+            report.add_obstacle_to_problems();
+            let old: MemberReport = serde_json::from_value(serde_json::json!({ "problems": report.problems })).unwrap();
+            assert_eq!((old.obstacle(), old.serves), (obstacle, false));
+        }
+    }
+
+    #[test]
     fn rfc_3339_times_are_parsed() {
         for (text, seconds) in [
             ("1970-01-01T00:00:00Z", 0.0),

@@ -136,6 +136,11 @@ impl Default for Latency {
 }
 
 impl Latency {
+    /// `None` if the last probe has failed.
+    pub fn last_round_trip(&self) -> Option<Duration> {
+        self.clock.map(|_| Duration::from_secs_f64(self.last / 1e3))
+    }
+
     pub fn add(&mut self, round_trip: Duration) {
         self.last = round_trip.as_secs_f64() * 1e3;
         self.count += 1;

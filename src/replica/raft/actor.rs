@@ -271,7 +271,7 @@ impl Actor for RaftActor {
                 self.leader_changes.on_transfer_requested(cause);
                 self.core.transfer_leadership(to);
             }
-            Control::AvoidSuccessors(ids) => self.core.avoid_successors(ids),
+            Control::RankSuccessors(ids) => self.core.rank_successors(ids),
             Control::LimitEntries(bytes) => self.core.entry_bytes_left = bytes,
             Control::Inspect(answer) => {
                 let _ = answer.send(self.core.inspect());

@@ -24,6 +24,7 @@ use super::{
     lost_entries,
     membership::{self, Membership},
     message_bytes,
+    probes::Probes,
     proposals::{Attempt, ProposalBatch, Proposals},
     reads::{PendingReads, ReadRequest},
     silence::Silence,
@@ -74,6 +75,7 @@ pub struct Core {
     writes: LogWrites,
     slow_disk: SlowDisk,
     windows: Windows,
+    probes: Probes,
     dispatch: DispatchQueue,
     membership: Membership,
     snapshots: OutgoingSnapshots,
@@ -148,6 +150,7 @@ impl Core {
             writes: LogWrites::new(last_index),
             slow_disk: SlowDisk::new(recovered.applied),
             windows: Windows::default(),
+            probes: Probes::default(),
             dispatch: DispatchQueue::new(recovered.applied),
             membership: Membership::default(),
             snapshots: OutgoingSnapshots::default(),
@@ -249,7 +252,7 @@ impl Core {
                 if message.msg_type == MessageType::MsgHeartbeat && self.is_from_leader(&message) {
                     lost_entries::assert_none_here(&self.node.raft.raft_log, &message);
                 }
-                self.election.step(message, &mut self.node.raft);
+                self.probes.step(message, &mut self.node.raft, self.ticks, |m, raft| self.election.step(m, raft));
             }
         }
         Ok(())
@@ -468,6 +471,7 @@ impl Core {
     /// Called when a message to the member `id` was lost.
     pub fn on_unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
+        self.probes.end_pause(id);
         if id == self.node.raft.leader_id {
             self.unreachable_leader = Some(id);
         }
@@ -540,6 +544,7 @@ impl Core {
         }
         self.dispatch.record_applied(applied, self.ticks);
         let has_log_room = room.log && self.has_log_room();
+        self.slow_disk.is_queue_full = !has_log_room;
         if self.can_start_requests(has_log_room) {
             self.start_requests(applied, room);
         }
@@ -931,7 +936,7 @@ impl Core {
         }
     }
 
-    /// Transfers leadership to the member `to`, or to the voter with the longest matching log if `to` is 0.
+    /// Transfers leadership to the member `to`, or to the best voter if `to` is 0.
     pub fn transfer_leadership(&mut self, to: u64) {
         if !self.is_leader() {
             return;
@@ -942,8 +947,8 @@ impl Core {
         }
     }
 
-    pub(crate) fn avoid_successors(&mut self, ids: Vec<u64>) {
-        self.transfer.poor_successors = ids;
+    pub(crate) fn rank_successors(&mut self, ids: Vec<u64>) {
+        self.transfer.ranking = ids;
     }
 
     /// Whether streams that require a leader must end (W-48).

@@ -14,6 +14,7 @@
 //! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
 //! | `core::slow_disk` | serves clients while this member's disk is slow, and says why that is safe |
 //! | `windows` | limits the appends in flight to each follower |
+//! | `probes` | limits how often an unanswered append is repeated |
 //! | `options` | what the core starts with |
 //! | `proposals` | proposals that are not committed yet; repeats those that were lost with a leader or a connection |
 //! | `group_commit` | lets a busy leader collect proposals |
@@ -75,6 +76,7 @@
 //! | `candidacy::repeat_vote_requests` | adds requests for votes | `a_repeated_request_for_a_vote_equals_the_first` |
 //! | `election::set_random_timeout` | replaces the random timeout | `the_seed_decides_the_election_timeout` |
 //! | `windows::adjust` | resizes a follower's window, and sends an append | `a_full_window_that_grows_sends_the_waiting_entries` |
+//! | `probes::step` | keeps a probe paused over the answer to a heartbeat | `an_unanswered_probe_is_repeated_at_most_once_per_election_timeout` |
 //! | `core::step` | forgets a leader that has lost entries | `member_does_not_follow_a_leader_that_has_replaced_committed_entries` |
 //! | `core::poll` | drops outgoing messages | `messages_do_not_pile_up_while_the_log_writer_is_full` |
 //! | `core::send_commit` | sends appends to all followers | `followers_learn_the_commit_index_with_the_next_entries` |
@@ -85,9 +87,7 @@
 //!
 //! # Failures
 //!
-//! - **The disk of the leader's log stands still.** The leader commits with the others. It hands over to a voter that has stored
-//!   an entry which this disk still writes if something has waited an election timeout for the disk, if half of `unsynced_bytes`
-//!   is used, or after a minute; but at most once a minute. If that fails, it steps down after another election timeout.
+//! - **The disk of the leader's log stands still.** The leader commits with the others. `core::slow_disk` says when it gives up.
 //!   The new leader gives all leases their full time again, or the time that was left at
 //!   their last checkpoint.
 //! - **Lost or old disk.** If a member's log lacks entries that the member has acknowledged, its process ends, because
@@ -115,6 +115,7 @@ mod logger;
 mod lost_entries;
 mod membership;
 mod options;
+mod probes;
 mod proposals;
 mod reads;
 mod silence;
@@ -238,8 +239,8 @@ pub enum Control {
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is 0. Has no effect if this
     /// member is not the leader. The new leader appears in [`Status`].
     TransferLeadership { to: u64, cause: ChangeCause },
-    /// These voters would be poor leaders. A leader whose disk stands still hands over to them only if it finds no other.
-    AvoidSuccessors(Vec<u64>),
+    /// The other voters, the best leader first. Raft uses this order when it chooses a successor itself.
+    RankSuccessors(Vec<u64>),
     /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost full.
     /// `None` ends the limit.
     LimitEntries(Option<usize>),

@@ -12,8 +12,8 @@ use super::log::MemLog;
 pub(crate) struct Transfer {
     /// The newest term in which a leader has asked another member to take over. 0 if there was none.
     pub term: u64,
-    /// See [`super::Control::AvoidSuccessors`].
-    pub poor_successors: Vec<u64>,
+    /// See [`super::Control::RankSuccessors`].
+    pub ranking: Vec<u64>,
     request: Option<Request>,
 }
 
@@ -62,8 +62,8 @@ impl Transfer {
         let voters = raft.prs().conf().voters().ids();
         let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
         let able = others.filter(|(_, progress)| progress.matched >= index);
-        // Prefer voters that are not poor successors, and among them the one with the longest log.
-        let best = able.max_by_key(|(id, progress)| (!self.poor_successors.contains(id), progress.matched));
+        let rank = |id| self.ranking.iter().position(|ranked| ranked == id).unwrap_or(usize::MAX);
+        let best = able.min_by_key(|(id, progress)| (rank(*id), std::cmp::Reverse(progress.matched)));
         best.map(|(id, _)| *id)
     }
 }

@@ -212,11 +212,6 @@ impl LogWrites {
         }
     }
 
-    /// Returns the last index of the oldest write in flight that contains entries.
-    pub(crate) fn oldest_index_in_flight(&self) -> Option<u64> {
-        self.in_flight.iter().find_map(|write| write.last_index)
-    }
-
     /// Whether the oldest write in flight has taken at least `timeout_ticks`.
     pub(crate) fn is_disk_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
         self.in_flight.front().is_some_and(|write| tick - write.start_tick >= timeout_ticks)
@@ -318,16 +313,5 @@ mod tests {
         writes.restart_timeout(115);
         assert!(!writes.is_disk_stuck(134, 20), "the second write started when the first was done");
         assert!(writes.is_disk_stuck(135, 20));
-    }
-
-    #[test]
-    fn entries_behind_a_stuck_write_of_the_commit_index_are_found() {
-        let mut writes = LogWrites::new(7);
-        let entry = raftpb::Entry { index: Some(8), ..Default::default() };
-        for (number, entries, expected) in [(1, vec![], None), (2, vec![entry], Some(8))] {
-            let append = Append { number, snapshot: None, entries, hard_state: None, must_sync: false };
-            writes.start(&append, Vec::new(), None, 0);
-            assert_eq!(writes.oldest_index_in_flight(), expected);
-        }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         revision: view.kv.revision,
         store_bytes: view.store_bytes(),
         quota_bytes: settings.quota_bytes,
-        disk_free_bytes: health.disk_free_bytes(),
+        disk_free_bytes: node.replica.guard_state().disk_free_bytes(),
         disk_sync_p99_seconds: node.recent_p99(&metrics.wal_sync_times.with(&[]), |earlier| &earlier.log_syncs),
         requests_per_second: node.calls_per_second(),
         failed_per_second: node.failed_calls_per_second(),

@@ -2,7 +2,8 @@
 //!
 //! A member whose disk stalls while the others commit still serves its clients, but is not ready. Rolling restarts and
 //! disruption budgets take "ready" to mean that a member counts for the quorum, and would stop a healthy one. etcd fails the
-//! same check then. `/livez` stays good, because a restart would only cut off the clients.
+//! same check then. `/livez` stays good, because a restart would only cut off the clients. The same holds for a member
+//! that has stepped aside.
 
 use std::{fmt::Write, time::Duration};
 
@@ -56,6 +57,9 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
     if serializable {
         return None;
     }
+    if let Some(reason) = node.replica.refusal() {
+        return Some(reason.to_owned());
+    }
     if !node.replica.has_leader(None).await {
         return Some("RAFT NO LEADER".to_owned());
     }
@@ -70,7 +74,9 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
 
 /// Returns why this member does not serve, as far as it knows without a read round.
 pub(super) fn not_ready_reason(node: &Node) -> Option<&'static str> {
-    if !node.has_joined.initialized() {
+    if let Some(reason) = node.replica.refusal() {
+        Some(reason)
+    } else if !node.has_joined.initialized() {
         Some(NOT_JOINED)
     } else if node.replica.is_stopping() {
         Some("the member stops")
@@ -176,6 +182,9 @@ async fn until_critical(handler: &Handler) {
 
 async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
     let node = &handler.node;
+    if let Some(reason) = node.replica.refusal().filter(|_| check == "linearizable_read") {
+        return Err(reason.to_owned());
+    }
     match check {
         "data_corruption" if node.replica.view().load().alarms.is_active(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())

@@ -27,10 +27,11 @@ use serde::Deserialize;
 use super::actors::{Author, Refusal};
 use crate::node::{Caller, Error, Node};
 
-/// Timeout for a change of the whole cluster. `actdctl` waits 5 s for the answer.
+/// Timeout for a change. `actdctl` waits 5 s for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A report waits this long for a quorum. Then it shows what this member knows.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
+const NOT_SAVED_YET: &str = "the change is in force, but the disk has not stored it yet, so a restart may undo it";
 const NOT_JOINED: &str = "the member that has received the request has not joined its cluster yet, so it does not know \
      whether a login is needed; use another member";
 
@@ -125,7 +126,8 @@ pub(super) async fn change(
     let records = before.records_for(&change, &author.text, unix_time()).map_err(invalid)?;
     if change.member.is_some() {
         let login = Login::new(&author.user, &replica.view().load().auth);
-        let saved = replica.accounts().change_own_limits(login, records.clone()).await;
+        let saved = tokio::time::timeout(CHANGE_TIMEOUT, replica.accounts().change_own_limits(login, records.clone()));
+        let saved = saved.await.unwrap_or_else(|_| Err(NOT_SAVED_YET.to_owned()));
         saved.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e))?;
     } else {
         let mut caller = caller.clone();

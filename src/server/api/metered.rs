@@ -4,7 +4,8 @@
 //! * refuse requests that arrive too slowly,
 //! * count the memory of requests and responses for their client,
 //! * split large data frames, so that several responses can share a connection,
-//! * end streams at their deadline, or after a long time without a leader, even if the client reads nothing.
+//! * end streams at their deadline, or after a long time without a leader, even if the client reads nothing,
+//! * end streams when their client is sent away.
 
 use std::{
     pin::Pin,
@@ -183,6 +184,10 @@ impl<'a> PendingCall<'a> {
             return response;
         }
         let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
+        let sent_away = call.method().is_stream().then(|| {
+            let client = client.clone();
+            Box::pin(async move { Status::unavailable(client.sent_away().await) }) as Interrupt
+        });
         let client = response.extensions().get::<CountedBody>().is_none().then_some(client);
         response.map(|body| {
             let body = ResponseBody {
@@ -193,6 +198,7 @@ impl<'a> PendingCall<'a> {
                 client,
                 owner,
                 long_read,
+                sent_away,
                 waited,
                 is_end_recorded: false,
             };
@@ -384,6 +390,8 @@ struct ResponseBody {
     /// The owner of the call.
     owner: Owner,
     long_read: Option<Arc<LongRead>>,
+    /// Ends a stream when it has nothing to send. All streams have this, so it must not cost a task.
+    sent_away: Option<Interrupt>,
     /// The time until the response began. The rest depends on how fast the client reads.
     waited: Duration,
     is_end_recorded: bool,
@@ -448,7 +456,13 @@ impl http_body::Body for ResponseBody {
                 this.record_end(Code::Ok, "");
                 Poll::Ready(None)
             }
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                let Some(sent_away) = &mut this.sent_away else { return Poll::Pending };
+                let status = std::task::ready!(sent_away.as_mut().poll(cx));
+                this.record_end(status.code(), status.message());
+                this.body = Body::empty();
+                Poll::Ready(Some(Ok(body::trailers(&status))))
+            }
         }
     }
 

@@ -137,7 +137,7 @@ fn is_overload_error(status: &Status) -> bool {
 fn space_details(node: &Node) -> HashMap<String, String> {
     let size = node.replica.view().load().store_bytes();
     let quota = node.replica.settings().quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
-    let reason = match node.health().lacks_space() {
+    let reason = match node.replica.guard_state().lacks_space() {
         true => "the disks of this member or of too many others are almost full; when there is space, writes go on",
         false => "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE",
     };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use actd_control::monitor::problems::failures::Outcome;
-use actd_kit::actor::Owner;
+use actd_kit::{actor::Owner, web::clients::Client};
 use actd_store::request::stages;
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -40,6 +40,14 @@ pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// serializable.
 const LEARNER_METHODS: [&str; 3] =
     ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
+
+/// The methods that a member serves while it has stepped aside. They are about the member itself.
+const ASIDE_METHODS: [&str; 4] = [
+    "/etcdserverpb.Maintenance/Status",
+    "/etcdserverpb.Maintenance/Defragment",
+    "/etcdserverpb.Maintenance/HashKV",
+    "/etcdserverpb.Cluster/MemberList",
+];
 
 impl Routes {
     pub fn new(handler: Handler) -> Self {
@@ -119,7 +127,7 @@ impl Routes {
             ("etcdserverpb.KV", "Txn") if !is_compressed => self.call_unary(method, request, Handler::txn),
             _ => self.dispatch(service, method, request.map(Body::new)),
         };
-        let (response, stages) = stages::run_with_stages(with_deadline(timeout, response)).await;
+        let (response, stages) = stages::run_with_stages(with_deadline(timeout, client, response)).await;
         let response = match progress.messages.load(Ordering::Relaxed) {
             2.. if is_server_stream => status::extra_message_error().into_http(),
             _ => body::replace_body(self.translate_errors(response, &owner, service, method, is_server_stream)),
@@ -197,6 +205,9 @@ impl Routes {
     /// Rejects calls that this member cannot serve now, or whose metadata is invalid (G-8, G-9).
     fn check_call(&self, path: &str, method_index: Option<usize>, headers: &HeaderMap) -> Result<(), Status> {
         let replica = &self.handler.node.replica;
+        if let Some(reason) = replica.refusal().filter(|_| !ASIDE_METHODS.contains(&path)) {
+            return Err(Status::unavailable(reason));
+        }
         // The clients of a standby need a token for their reads.
         let is_login_at_standby = || replica.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
         let is_served_by_learner = || LEARNER_METHODS.contains(&path) || is_login_at_standby();
@@ -279,18 +290,19 @@ fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get(headers::REQUIRE_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Cancels the handler at the client's deadline (G-4). A request that is already in the log is still applied.
-async fn with_deadline(timeout: Option<Duration>, call: ResponseFuture<'_>) -> Response<Body> {
-    match timeout {
-        None => call.await,
-        Some(timeout) => {
-            let began = Instant::now();
-            match tokio::time::timeout(timeout, call).await {
-                // The timer may fire a little late. So check the time, too, and refuse a response after the deadline.
-                Ok(response) if began.elapsed() < timeout => response,
-                _ => status::deadline_exceeded().into_http(),
-            }
+/// Cancels the handler at the client's deadline (G-4), or when the client is sent away. A request that is already in the log is
+/// still applied.
+async fn with_deadline(timeout: Option<Duration>, client: &Client, call: ResponseFuture<'_>) -> Response<Body> {
+    let deadline = timeout.map(|timeout| tokio::time::Instant::now() + timeout);
+    tokio::select! {
+        biased;
+        response = call => {
+            // The timer may fire a little late. So check the time, too, and refuse a response after the deadline.
+            let is_late = deadline.is_some_and(|deadline| tokio::time::Instant::now() >= deadline);
+            if is_late { status::deadline_exceeded().into_http() } else { response }
         }
+        Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => status::deadline_exceeded().into_http(),
+        reason = client.sent_away() => status::sent_away(reason).into_http(),
     }
 }
 

@@ -16,6 +16,11 @@ pub(crate) fn to_status(error: impl Into<node::Error>) -> Status {
     error.into().into()
 }
 
+/// Ends a call that was in progress when this member stepped aside.
+pub(crate) fn sent_away(reason: &str) -> Status {
+    Status::unavailable(format!("{reason}; if this call was a write, it may still take effect"))
+}
+
 fn request_status(e: request::Error) -> Status {
     use request::Error::*;
     let code = match e {

@@ -9,6 +9,7 @@ pub(crate) mod listener;
 mod pings;
 pub(crate) mod request_body;
 pub(crate) mod runtime;
+pub(crate) mod step_aside;
 mod write_buffer;
 
 use actd_kit::web;

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use actd_client::tls::{Acceptor, Rejected, Stream};
+use actd_client::tls::{AcceptOptions, Acceptor, Rejected, Stream};
 use actd_kit::{
     actor::{
         shell::{exit_on_panic, exit_on_thread_panic},
@@ -42,6 +42,7 @@ use super::{
     connection::{Connection, hold_response},
     http_socket::HttpSocket,
     pings::PingLimiter,
+    step_aside,
     write_buffer::BufferedSocket,
 };
 use crate::{
@@ -83,11 +84,11 @@ impl Tls {
         &self,
         socket: AnySocket,
         address: Option<SocketAddr>,
+        prefers_http1: bool,
     ) -> Result<Stream<AnySocket>, Rejected> {
-        match self.accepts_plain {
-            true => self.acceptor.accept_tls_or_plain(socket, address).await,
-            false => self.acceptor.accept(socket, address).await,
-        }
+        self.acceptor
+            .accept_with(socket, address, AcceptOptions { allows_plain: self.accepts_plain, prefers_http1 })
+            .await
     }
 }
 
@@ -287,10 +288,12 @@ async fn run(
         let connection = Connection::new(client.clone(), (ConnectionGuard(connection_count.clone()), open));
         let task = tokio::spawn(async move {
             let served = match (socket, tls) {
-                (ClientSocket::Tcp(s), None) => match tokio::net::TcpStream::from_std(s) {
-                    Ok(s) => serve(s, connection, routes, endpoints, settings).await,
-                    Err(e) => Err(e.into()),
-                },
+                (ClientSocket::Tcp(s), None) if !is_aside(&routes, endpoints) => {
+                    match tokio::net::TcpStream::from_std(s) {
+                        Ok(s) => serve(s, connection, routes, endpoints, settings).await,
+                        Err(e) => Err(e.into()),
+                    }
+                }
                 (socket, tls) => serve_socket(socket, address, tls, connection, routes, endpoints, settings).await,
             };
             if let Err(e) = served {
@@ -326,10 +329,11 @@ async fn serve_socket(
         ClientSocket::InMemory(s) => s,
     };
     let Some(tls) = tls else {
-        return serve(socket, connection, routes, endpoints, settings).await;
+        return serve_or_refuse(socket, connection, routes, endpoints, settings).await;
     };
+    let prefers_http1 = is_aside(&routes, endpoints);
     let common_name_is_user = tls.common_name_is_user;
-    let handshake = HANDSHAKES.spawn(async move { tls.accept(socket, address).await });
+    let handshake = HANDSHAKES.spawn(async move { tls.accept(socket, address, prefers_http1).await });
     connection.client().add_task(handshake.abort_handle());
     let stream = match handshake.await? {
         Ok(stream) => stream,
@@ -348,7 +352,24 @@ async fn serve_socket(
         });
     }
     let settings = if stream.is_tls() { settings.with_tls() } else { settings };
-    serve(Box::new(stream) as AnySocket, connection, routes, endpoints, settings).await
+    serve_or_refuse(Box::new(stream), connection, routes, endpoints, settings).await
+}
+
+fn is_aside(routes: &Routes, endpoints: ServedEndpoints) -> bool {
+    endpoints != ServedEndpoints::Metrics && routes.handler().node.replica.refusal().is_some()
+}
+
+async fn serve_or_refuse(
+    mut socket: AnySocket,
+    connection: Connection,
+    routes: Routes,
+    endpoints: ServedEndpoints,
+    settings: ConnectionSettings,
+) -> Result<(), BoxError> {
+    if is_aside(&routes, endpoints) {
+        socket = step_aside::refuse_http2(socket, &routes.handler().node.replica).await?;
+    }
+    serve(socket, connection, routes, endpoints, settings).await
 }
 
 async fn serve<S>(
@@ -480,10 +501,10 @@ pub(crate) fn is_about_state(path: &str) -> bool {
     pages.contains(&first_part)
 }
 
-/// Waits until the member has joined its cluster. A member whose disk is almost full may never join, so its requests do not
-/// wait. It refuses writes and serializable reads (`node::read`) instead.
+/// Waits until the member has joined its cluster. A member whose disk is almost full, or that is aside, may never join, so its
+/// requests do not wait. It refuses writes and serializable reads (`node::read`) instead.
 async fn wait_until_joined(node: &Node) {
-    while !node.has_joined.initialized() && !node.health().is_disk_full {
+    while !node.has_joined.initialized() && !node.replica.is_disk_full() && node.replica.refusal().is_none() {
         let _ = tokio::time::timeout(JOIN_CHECK_INTERVAL, node.has_joined.wait()).await;
     }
 }

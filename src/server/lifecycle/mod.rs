@@ -8,7 +8,7 @@
 //! - **Torn end of a file.** Truncated with a warning, and with a copy if there is enough space. The log is changed
 //!   only after it was compared with the store, because lost data can look like a torn end.
 //! - **Panic in an actor.** Ends the process, so that no member goes on without a part of its work. Only the compactor
-//!   is restarted.
+//!   and the monitor are restarted.
 //! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the log writer,
 //!   the applier and the store writer end, one after the other. If the data directory was deleted, the stop saves no
 //!   incidents, checkpoint or index. A deletion that runs at the same time can still meet new files.
@@ -58,7 +58,7 @@ use self::{
     actors::{
         accounts,
         backup::{self, PreparedBackup},
-        compactor, lease_expiry,
+        compactor, guard, lease_expiry,
         membership::{self, RunningMembership},
         monitor::{self, RunningMonitor},
         v2, verifier,
@@ -175,8 +175,8 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let limits = wiring::http_limits(config);
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, AllowLists::new(config)));
     drop(waiting);
-    let (clients, client_urls, listeners) =
-        serve_clients(config, client_ports, &runtimes, &security, prepared.descriptors);
+    let (client_urls, listeners) = serve_clients(client_ports, &runtimes, &security, &prepared);
+    let clients = prepared.clients;
     node.registry.add_gate(clients.response_gate());
 
     let membership =
@@ -259,6 +259,8 @@ struct Starting {
 /// The parts of a member that need neither its ports nor its data.
 struct Prepared {
     descriptors: Descriptors,
+    clients: Clients,
+    metrics_clients: Clients,
     logins: Arc<Logins>,
     file_limits: Tuning,
     backup: Option<PreparedBackup>,
@@ -270,7 +272,12 @@ fn prepare(config: &Config) -> anyhow::Result<Prepared> {
     let file_limits = [config.tuning.clone(), accounts::read_limits_file(config)?].concat();
     backup::check_restore_is_complete(config)?;
     let backup = PreparedBackup::new(config)?;
-    Ok(Prepared { descriptors, logins, file_limits, backup })
+    let (client_connections_max, metrics_connections_max) =
+        descriptors.connection_limits(!config.listen_metrics_urls.is_empty());
+    let metrics_clients = Clients::for_short_requests(metrics_connections_max, METRICS_MEMORY_MAX);
+    let memory_max = client_memory_max(config.max_client_memory_bytes);
+    let clients = Clients::new(client_connections_max, memory_max - whole_answers_bytes(memory_max));
+    Ok(Prepared { descriptors, clients, metrics_clients, logins, file_limits, backup })
 }
 
 /// The result of [`start_actors`]. If the start fails later, the fields are dropped in this order, the reverse of their start.
@@ -302,7 +309,8 @@ fn start_actors(
     let (snapshotter, snapshotter_inbox) = Snapshotter::new();
     let (store_writer, store_writer_inbox) = StoreWriter::new();
     let (monitor, monitor_inbox) = actd_control::monitor::Handle::new();
-    let senders = wiring::Senders { raft, leases, snapshotter, store_writer, monitor };
+    let (guard, guard_inbox) = actd_control::guard::Handle::new();
+    let senders = wiring::Senders { raft, leases, snapshotter, store_writer, guard, monitor };
     let backup = prepared.backup.as_ref();
     let handles = wiring::handles(config, &opened, senders, prepared.logins.clone(), backup);
     actor::threads::measure_thread(&handles.registry, "main");
@@ -331,8 +339,9 @@ fn start_actors(
     // Start the node, and everything that sends requests through it.
     let node = wiring::node(config, &handles, (apply.clone(), hub_clients), transport.clone(), peer_client, accounts)?;
     let file_limits = prepared.file_limits.clone();
-    accounts::start(&mut actor_threads, config, (&handles, &node.replica), unstarted_accounts, file_limits, apply)?;
-    // IMPORTANT: the disk guard must be in effect before other members can send log entries.
+    accounts::start(&mut actor_threads, config, (&handles, &node), unstarted_accounts, file_limits, apply)?;
+    // IMPORTANT: the guard must protect a full disk before other members can send log entries.
+    guard::start(&mut actor_threads, config, (&handles, &node), prepared.clients.clone(), guard_inbox);
     let monitor = monitor::start(&mut actor_threads, config, &handles, &node, monitor_inbox);
     let started = handles.store_writer.start(&mut actor_threads, store_writer_inbox, writer_wiring, store_files);
     started.context("cannot start a thread for checkpoints")?;
@@ -352,27 +361,21 @@ fn start_actors(
     Ok(Actors { peer_port, monitor, node, transport, wal, actor_threads, handles, runtime_parts, for_membership })
 }
 
-/// Accepts connections at the ports for clients and for metrics. Returns the clients, their URLs, and the tasks that accept.
+/// Accepts connections at the ports for clients and for metrics. Returns the URLs for clients, and the tasks that accept.
 fn serve_clients(
-    config: &Config,
     client_ports: Vec<ports::Port>,
     runtimes: &Arc<Runtimes>,
     security: &Security,
-    descriptors: Descriptors,
-) -> (Clients, Vec<Url>, Vec<JoinHandle<()>>) {
-    let (client_connections_max, metrics_connections_max) =
-        descriptors.connection_limits(!config.listen_metrics_urls.is_empty());
-    let metrics_clients = Clients::for_short_requests(metrics_connections_max, METRICS_MEMORY_MAX);
-    let memory_max = client_memory_max(config.max_client_memory_bytes);
-    let clients = Clients::new(client_connections_max, memory_max - whole_answers_bytes(memory_max));
+    prepared: &Prepared,
+) -> (Vec<Url>, Vec<JoinHandle<()>>) {
     let (metrics_ports, client_ports): (Vec<_>, Vec<_>) =
         client_ports.into_iter().partition(|port| port.endpoints == ServedEndpoints::Metrics);
     let [metrics_urls, client_urls] =
         [&metrics_ports, &client_ports].map(|ports| ports.iter().map(|port| port.url.clone()).collect::<Vec<_>>());
-    let mut listeners = ports::serve(metrics_ports, runtimes, security, &metrics_clients);
+    let mut listeners = ports::serve(metrics_ports, runtimes, security, &prepared.metrics_clients);
     ports::log_addresses(&metrics_urls);
-    listeners.extend(ports::serve(client_ports, runtimes, security, &clients));
-    (clients, client_urls, listeners)
+    listeners.extend(ports::serve(client_ports, runtimes, security, &prepared.clients));
+    (client_urls, listeners)
 }
 
 /// Opens the data directory. If the member was removed and can join automatically, moves its old data aside first.

@@ -5,7 +5,7 @@
 //! in progress on this member. This is an estimate, and the end of a lease is never refused. So the store also copes with
 //! changes that do not fit: see `Backlog::Overflow`.
 
-use actd_control::monitor::Health;
+use actd_control::guard;
 use actd_kit::actor::Permit;
 use actd_replica::peer::DiskRoom;
 use actd_store::{
@@ -25,8 +25,8 @@ const SMALL_DELETION_BYTES: u64 = 256 << 10;
 const SMALL_WRITE_BYTES: u64 = 1 << 10;
 
 /// Returns the room on this member's disk. `None` if the disk cannot be read.
-pub(crate) fn own_room(health: &Health, storage: &CurrentStore, view: &mvcc::View) -> Option<DiskRoom> {
-    let data_disk = health.disks.first()?;
+pub(crate) fn own_room(state: &guard::State, storage: &CurrentStore, view: &mvcc::View) -> Option<DiskRoom> {
+    let data_disk = state.disks.first()?;
     let free_bytes = storage.load().room_for_changes(data_disk.spare_bytes());
     Some(DiskRoom { free_bytes, used_bytes: used_bytes(view) })
 }
@@ -83,7 +83,7 @@ impl Replica {
         let used_now = used_bytes(&view.kv);
         // A report is some seconds old, so subtract what was written since.
         let left = |room: DiskRoom| room.free_bytes.saturating_sub(used_now.saturating_sub(room.used_bytes));
-        let own = own_room(&self.monitor.health(), &self.storage, &view.kv).map_or(u64::MAX, left);
+        let own = own_room(&self.guard.state(), &self.storage, &view.kv).map_or(u64::MAX, left);
         let room_of = |id| {
             if id == self.settings.member_id {
                 return Some(own);

@@ -5,12 +5,13 @@ use std::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use actd_client::admin::problems::{POSSIBLE_LEAK, STORE_FILLS, STORE_FULL};
 use actd_control::{
     accounts::{budgets::FullPrefix, owners, prefixes},
+    guard::disks::LogSyncs,
     monitor::{Health, counters::EarlierCounters},
 };
 use actd_kit::metrics::{AtomicHistogram, BucketCounts};
@@ -50,6 +51,18 @@ impl Node {
     /// Returns what the monitor has published last.
     pub fn health(&self) -> Arc<Health> {
         Guard::into_inner(self.replica.monitor.health())
+    }
+
+    pub(crate) fn log_syncs(&self) -> LogSyncs {
+        let syncs = self.replica.metrics.wal_sync_times.with(&[]);
+        LogSyncs { count: syncs.counts().total(), total_time: syncs.sum() }
+    }
+
+    /// Returns how long the current turn of an actor has taken so far, or zero.
+    pub(crate) fn turn_time(&self, name: &str, now: Instant) -> Duration {
+        let actors = self.registry.actors();
+        let turn = actors.iter().find(|actor| actor.name == name).and_then(|actor| actor.current_turn(now));
+        turn.map_or(Duration::ZERO, |(_, time)| time)
     }
 
     /// Returns the average number of gRPC calls per second, in the last seconds.

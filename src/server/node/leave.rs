@@ -1,16 +1,16 @@
 //! How a member stops or leaves its cluster without errors for clients.
 
 use std::{
-    collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use actd_control::guard::successor;
 use actd_kit::{
     logs::LogRateLimiter,
     sim::{self, Bug},
 };
-use actd_replica::{peer::MemberReport, raft};
+use actd_replica::raft;
 use actd_store::{
     cluster::{Refusal, ids},
     request,
@@ -22,20 +22,6 @@ use super::{Caller, Error, Invalid, Membership};
 /// How long a member tries to leave its cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-
-/// Whether another member will keep running. The variants are ordered from best to worst choice for a new leader.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Plan {
-    Stays,
-    Unknown,
-    Stops,
-}
-
-impl Plan {
-    fn of(id: u64, reports: &BTreeMap<u64, MemberReport>) -> Self {
-        reports.get(&id).map_or(Self::Unknown, |report| if report.is_stopping { Self::Stops } else { Self::Stays })
-    }
-}
 
 /// Clears a flag when it is dropped.
 struct ClearOnDrop<'a>(&'a AtomicBool);
@@ -60,15 +46,29 @@ impl Membership {
         if !now.is_leader || now.is_only_member {
             return;
         }
-        // The last reports are too old, because members often stop at the same time.
-        let reports = self.current_reports().await;
-        let Some(to) = self.replica.successor(|id| Plan::of(id, &reports)) else { return };
+        let Some(to) = self.choose_successor().await else { return };
         tracing::info!(to = ids::hex(to), "transferring leadership");
         self.replica.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Stop });
         let transferred = status.until(|now| !now.is_leader && now.leader != 0);
         if tokio::time::timeout(timeout, transferred).await.is_err() {
             tracing::warn!("leadership was not transferred in time");
         }
+    }
+
+    async fn choose_successor(&self) -> Option<u64> {
+        let earlier_commit = self.replica.guard_state().commit;
+        // The last reports are too old, because members often stop at the same time.
+        let reports = self.current_reports().await;
+        let mut now = self.replica.observe_cluster().await;
+        for member in &mut now.members {
+            let report = reports.get(&member.id);
+            member.round_trip = report.map(|_| member.round_trip.unwrap_or_default());
+            if let Some(report) = report {
+                member.is_stopping = report.is_stopping;
+                member.obstacle = report.obstacle();
+            }
+        }
+        successor::ranking(&now, earlier_commit).first().map(|member| member.id)
     }
 
     /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that they

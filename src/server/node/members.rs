@@ -12,13 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::{
-    admin::problems::{DISK_HANGS, WRITES_PAUSED},
-    pb::etcdserverpb::{
-        AlarmRequest, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-        MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
-        ResponseHeader, alarm_request::AlarmAction,
-    },
+use actd_client::pb::etcdserverpb::{
+    AlarmRequest, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
+    MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
+    ResponseHeader, alarm_request::AlarmAction,
 };
 use actd_kit::{actor::timers::unix_time, go::Url};
 use actd_replica::peer::{MemberReport, client};
@@ -268,7 +265,7 @@ impl Membership {
         let leader_runs_actd = raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.runs_actd());
         let will_promote = |id| {
             let is_ready = match id == self.replica.settings.member_id {
-                true => self.replica.settings.is_standby && !self.replica.monitor.health().is_disk_full,
+                true => self.replica.settings.is_standby && !self.replica.is_disk_full(),
                 false => reports.get(&id).is_some_and(|report| report.is_standby && can_store(report)),
             };
             is_ready && leader_runs_actd
@@ -380,8 +377,7 @@ where
 
 /// Returns whether a member with this report can store log entries.
 pub(super) fn can_store(report: &MemberReport) -> bool {
-    let is_stuck = report.problems.iter().any(|id| [DISK_HANGS.id, WRITES_PAUSED.id].contains(&id.as_str()));
-    !report.is_disk_full && !is_stuck
+    report.obstacle().can_store()
 }
 
 /// Returns the error for a learner that would exceed `limit`.

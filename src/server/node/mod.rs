@@ -50,7 +50,7 @@ use std::{
     time::Instant,
 };
 
-use actd_control::{accounts::Accounts, backup::BackupState, monitor};
+use actd_control::{accounts::Accounts, backup::BackupState, guard, monitor};
 use actd_kit::actor::Registry;
 use actd_replica::{
     peer::{MemberConnections, client::Client},
@@ -130,6 +130,7 @@ pub struct Handles {
     pub leases: LeaseSender,
     pub store_writer: StoreWriter,
     pub snapshotter: Snapshotter,
+    pub guard: Arc<guard::Handle>,
     pub monitor: Arc<monitor::Handle>,
     pub backup: Arc<BackupState>,
     pub logins: Arc<Logins>,
@@ -167,6 +168,7 @@ impl Node {
             raft_status: handles.raft_status,
             backup: handles.backup,
             logins: handles.logins,
+            guard: handles.guard,
             monitor: handles.monitor,
             is_stopping: handles.is_stopping,
             removed: removed.clone(),

@@ -265,14 +265,14 @@ impl Replica {
     /// little disk space. A request that needs no space always passes. Only the budgets of prefixes are checked before
     /// this, so that a write to a full prefix cannot raise the alarm for all clients.
     pub(super) fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        if cost > 0 && self.monitor.health().lacks_space() && !self.may_write_to_compact(cost) {
+        if cost > 0 && self.guard.state().lacks_space() && !self.may_write_to_compact(cost) {
             return Err(request::Error::NoSpace.into());
         }
         let Some(quota) = self.settings.quota_bytes else { return Ok(()) };
         if cost == 0 || self.view.load().store_bytes() + cost < quota {
             return Ok(());
         }
-        self.monitor.report_exceeded_quota();
+        self.guard.report_exceeded_quota();
         Err(request::Error::NoSpace.into())
     }
 }

@@ -10,10 +10,10 @@ use std::{
 };
 
 use actd_client::{admin::links::Link, pb::etcdserverpb::ResponseHeader};
-use actd_control::{accounts::Accounts, backup::BackupState, monitor};
+use actd_control::{accounts::Accounts, backup::BackupState, guard, monitor};
 use actd_kit::actor::placement::stop_actor;
 use actd_replica::{
-    peer::{MemberConnections, Obstacle, client::Client},
+    peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
 };
 use actd_store::{
@@ -31,6 +31,9 @@ use actd_store::{
 
 use super::{Error, Limits};
 use crate::telemetry::Metrics;
+
+/// If raft is overloaded, it does not respond within this time.
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings that the operations of a member need.
 #[derive(Clone, Debug)]
@@ -99,6 +102,7 @@ pub struct Replica {
     /// Checks passwords and tokens, and remembers the results.
     pub(super) logins: Arc<Logins>,
     pub(super) request_ids: RequestIds,
+    pub(super) guard: Arc<guard::Handle>,
     pub(super) monitor: Arc<monitor::Handle>,
     /// Whether this member stops or leaves its cluster. It tells the others, so that they choose another leader.
     pub(super) is_stopping: Arc<AtomicBool>,
@@ -158,8 +162,18 @@ impl Replica {
         &self.raft
     }
 
+    /// Returns what the guard has published last.
+    pub fn guard_state(&self) -> arc_swap::Guard<Arc<guard::State>> {
+        self.guard.state()
+    }
+
+    /// Returns the reason if this member has stepped aside.
+    pub fn refusal(&self) -> Option<&'static str> {
+        self.guard.state().service.aside_for().map(guard::DiskFault::refusal)
+    }
+
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.monitor.health().is_disk_full
+        self.guard.state().is_disk_full
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -233,20 +247,47 @@ impl Replica {
         self.limits.proposals.slot_usage().used > 0
     }
 
-    /// Returns the voter that should take over when this leader stops. The criteria, in this order: it is not stuck, it has
-    /// the lowest `rank`, the least serious [`Obstacle`], the fewest broken links, and it has been connected longest.
-    pub fn successor<R: Ord>(&self, rank: impl Fn(u64) -> R) -> Option<u64> {
-        let view = self.view.load();
-        let voters = view.members.iter().filter(|member| !member.is_learner);
-        let connected = voters.filter_map(|member| Some((member.id, self.connected_since(member.id)?)));
-        let best = connected.min_by_key(|&(id, connected_since)| {
+    /// Returns what is needed to choose a successor. The fields about this member's disk are left out.
+    pub(crate) async fn observe_cluster(&self) -> guard::Observation {
+        let raft = self.raft_status.read();
+        let mut progress = Vec::new();
+        if raft.is_leader
+            && !raft.is_only_member
+            && let Ok(Ok(inspection)) = tokio::time::timeout(INSPECT_TIMEOUT, self.inspect_raft()).await
+        {
+            progress = inspection.progress;
+        }
+        let own_id = self.settings.member_id;
+        let now = Instant::now();
+        let observe = |&Member { id, ref name, is_learner, .. }: &Member| {
             let report = self.member_connections.report(id);
-            let obstacle = Obstacle::of(report.is_disk_full, &report.problems);
-            let broken_links = self.links_of(id).iter().flatten().filter(|link| !link.works()).count();
-            let is_stuck = obstacle == Obstacle::Stuck;
-            (is_stuck, rank(id), obstacle, broken_links, connected_since)
-        });
-        best.map(|(id, _)| id)
+            let connected_since = self.connected_since(id);
+            guard::MemberObservation {
+                id,
+                name: name.clone(),
+                is_learner,
+                is_connected: id == own_id || connected_since.is_some(),
+                connected_for: connected_since.map_or(Duration::ZERO, |since| now - since),
+                round_trip: self.member_connections.latency(id).last_round_trip(),
+                matched: progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched),
+                reaches: self.reached_by(id),
+                report_age: report.asked_at.map(|at| now - at),
+                speed: report.speed,
+                obstacle: report.obstacle(),
+                is_disk_full: report.is_disk_full,
+                is_stopping: report.is_stopping,
+                is_old: report.runs_actd() && report.stated_obstacle.is_none(),
+            }
+        };
+        let members = self.view.load().members.iter().map(observe).collect();
+        guard::Observation { own_id, leader: raft.leader, commit: raft.commit, members, ..Default::default() }
+    }
+
+    /// Returns how many revisions the member `id` had more than this one after the same log entry, if that is known now.
+    pub(crate) fn revision_difference(&self, id: u64) -> Option<i32> {
+        // Any process at the URL answers probes. Only an open stream shows that it belongs to this cluster.
+        self.member_connections.signs_of_life(id)?;
+        self.view.revisions.difference(&self.member_connections.report(id).revisions)
     }
 
     /// Returns the links of a member, which can be this one. `None` if it reports none, or has not answered its last probe.

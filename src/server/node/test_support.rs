@@ -80,6 +80,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         raft_status: Arc::default(),
         backup: Arc::default(),
         metrics: Metrics::default(),
+        guard: Arc::new(actd_control::guard::Handle::new().0),
         monitor: Arc::new(actd_control::monitor::Handle::new().0),
         is_stopping: Arc::default(),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),

@@ -141,7 +141,8 @@ async fn one_port_accepts_connections_with_and_without_tls() {
     let (server, client_address, mut client) = connect_sockets().await;
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     client.shutdown().await.unwrap();
-    let mut plain = acceptor.accept_tls_or_plain(server, Some(client_address)).await.unwrap();
+    let options = crate::tls::AcceptOptions { allows_plain: true, ..Default::default() };
+    let mut plain = acceptor.accept_with(server, Some(client_address), options).await.unwrap();
     let mut received = String::new();
     plain.read_to_string(&mut received).await.unwrap();
     assert_eq!(received, "GET / HTTP/1.1\r\n\r\n");
@@ -149,7 +150,7 @@ async fn one_port_accepts_connections_with_and_without_tls() {
 
     let (server, client_address, client) = connect_sockets().await;
     let connector = Connector::new(&settings).unwrap();
-    let accepting = acceptor.accept_tls_or_plain(server, Some(client_address));
+    let accepting = acceptor.accept_with(server, Some(client_address), options);
     let connection = tokio::join!(accepting, connector.connect("localhost", client));
     assert!(check_connection(connection).await.0.is_tls());
 

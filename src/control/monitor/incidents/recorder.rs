@@ -61,6 +61,7 @@ static WITHOUT_NAMES: &[&ProblemKind] = &[
     &kinds::DISK_FULL,
     &kinds::DISKS_FULL,
     &kinds::DISK_HANGS,
+    &kinds::STEPPED_ASIDE,
     &kinds::WRITES_PAUSED,
     &kinds::CERTIFICATE_EXPIRED,
     &kinds::DISK_SLOW,
@@ -119,14 +120,14 @@ struct Replicated {
     deletions: Deletions,
 }
 
-impl Recorder {
-    /// Continues `log`, and records how the previous process has ended.
-    pub(crate) fn new(mut log: Log, own_id: u64, own_name: &str, now_ms: u64) -> Self {
-        let Header { alive_ms, is_stopped, .. } = log.header;
-        for record in log.records.iter_mut().filter(|record| record.end_ms.is_none()) {
+impl Log {
+    /// Records that this process has started, and how the previous one has ended.
+    pub(crate) fn record_start(&mut self, own_id: u64, own_name: &str, now_ms: u64) {
+        let Header { alive_ms, is_stopped, .. } = self.header;
+        for record in self.records.iter_mut().filter(|record| record.end_ms.is_none()) {
             (record.end_ms, record.is_cut_short) = (Some(alive_ms.max(record.start_ms)), true);
         }
-        let (id, severity, start_ms, what) = match (log.header.is_valid(), is_stopped) {
+        let (id, severity, start_ms, what) = match (self.header.is_valid(), is_stopped) {
             (false, _) => ("started", Severity::Note, now_ms, "started"),
             (true, true) => ("stopped", Severity::Note, alive_ms, "was stopped, and started again"),
             (true, false) => {
@@ -134,22 +135,30 @@ impl Recorder {
                 ("crashed", Severity::Warning, alive_ms, what)
             }
         };
-        if !log.header.is_valid() {
-            log.header = Header::new(now_ms);
+        if !self.header.is_valid() {
+            self.header = Header::new(now_ms);
         }
-        (log.header.alive_ms, log.header.is_stopped) = (now_ms, false);
+        (self.header.alive_ms, self.header.is_stopped) = (now_ms, false);
         let text = format!("{own_name} {what} with actd {ACTD_VERSION}");
         let record = Record::new(Kind::Process, id, severity, start_ms.min(now_ms), &text);
-        log.add(Record { member: own_id, end_ms: Some(now_ms), ..record });
+        self.add(Record { member: own_id, end_ms: Some(now_ms), ..record });
+    }
+}
+
+impl Recorder {
+    /// Continues `log`, which may already have records of this process.
+    pub(crate) fn new(log: Arc<Log>, own_id: u64, own_name: &str) -> Self {
+        let changes = log.records.iter().filter(|record| record.is_of_this_process && record.kind == Kind::Leader);
+        let last_term = changes.map(|record| record.range.0).max().unwrap_or(0);
         Self {
             own_id,
             own_name: own_name.to_owned(),
-            log: Arc::new(log),
+            log,
             has_news: true,
             last: None,
             names: BTreeMap::new(),
             away_since: BTreeMap::new(),
-            last_term: 0,
+            last_term,
             replicated: None,
             unlocated: None,
         }
@@ -179,6 +188,11 @@ impl Recorder {
 
     fn name_of(&self, id: u64) -> String {
         self.names.get(&id).cloned().unwrap_or_else(|| hex(id))
+    }
+
+    /// The next observation may be late, although the process has not stood still.
+    pub(crate) fn on_interruption(&mut self) {
+        self.last = None;
     }
 
     /// Must be called first for each observation. Finds out whether the process has stood still, or its clock has jumped.

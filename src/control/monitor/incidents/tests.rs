@@ -43,6 +43,11 @@ fn member(id: u64) -> Member {
     Member { id, name: format!("m{id}"), peer_urls: vec![format!("http://m{id}:2380")], ..Member::default() }
 }
 
+fn start_process(mut log: Log, id: u64, name: &str, now_ms: u64) -> Recorder {
+    log.record_start(id, name, now_ms);
+    Recorder::new(log.into(), id, name)
+}
+
 impl Cluster {
     /// Returns a cluster that has run for ten seconds.
     fn new(clocks: [i64; 3]) -> Self {
@@ -50,7 +55,7 @@ impl Cluster {
         let mut cluster = Self { recorders, clocks, second: 0, view: View::empty(), gone, problems };
         for id in 1..=3 {
             cluster.change(Change::Add(member(id)));
-            cluster.recorders.push(Recorder::new(Log::default(), id, &format!("m{id}"), cluster.time_of(id)));
+            cluster.recorders.push(start_process(Log::default(), id, &format!("m{id}"), cluster.time_of(id)));
         }
         cluster.pass(10);
         cluster
@@ -108,7 +113,7 @@ impl Cluster {
     fn restart(&mut self, id: u64) {
         let (log, is_complete) = Log::decode(self.recorders[id as usize - 1].log().encode().as_bytes());
         assert!(is_complete);
-        self.recorders[id as usize - 1] = Recorder::new(log, id, &format!("m{id}"), self.time_of(id));
+        self.recorders[id as usize - 1] = start_process(log, id, &format!("m{id}"), self.time_of(id));
         self.gone.retain(|gone| *gone != id);
     }
 
@@ -384,7 +389,7 @@ fn a_damaged_file_loses_only_the_damaged_line() {
         assert!(!is_complete && log.records.len() >= if content[position] == b'\n' { 1 } else { 2 }, "{position}");
         assert_eq!(log.header.dropped_until_ms.is_some(), log.header.is_valid(), "the story must mention the loss");
         let (log, _) = Log::decode(&content[..position]);
-        let first = Recorder::new(log, 1, "m1", START_MS).log().records.last().unwrap().id.clone();
+        let first = start_process(log, 1, "m1", START_MS).log().records.last().unwrap().id.clone();
         assert_eq!(first, if content[..position].contains(&b'}') { "crashed" } else { "started" });
     }
 
@@ -404,7 +409,7 @@ fn a_damaged_file_loses_only_the_damaged_line() {
 #[test]
 fn a_clean_stop_or_a_long_run_ends_a_row_of_crashes() {
     let mut now_ms = 1_000;
-    let mut recorder = Recorder::new(Log::default(), 1, "a", now_ms);
+    let mut recorder = start_process(Log::default(), 1, "a", now_ms);
     let runs = [(5, false), (5, false), (5, false), (3_600, false), (5, false), (5, true), (5, false)];
     let counts = runs.map(|(seconds, is_stopped)| {
         now_ms += 1_000 * seconds;
@@ -413,7 +418,7 @@ fn a_clean_stop_or_a_long_run_ends_a_row_of_crashes() {
         } else {
             recorder.mark_alive(now_ms)
         }
-        recorder = Recorder::new(Log::clone(recorder.log()), 1, "a", now_ms);
+        recorder = start_process(Log::clone(recorder.log()), 1, "a", now_ms);
         recorder.log().crashes_in_a_row()
     });
     assert_eq!(counts, [1, 2, 3, 1, 2, 0, 1]);

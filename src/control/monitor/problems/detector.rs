@@ -13,7 +13,7 @@ use actd_client::admin::{
     problems as kinds,
     problems::{Cause, PROBLEM_KINDS, Problem, ProblemKind, Severity},
 };
-use actd_kit::{disk::Space, web::refusals};
+use actd_kit::{actor::placement::NEEDED_FOR_WRITES, web::refusals};
 use actd_replica::peer::{AddressFault, Speed};
 use actd_store::cluster::repair::Replacement;
 
@@ -26,25 +26,20 @@ use super::{
     old_revisions::OldRevisions,
     settings::Settings,
     silence,
-    slow_leader::SlowLeader,
     slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
-    unfit_leader::UnfitLeader,
 };
-use crate::monitor::Found;
+use crate::{
+    guard::{
+        DiskFault,
+        disks::{DiskObservation, LOG_WRITE_TIME_MAX, LogSyncs, STORE_SYNC_TIME_MAX, SYNC_TIME_MAX, SyncTimes},
+    },
+    monitor::Found,
+};
 
 /// Refusals of the last minute count.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
 /// A single wrong password is no problem, but this number of refusals in [`REFUSAL_PERIOD`] is.
 const REFUSALS_MIN: u64 = 5;
-/// The disk is slow if the average sync of the log takes longer than this, in several observations in a row.
-pub(super) const SYNC_TIME_MAX: Duration = Duration::from_millis(50);
-const SLOW_OBSERVATIONS_MIN: u32 = 2;
-/// If there was no sync for this time, it is unknown whether the disk is slow.
-const SYNC_AGE_MAX: Duration = Duration::from_secs(10);
-/// The disk does not respond if one write of the log, including its sync, takes longer than this.
-const LOG_WRITE_TIME_MAX: Duration = Duration::from_secs(2);
-/// The disk does not respond if one sync of the store takes longer than this.
-pub(super) const STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(10);
 /// Replaces [`STORE_SYNC_TIME_MAX`] under a CPU limit, which delays checkpoints even on a healthy disk.
 const THROTTLED_STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(60);
 /// The disk of the store is slow if one sync takes this long.
@@ -146,12 +141,10 @@ pub struct Observation {
     pub log_write_time: Duration,
     /// Time since the current sync of the store began. Zero if there is none.
     pub store_sync_time: Duration,
-    /// Whether the applier waits, because the store's memory for changes is used up.
-    pub is_store_full: bool,
-    /// Whether this member applies entries before it has synced them, so that nobody waits for its disk.
-    pub applies_before_sync: bool,
-    /// Time since the applier began its current batch. Zero if there is none.
-    pub apply_time: Duration,
+    /// The next three are from the guard's [`State`](crate::guard::State).
+    pub lacks_space_quorum: bool,
+    pub aside_for: Option<DiskFault>,
+    pub slow_hand_over: Option<String>,
     /// The actors that an operator has paused.
     pub paused_actors: Vec<String>,
     /// Number of refused requests and connections since the start, by kind and reason.
@@ -164,20 +157,6 @@ pub struct Observation {
 }
 
 type Refusals = BTreeMap<(refusals::Kind, String), u64>;
-
-/// The syncs of the log since the start of the process.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct LogSyncs {
-    pub count: u64,
-    pub total_time: Duration,
-}
-
-impl LogSyncs {
-    /// Returns the average time of the syncs since `earlier`, if there were any.
-    pub(super) fn average_since(self, earlier: Self) -> Option<Duration> {
-        self.total_time.saturating_sub(earlier.total_time).checked_div((self.count - earlier.count) as u32)
-    }
-}
 
 #[derive(Clone, Debug, Default)]
 pub struct MemberObservation {
@@ -211,8 +190,6 @@ pub struct MemberObservation {
     pub flags: String,
     /// The members that this one reaches, and that reach it. `None` if that is unknown.
     pub reaches: Option<Vec<u64>>,
-    /// The member's last report is at most this old.
-    pub report_age: Option<Duration>,
     /// How many revisions the member had more than this one after the same log entry. `None` if that is unknown now.
     pub revision_difference: Option<i32>,
     /// The member's release of actd. `None` if it is unknown, or if the member runs etcd.
@@ -230,38 +207,7 @@ impl MemberObservation {
     }
 }
 
-#[derive(Clone, Debug, Default)]
-pub struct DiskObservation {
-    pub path: String,
-    pub space: Space,
-    /// The member accepts no writes while less than this is free.
-    pub reserve_bytes: u64,
-}
-
 impl DiskObservation {
-    /// Returns whether the member must accept no writes. `was_full` is the previous result: the member continues only if
-    /// there is some more space, so that it does not stop again at once.
-    pub fn is_full(&self, was_full: bool) -> bool {
-        self.space.usable_bytes() < self.reserve_bytes + if was_full { self.reserve_bytes / 4 } else { 0 }
-    }
-
-    /// Returns the space that deletions may use. It includes a part of the reserve.
-    pub fn spare_bytes(&self) -> u64 {
-        /// Stays free for the next segment of the log and the next piece of the store.
-        const UNTOUCHED_BYTES_MAX: u64 = 128 << 20;
-        self.space.usable_bytes().saturating_sub(UNTOUCHED_BYTES_MAX.min(self.reserve_bytes / 2))
-    }
-
-    /// Returns how many bytes of log entries may be written to this almost full disk until it is read again.
-    pub(crate) fn room_for_entries(&self) -> usize {
-        /// An entry is written to the log and to a piece, which may be rewritten. The rest is a margin.
-        const COPIES: u64 = 4;
-        /// Enough for deletions and membership changes, but not for the batches with which a member catches up.
-        const SMALL_ENTRIES_BYTES: u64 = 4 << 10;
-        let small = if self.space.free_bytes >= 1 << 20 { SMALL_ENTRIES_BYTES } else { 0 };
-        usize::try_from((self.spare_bytes() / COPIES).max(small)).unwrap_or(usize::MAX)
-    }
-
     fn describe(&self) -> String {
         let Self { path, space, reserve_bytes } = self;
         let free = format_bytes(space.free_bytes);
@@ -286,8 +232,6 @@ pub struct Detector {
     /// The keys are positions in [`PROBLEM_KINDS`].
     observed: BTreeMap<usize, Observed>,
     leader_changes: LeaderChanges,
-    pub(crate) slow_leader: SlowLeader,
-    pub(crate) unfit_leader: UnfitLeader,
     failures: Failures,
     links: Links,
     settings: Settings,
@@ -309,13 +253,9 @@ pub struct Detector {
     refusals: VecDeque<(Duration, Refusals)>,
     /// Uptime and size of the store in the last [`GROWTH_PERIOD`].
     store_sizes: VecDeque<(Duration, u64)>,
-    log_syncs: LogSyncs,
-    /// The average time of the last log syncs.
-    sync_time: Duration,
-    /// The uptime at which those syncs were observed.
-    synced_at: Duration,
-    /// Number of observations in a row with slow log syncs. Those without syncs do not count.
-    slow_observations: u32,
+    sync_times: SyncTimes,
+    /// Whether the counters have grown while nothing was observed.
+    has_missed_observations: bool,
     /// The last known [`MemberObservation::revision_difference`] of each member.
     revision_differences: BTreeMap<u64, i32>,
 }
@@ -339,8 +279,17 @@ fn delay(kind: &ProblemKind, first: Duration) -> Duration {
 }
 
 impl Detector {
+    /// For a monitor that was paused or restarted.
+    pub(crate) fn after_interruption() -> Self {
+        Self { has_missed_observations: true, ..Self::default() }
+    }
+
     /// Returns all problems that exist now, the worst first.
     pub fn update(&mut self, now: &Observation) -> Vec<Problem> {
+        if std::mem::take(&mut self.has_missed_observations) {
+            self.failures.ignore_earlier(now);
+            self.refusals.push_back((now.uptime, now.refusals.clone()));
+        }
         self.last_indexes.add(now.uptime, now.last_index);
         self.commits.add(now.uptime, now.commit);
         self.leader_changes.update(now);
@@ -359,7 +308,7 @@ impl Detector {
         self.find_refusals(now, &mut found);
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
-        found.extend(self.slow_leader.problem(now));
+        found.extend(now.slow_hand_over.clone().map(|details| (&kinds::LEADER_WAS_SLOW, details)));
         found.extend(now.membership_problems.iter().chain(&now.backup_problems).cloned());
         self.find_slowness(now, &mut found);
         // This comes after the search for slowness, because it explains nothing.
@@ -400,7 +349,7 @@ impl Detector {
     pub(crate) fn is_slow(&self, now: &Observation) -> bool {
         self.slowness.needs_cpu_waits()
             || now.store_sync_time >= STORE_SYNC_TIME_SLOW / 2
-            || self.sync_time > SYNC_TIME_MAX
+            || self.sync_times.average > SYNC_TIME_MAX
     }
 
     fn describe_links(&mut self, now: &Observation, broken: &[Broken<'_>], found: &mut Findings) {
@@ -512,16 +461,9 @@ impl Detector {
     }
 
     fn find_disk_problems(&mut self, now: &Observation, found: &mut Findings) {
-        let earlier_syncs = std::mem::replace(&mut self.log_syncs, now.log_syncs);
-        if let Some(average) = now.log_syncs.average_since(earlier_syncs) {
-            self.sync_time = average;
-            self.synced_at = now.uptime;
-            self.slow_observations = if average > SYNC_TIME_MAX { self.slow_observations + 1 } else { 0 };
-        }
         let store_sync_time_max =
             if self.slowness.may_be_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
-        let is_log_slow =
-            self.slow_observations >= SLOW_OBSERVATIONS_MIN && now.uptime - self.synced_at <= SYNC_AGE_MAX;
+        let is_log_slow = self.sync_times.update(now.log_syncs, now.uptime);
         let name = now.name_of(now.own_id);
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
@@ -530,13 +472,17 @@ impl Detector {
             let seconds = now.store_sync_time.as_secs();
             found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
         } else if is_log_slow {
-            self.strengths.insert(kinds::DISK_SLOW.id, self.sync_time.as_millis() as u64);
-            let details = format!("on {name}, a sync of the log takes {} ms", self.sync_time.as_millis());
+            self.strengths.insert(kinds::DISK_SLOW.id, self.sync_times.average.as_millis() as u64);
+            let details = format!("on {name}, a sync of the log takes {} ms", self.sync_times.average.as_millis());
             found.push((&kinds::DISK_SLOW, details));
         } else if now.store_sync_time >= STORE_SYNC_TIME_SLOW {
             let seconds = now.store_sync_time.as_secs();
             self.strengths.insert(kinds::STORE_SLOW.id, seconds);
             found.push((&kinds::STORE_SLOW, format!("on {name}, a sync of the store takes over {seconds} s")));
+        }
+        if let Some(fault) = now.aside_for {
+            let state = if fault == DiskFault::Full { "full" } else { "stalled" };
+            found.push((&kinds::STEPPED_ASIDE, format!("{name}, because of a {state} disk")));
         }
         // Nothing is known about the disks if they do not respond.
         let above_reserve = |disk: &&DiskObservation| disk.space.usable_bytes().saturating_sub(disk.reserve_bytes);
@@ -660,25 +606,10 @@ impl Detector {
 type Findings = Vec<(&'static ProblemKind, String)>;
 
 impl Observation {
-    /// Returns whether the connected voters that fulfil a condition are a quorum.
-    fn is_quorum(&self, condition: impl Fn(&MemberObservation) -> bool) -> bool {
-        let voters = || self.members.iter().filter(|member| !member.is_learner);
-        voters().filter(|member| member.is_connected && condition(member)).count() > voters().count() / 2
-    }
-
     /// Returns whether this member is connected to a quorum, which includes itself.
     pub fn has_quorum(&self) -> bool {
-        self.is_quorum(|_| true)
-    }
-
-    /// Returns whether so many other members have free disk space that they form a quorum without this member.
-    pub(crate) fn others_have_space(&self) -> bool {
-        self.is_quorum(|member| member.id != self.own_id && !member.is_disk_full)
-    }
-
-    /// Returns whether a quorum is connected, but the disks of too many of these members are almost full.
-    pub(crate) fn lacks_space_quorum(&self) -> bool {
-        self.has_quorum() && !self.is_quorum(|member| !member.is_disk_full)
+        let voters = || self.members.iter().filter(|member| !member.is_learner);
+        voters().filter(|member| member.is_connected).count() > voters().count() / 2
     }
 
     pub(super) fn name_of(&self, id: u64) -> &str {
@@ -746,7 +677,7 @@ fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &
     let with_full_disk: Vec<_> =
         now.members.iter().filter(|member| member.is_disk_full && member.id != now.own_id).collect();
     if !with_full_disk.is_empty() {
-        let kind = if now.lacks_space_quorum() { &kinds::DISKS_FULL } else { &kinds::MEMBER_DISK_FULL };
+        let kind = if now.lacks_space_quorum { &kinds::DISKS_FULL } else { &kinds::MEMBER_DISK_FULL };
         found.push((kind, names(with_full_disk)));
     }
     let reported = now.members.iter().filter(|member| member.is_connected).filter_map(|member| {
@@ -803,7 +734,7 @@ fn find_other_problems(now: &Observation, found: &mut Findings) {
             format!("{} has ended {} times in a row without a clean stop", now.name_of(now.own_id), now.crashes);
         found.push((&kinds::MEMBER_CRASHES, details));
     }
-    let is_needed = |actor: &&String| ["raft", "wal", "apply"].contains(&actor.as_str());
+    let is_needed = |actor: &&String| NEEDED_FOR_WRITES.contains(&actor.as_str());
     let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
     for (kind, actors) in [(&kinds::WRITES_PAUSED, needed), (&kinds::ACTOR_PAUSED, other)] {
         if !actors.is_empty() {

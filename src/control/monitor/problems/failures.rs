@@ -102,6 +102,10 @@ struct BadTime {
 }
 
 impl Failures {
+    pub(super) fn ignore_earlier(&mut self, now: &Observation) {
+        self.samples.push_back((now.uptime, now.outcomes));
+    }
+
     /// Returns the details of the problem, if it exists.
     pub(super) fn update(&mut self, now: &Observation) -> Option<String> {
         let freezes = self.describe_freezes(now);

@@ -23,7 +23,8 @@ use actd_client::admin::problems::{Cause, DISK_SLOW, SLOW_REQUESTS};
 use actd_kit::actor::{knobs::Reading, threads::CpuWaits};
 use actd_store::request::stages::{STAGE_NAMES, Stage};
 
-use super::{LogSyncs, MemberObservation, Observation};
+use super::{MemberObservation, Observation};
+use crate::guard::disks::LogSyncs;
 
 /// Requests are slow if they take more than so many seconds on average.
 const SLOW: f64 = 0.1;

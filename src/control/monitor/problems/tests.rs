@@ -8,11 +8,12 @@ use actd_kit::web::refusals;
 use actd_store::cluster::repair::Replacement;
 
 use super::{
-    detector::{Detector, DiskObservation, MemberObservation, Observation},
+    detector::{Detector, MemberObservation, Observation},
     settings::CommonFlags,
     silence::Silences,
     slowness::{Greedy, Requests},
 };
+use crate::guard::{DiskFault, disks::DiskObservation};
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
 const NAMES: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
@@ -366,7 +367,11 @@ fn other_problems() {
     let text = check(&["member_trouble"], |now| now.members[2].problems = vec!["disk_slow".to_owned()]);
     assert_eq!(text, "Another member has a problem: c: The disk is slow");
     check(&["member_disk_full"], |now| now.members[2].is_disk_full = true);
-    check(&["disks_full"], |now| now.members[1..].iter_mut().for_each(|member| member.is_disk_full = true));
+    check(&["disks_full"], |now| {
+        now.members[1..].iter_mut().for_each(|member| member.is_disk_full = true);
+        now.lacks_space_quorum = true;
+    });
+    check(&["stepped_aside"], |now| now.aside_for = Some(DiskFault::Full));
 }
 
 #[test]

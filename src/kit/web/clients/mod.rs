@@ -34,7 +34,10 @@ use std::{
 use bytes::Buf;
 use http_body::Body;
 use http_body_util::BodyExt;
-use tokio::{sync::Notify, task::AbortHandle};
+use tokio::{
+    sync::{Notify, SetOnce},
+    task::AbortHandle,
+};
 
 pub use self::unread::{Claim, HeldResponse, attach};
 use self::unread::{Reader, Unread};
@@ -118,6 +121,9 @@ struct State {
     /// When the client last sent something: the value of `newest_id` at that time. 0 if it has sent nothing.
     last_received: AtomicU64,
     is_closing: AtomicBool,
+    /// See [`Clients::send_away`]: first the connection must end, and then its calls.
+    must_end: AtomicBool,
+    sent_away: SetOnce<&'static str>,
     /// The tasks that serve the connection. Aborting them closes it.
     tasks: Mutex<Vec<AbortHandle>>,
     /// Wakes the task that serves the connection.
@@ -191,6 +197,17 @@ impl Clients {
         }
     }
 
+    /// Tells the open connections that they end. Then ends their calls, which clients therefore retry on other connections.
+    pub async fn send_away(&self, reason: &'static str) {
+        let open = Vec::from_iter(self.0.lock_connections().values().cloned());
+        for state in &open {
+            state.must_end.store(true, SeqCst);
+            state.waker.get().into_iter().for_each(Waker::wake_by_ref);
+        }
+        tokio::time::sleep(DRAIN_NOTICE).await;
+        open.iter().for_each(|state| _ = state.sent_away.set(reason));
+    }
+
     /// Accepts clients again after [`Self::drain`].
     pub fn resume(&self) {
         self.0.is_draining.store(false, SeqCst);
@@ -247,6 +264,8 @@ impl Clients {
             calls: 0.into(),
             last_received: 0.into(),
             is_closing: false.into(),
+            must_end: false.into(),
+            sent_away: SetOnce::new(),
             tasks: Mutex::default(),
             waker: OnceLock::new(),
         }))
@@ -482,7 +501,12 @@ impl Client {
     /// this becomes true.
     pub fn must_end(&self, waker: &Waker) -> bool {
         self.0.waker.get_or_init(|| waker.clone());
-        self.0.clients.0.is_draining.load(Relaxed)
+        self.0.must_end.load(Relaxed) || self.0.clients.0.is_draining.load(Relaxed)
+    }
+
+    /// Waits until the calls of this connection must end, and returns the reason.
+    pub async fn sent_away(&self) -> &'static str {
+        self.0.sent_away.wait().await
     }
 
     /// All clients of the same listeners.

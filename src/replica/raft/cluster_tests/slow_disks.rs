@@ -136,26 +136,81 @@ fn entries_of_an_old_leader_do_not_make_their_indexes_durable() {
 }
 
 #[test]
-fn a_leader_with_a_stuck_disk_serves_its_clients_for_a_minute() {
+fn a_leader_with_a_stuck_disk_serves_its_clients_for_minutes() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     cluster.node(leader).is_disk_stuck = true;
-    for tick in 0..590 {
+    for tick in 0..1_800 {
         assert!(cluster.writes_at_once(leader, "a"), "tick {tick}");
         cluster.run_ticks(1);
     }
     assert_eq!(cluster.leader(), Some(leader));
-    cluster.run_ticks(15);
-    assert!(cluster.leader().is_some_and(|next| next != leader));
+}
+
+#[test]
+fn a_leader_stays_if_all_disks_stall_whichever_begins_and_ends_first() {
+    for (unsynced_bytes_max, head_start) in [(64 << 20, 0), (64 << 20, 30), (0, 0), (0, 5)] {
+        let (mut cluster, leader) = Cluster::with_leader(3);
+        let term = cluster.node(leader).core.current_state().term;
+        let write_for = |cluster: &mut Cluster, ticks| {
+            for _ in 0..ticks {
+                cluster.propose(leader, "a");
+                cluster.run_ticks(1);
+            }
+        };
+        cluster.node(leader).core.unsynced_bytes_max = unsynced_bytes_max;
+        cluster.node(leader).is_disk_stuck = true;
+        write_for(&mut cluster, head_start);
+        cluster.nodes.values_mut().for_each(|node| node.is_disk_stuck = true);
+        write_for(&mut cluster, 140);
+        let mut read = cluster.read(leader);
+        cluster.run_until_idle();
+        assert!(read.try_recv().unwrap().is_ok());
+        for id in (1..=3).filter(|id| *id != leader).chain([leader]) {
+            cluster.node(id).is_disk_stuck = false;
+            write_for(&mut cluster, 3);
+        }
+        assert_eq!((cluster.leader(), cluster.node(leader).core.current_state().term), (Some(leader), term));
+    }
+}
+
+#[test]
+fn a_leader_whose_disk_the_quorum_needs_stays_until_its_queue_is_full() {
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    cluster.node(leader).is_disk_stuck = true;
+    assert!(cluster.writes_at_once(leader, "a"));
+    cluster.run_ticks(30);
+    cluster.isolate(find_other_member(&cluster, leader));
+    cluster.propose(leader, "b");
+    cluster.run_ticks(100);
+    assert_eq!(cluster.leader(), Some(leader));
+    cluster.node(leader).are_inboxes_full = true;
+    cluster.run_ticks(13);
+    assert_ne!(cluster.leader(), Some(leader));
+}
+
+#[test]
+fn an_unanswered_probe_is_repeated_at_most_once_per_election_timeout() {
+    let (mut cluster, leader, follower) = with_stuck_follower();
+    assert!(cluster.writes_at_once(leader, "a"));
+    cluster.node(leader).core.on_unreachable(follower);
+    // The leader then needs this follower for its reads.
+    cluster.isolate(6 - leader - follower);
+    cluster.run_ticks(20);
+    cluster.node(follower).received_appends = 0;
+    for _ in 0..50 {
+        let mut read = cluster.read(leader);
+        cluster.run_ticks(1);
+        assert!(read.try_recv().unwrap().is_ok());
+    }
+    assert_eq!(cluster.node(follower).received_appends, 5);
+    cluster.node(follower).is_disk_stuck = false;
+    assert!(cluster.writes_at_once(follower, "b"), "an answer ends the pause");
 }
 
 #[test]
 fn a_leader_with_a_stuck_disk_hands_over_when_something_waits_for_it() {
-    let reasons: [fn(&mut Cluster, u64); 4] = [
+    let reasons: [fn(&mut Cluster, u64); 3] = [
         |cluster, leader| _ = cluster.propose_change(leader, &Change::Update { id: leader, peer_urls: Vec::new() }),
-        |cluster, leader| {
-            cluster.isolate(find_other_member(cluster, leader));
-            cluster.propose(leader, "b");
-        },
         |cluster, leader| {
             cluster.node(leader).is_applier_stuck = true;
             cluster.propose(leader, "b");
@@ -252,7 +307,7 @@ fn a_leader_with_a_stuck_disk_avoids_a_poor_successor_if_it_can() {
         let (mut cluster, leader) = without_unsynced_bytes();
         let mut others = Vec::from_iter((1..=3).filter(|id| *id != leader));
         let avoided = others.remove(usize::from(!avoids_first));
-        cluster.node(leader).core.avoid_successors(vec![avoided]);
+        cluster.node(leader).core.rank_successors(vec![others[0], avoided]);
         cluster.node(leader).is_disk_stuck = true;
         cluster.propose(leader, "a");
         cluster.run_ticks(13);

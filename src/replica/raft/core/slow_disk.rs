@@ -2,10 +2,20 @@
 //!
 //! 1. **Requests leave a follower at once.** A proposal or a read request promises nothing about its sender's disk.
 //! 2. **Committed entries are applied at once**, even if this member's own sync of them is not done.
-//! 3. **A leader with a stalled disk keeps leading** while the others commit without it. Handing over would stop its own
-//!    clients, because it cannot store the new term.
+//! 3. **A leader with a stalled disk keeps leading.** Handing over would stop its own clients, because it cannot store the new term.
 //!
 //! The knob `unsynced_bytes` limits how far the log may be ahead of the disk. With 0, only the first rule is left.
+//!
+//! # When a leader gives up
+//!
+//! Only if somebody is then better off. Both of these must hold:
+//!
+//! - A quorum of the others has been ahead of this disk, and has gone on storing entries, for an election timeout. If all disks
+//!   stall, a new leader would not help, and none could be elected. A leader whose own queue is full sends no entries, so it
+//!   cannot get this evidence, and does without.
+//! - Something waits for this disk, or half of `unsynced_bytes` is used.
+//!
+//! It then hands over, at most once a minute. If it still leads an election timeout later, it steps down.
 //!
 //! # Why this is safe
 //!
@@ -42,8 +52,6 @@ pub(super) const UNSYNCED_BYTES_DEFAULT: usize = 64 << 20;
 const QUEUED_BYTES_MIN: usize = 1 << 20;
 /// A member whose oldest write takes this many election timeouts starts no election, and may step down.
 const STUCK_ELECTION_TIMEOUTS: u64 = 2;
-/// A leader hands over after its disk has stalled for this time, even if nothing waits for it.
-const STALL_TIME_MAX: Duration = Duration::from_secs(60);
 /// Minimum time between two changes of the leader because of a slow disk.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(60);
 
@@ -54,11 +62,22 @@ pub(super) struct SlowDisk {
     durable_commit: u64,
     /// The index up to which raft-rs may treat entries as applied, as soon as they are durable.
     applied_index: u64,
-    /// The last tick at which `queued_index` had grown, or had reached the end of the log.
+    /// The last tick at which `queued_index` had grown, or had reached the commit index.
     progress_tick: u64,
+    /// Whether the log writer had no room at the last poll.
+    pub is_queue_full: bool,
+    others_ahead: Option<OthersAhead>,
     /// The tick since which this leader has wanted to hand over because of its stalled disk.
     hand_over_tick: Option<u64>,
     handed_over_at: Option<Instant>,
+}
+
+/// A time in which the others have committed entries that this leader has not synced.
+struct OthersAhead {
+    first_tick: u64,
+    /// The last tick at which `commit` had grown, or had reached the end of the log.
+    last_tick: u64,
+    commit: u64,
 }
 
 impl SlowDisk {
@@ -69,6 +88,8 @@ impl SlowDisk {
             durable_commit: applied,
             applied_index: applied,
             progress_tick: 0,
+            is_queue_full: false,
+            others_ahead: None,
             hand_over_tick: None,
             handed_over_at: None,
         }
@@ -193,12 +214,16 @@ impl Core {
 
     /// Called at each tick. Lets a leader hand over if its disk is a problem for the cluster, and step down if that fails.
     pub(super) fn check_disk_of_leader(&mut self, now: Instant) {
-        if self.slow_disk.queued_index == self.node.raft.raft_log.last_index() {
+        let log = &self.node.raft.raft_log;
+        let awaited_index = if sim::has(Bug::StepDownWithoutEvidence) { log.last_index() } else { log.committed };
+        if self.slow_disk.queued_index == awaited_index {
             self.slow_disk.progress_tick = self.ticks;
         }
-        let must_leave = self.is_leader() && self.is_disk_stalled() && !self.may_lead_without_disk();
+        let are_others_better = self.observe_others() || sim::has(Bug::StepDownWithoutEvidence);
+        let is_in_the_way = self.slow_disk.is_queue_full || are_others_better && !self.may_lead_without_disk();
+        let must_leave = self.is_leader() && self.is_disk_stalled() && is_in_the_way;
         self.slow_disk.hand_over_tick = must_leave.then(|| self.slow_disk.hand_over_tick.unwrap_or(self.ticks));
-        if must_leave || self.is_leader() && self.is_far_behind_quorum() {
+        if must_leave || are_others_better && self.is_far_behind_quorum() {
             self.hand_over_from_slow_disk(now);
         }
         let election_ticks = self.options.election_ticks as u64;
@@ -210,16 +235,34 @@ impl Core {
         }
     }
 
+    /// Returns whether a quorum of the others has been ahead of this leader's disk for an election timeout, and still works.
+    fn observe_others(&mut self) -> bool {
+        let log = &self.node.raft.raft_log;
+        if !self.is_leader() || log.committed <= self.durable_index() {
+            self.slow_disk.others_ahead = None;
+            return false;
+        }
+        let new = OthersAhead { first_tick: self.ticks, last_tick: self.ticks, commit: log.committed };
+        let ahead = self.slow_disk.others_ahead.get_or_insert(new);
+        let election_ticks = self.options.election_ticks as u64;
+        if self.ticks - ahead.last_tick >= election_ticks {
+            ahead.first_tick = self.ticks;
+        }
+        if log.committed > ahead.commit || log.committed == log.last_index() {
+            ahead.last_tick = self.ticks;
+            ahead.commit = log.committed;
+        }
+        ahead.last_tick >= ahead.first_tick + election_ticks
+    }
+
     fn may_lead_without_disk(&self) -> bool {
         let election_ticks = self.options.election_ticks as u64;
-        let stall_ticks_max = STALL_TIME_MAX.div_duration_f64(self.options.election_timeout) * election_ticks as f64;
-        // An entry waits for this disk if the quorum needs it, or if the entry is a membership change.
+        // A committed entry waits for this disk if it is a membership change.
         let has_waiting_entry = self.ticks - self.slow_disk.progress_tick >= election_ticks;
         self.unsynced_bytes_max > 0
             && !has_waiting_entry
             && !self.dispatch.is_applier_stuck(self.ticks, election_ticks)
             && !self.is_far_behind_quorum()
-            && !self.writes.is_disk_stuck(self.ticks, stall_ticks_max as u64)
     }
 
     /// Whether entries that the others have committed use half of the limit. The rest is for the time of the hand-over.
@@ -230,14 +273,13 @@ impl Core {
             && self.writes.bytes_up_to(self.node.raft.raft_log.committed) >= half
     }
 
-    /// The successor must have stored an entry that this member is still writing. That proves that the successor's disk works,
-    /// even on shared storage.
+    /// The successor must have stored all committed entries, and one that this member is still writing.
     fn hand_over_from_slow_disk(&mut self, now: Instant) {
         let has_handed_over = self.slow_disk.handed_over_at.is_some_and(|time| now < time + HAND_OVER_PAUSE);
         if has_handed_over {
             return;
         }
-        let Some(index) = self.writes.oldest_index_in_flight() else { return };
+        let index = self.node.raft.raft_log.committed.max(self.durable_index() + 1);
         if let Some(to) = self.transfer.best_successor(&self.node.raft, index) {
             tracing::warn!(
                 to = format!("{to:x}"),

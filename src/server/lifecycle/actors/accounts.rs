@@ -30,11 +30,12 @@ use actd_kit::{
 use actd_store::{
     apply::{self, ApplySender},
     auth::{Logins, ROOT, TokenProvider},
+    watch::HubClient,
 };
 use anyhow::{Context, anyhow};
 use serde_json::{Value, json};
 
-use crate::node::{Caller, Handles, Replica};
+use crate::node::{Caller, Handles, Node, Replica};
 
 /// In the directory `member`.
 const LIMITS_FILE: &str = "limits.json";
@@ -44,6 +45,7 @@ pub(crate) struct Unstarted(Inbox<Message, Control>, Queues, Option<RotatingFile
 
 struct ServerEnvironment {
     replica: Arc<Replica>,
+    hubs: Vec<HubClient>,
     registry: Registry,
     logins: Arc<Logins>,
     apply: ApplySender,
@@ -55,7 +57,7 @@ struct ServerEnvironment {
     audit_worker: Worker,
     limits_worker: Worker,
     authors_worker: Worker,
-    tokens_worker: Worker,
+    computing_worker: Worker,
 }
 
 pub(crate) fn open(config: &Config, handles: &Handles) -> anyhow::Result<(Arc<Accounts>, Unstarted)> {
@@ -70,11 +72,12 @@ pub(crate) fn open(config: &Config, handles: &Handles) -> anyhow::Result<(Arc<Ac
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
-    (handles, replica): (&Handles, &Arc<Replica>),
+    (handles, node): (&Handles, &Node),
     Unstarted(inbox, queues, audit_file): Unstarted,
     file: Tuning,
     apply: ApplySender,
 ) -> anyhow::Result<()> {
+    let replica = &node.replica;
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
     let audit_worker =
         audit_file.as_ref().map_or_else(|| Ok(Worker::default()), |_| Worker::with_thread("audit-log"))?;
@@ -94,6 +97,7 @@ pub(crate) fn start(
     let core = Core::new(queues, view, Box::new(peers), replica.accounts().budgets.clone(), limits);
     let environment = ServerEnvironment {
         replica: replica.clone(),
+        hubs: node.watches.hubs.clone(),
         registry: handles.registry.clone(),
         logins: handles.logins.clone(),
         apply,
@@ -103,7 +107,7 @@ pub(crate) fn start(
         audit_worker,
         limits_worker: Worker::default(),
         authors_worker: Worker::default(),
-        tokens_worker: Worker::default(),
+        computing_worker: Worker::default(),
     };
     environment.apply_limits();
     actor_threads.start(inbox, environment, move || core);
@@ -131,7 +135,7 @@ impl ServerEnvironment {
             TokenProvider::Simple(tokens) => tokens.find_expired(Instant::now()),
             _ => Vec::new(),
         };
-        for expired in self.tokens_worker.run(find).await.chunks(TOKENS_PER_MESSAGE) {
+        for expired in self.computing_worker.run(find).await.chunks(TOKENS_PER_MESSAGE) {
             self.apply.control(apply::Control::RemoveTokens(expired.to_vec()));
             tokio::time::sleep(PAUSE).await;
         }
@@ -195,6 +199,17 @@ impl Environment<Core> for ServerEnvironment {
             }
             Effect::SampleOwners => {
                 self.replica.accounts().owners.sample(Instant::now());
+                Message::Done
+            }
+            Effect::UpdatePrefixes => {
+                let samples: Vec<_> = self.hubs.iter().map(HubClient::watcher_sample).collect();
+                let watchers = samples.iter().flat_map(|sample| sample.keys.iter().map(|key| (&**key, sample.weight)));
+                self.replica.accounts().prefixes.update(Instant::now(), watchers);
+                Message::Done
+            }
+            Effect::TidyMetrics => {
+                let metrics = self.replica.metrics().clone();
+                self.computing_worker.run(move || metrics.run_upkeep()).await;
                 Message::Done
             }
             Effect::RemoveExpiredTokens => {

@@ -34,7 +34,7 @@ impl apply::Outputs for ApplierOutputs {
     }
 
     fn request_space_alarm(&self) {
-        self.handles.monitor.report_exceeded_quota();
+        self.handles.guard.report_exceeded_quota();
     }
 
     fn change_tokens(&self, changes: &[TokenChange]) {

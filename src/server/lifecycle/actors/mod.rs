@@ -5,6 +5,7 @@ pub(crate) mod accounts;
 pub(super) mod applier;
 pub(super) mod backup;
 pub(super) mod compactor;
+pub(super) mod guard;
 pub(super) mod lease_expiry;
 pub(super) mod membership;
 pub(super) mod monitor;

@@ -1,12 +1,12 @@
 //! Starts the actor `monitor`, and carries out its effects. The design is in [`actd_control::monitor`].
 
 use std::{
+    cell::Cell,
     path::PathBuf,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use actd_config::Config;
 use actd_control::{
     accounts::owners,
@@ -17,7 +17,7 @@ use actd_control::{
         incidents,
         load::Sample,
         problems::{
-            LogSyncs, MemberObservation, Observation,
+            MemberObservation, Observation,
             leaks::Holdings,
             slowness::{Counters, Requests},
         },
@@ -41,7 +41,6 @@ use actd_store::{
     mvcc::growth,
     request::stages::Class,
     storage::{Backlog, Storage, layout::has_store},
-    watch::HubClient,
 };
 
 use crate::{
@@ -78,7 +77,7 @@ impl RunningMonitor {
     }
 }
 
-/// Starts the monitor. When this returns, the disk guard is in effect.
+/// Starts the monitor.
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
@@ -92,7 +91,8 @@ pub(crate) fn start(
         name: config.name.clone(),
         quota_bytes: replica.settings().quota_bytes,
         view: replica.view().clone(),
-        raft: handles.raft.clone(),
+        started_at: Instant::now(),
+        guard: handles.guard.clone(),
         raft_status: replica.raft_status().clone(),
         handle: handles.monitor.clone(),
     };
@@ -100,7 +100,7 @@ pub(crate) fn start(
         HistoryFile::open(&config.member_path().join("history"), unix_time().as_secs() as i64);
     let (files, history_file) = (Arc::new(watched_files(config)), Arc::new(history_file));
     let (incidents_file, log) = IncidentsFile::open(config.member_path().join("incidents"));
-    let monitor = Monitor::new(wiring, (history, log), files.read_disks(), Instant::now(), unix_time());
+    handles.monitor.restore(history, log, wiring.member_id, &wiring.name, unix_time());
     let (incidents_file, workers) = (Arc::new(incidents_file), Workers::new());
     let running = RunningMonitor {
         member_dir: config.member_path(),
@@ -110,7 +110,8 @@ pub(crate) fn start(
         incidents_worker: workers.incidents.clone(),
     };
     let effects = Effects { node: node.clone(), files, history_file, incidents_file, workers };
-    actor_threads.start(inbox, effects, move || monitor);
+    let has_started = Cell::new(false);
+    actor_threads.start_restartable(inbox, effects, move || Monitor::new(wiring.clone(), has_started.replace(true)));
     running
 }
 
@@ -122,8 +123,6 @@ fn watched_files(config: &Config) -> WatchedFiles {
         false => vec![self_signed_dir(config, dir).join("cert.pem").display().to_string()],
     });
     WatchedFiles {
-        dirs: [config.data_dir.clone(), config.wal_dir.clone()].into_iter().filter(is_set).collect(),
-        reserve_bytes: config.disk_reserve(),
         certificate_files: certificate_files.filter(is_set).collect(),
         ca_files: tls.iter().map(|(tls, _)| tls.trusted_ca_file.clone()).filter(is_set).collect(),
     }
@@ -139,7 +138,6 @@ struct Effects {
 
 /// One worker for each kind of job that can hang, so that a hung job delays no other kind.
 struct Workers {
-    disks: Worker,
     certificates: Worker,
     history: Worker,
     incidents: Worker,
@@ -152,7 +150,6 @@ impl Workers {
         // The stop of the member must not wait for a file system that hangs.
         let with_thread = |name| Worker::with_thread(name).unwrap_or_default();
         Self {
-            disks: with_thread("read-disks"),
             certificates: with_thread("read-certs"),
             history: Worker::default(),
             incidents: with_thread("incidents"),
@@ -177,20 +174,11 @@ impl Environment<Monitor> for Effects {
             }
             Effect::SampleLoad => Message::LoadSampled(Some(sample_load(node))),
             Effect::Observe => Message::Observed(Box::new(observe(node))),
-            Effect::ReadDisks => {
-                let files = files.clone();
-                Message::DisksRead(Some(workers.disks.run(move || files.read_disks()).await))
-            }
             Effect::ReadCertificates => {
                 let files = files.clone();
                 Message::CertificatesRead(workers.certificates.run(move || files.read_certificates()).await)
             }
             Effect::CopyCounters => Message::CountersCopied(Arc::new(copy_counters(node))),
-            Effect::TidyMetrics => {
-                let metrics = replica.metrics().clone();
-                workers.computing.run(move || metrics.run_upkeep()).await;
-                Message::NoResult
-            }
             Effect::MeasurePeriod(last) => Message::PeriodMeasured(measure_period(node, &last)),
             Effect::SaveHistory(history) => {
                 let file = history_file.clone();
@@ -214,28 +202,15 @@ impl Environment<Monitor> for Effects {
                 let view = replica.view().clone();
                 Message::PrefixesMeasured(workers.computing.run(move || growth::measure(&view.load().kv.index)).await)
             }
-            Effect::UpdatePrefixes => {
-                let samples: Vec<_> = node.watches.hubs.iter().map(HubClient::watcher_sample).collect();
-                let watchers = samples.iter().flat_map(|sample| sample.keys.iter().map(|key| (&**key, sample.weight)));
-                replica.accounts().prefixes.update(Instant::now(), watchers);
-                Message::NoResult
-            }
             Effect::FindWriters => {
                 let found = replica.writers(&Caller::MEMBER, &replica.view().load_full(), Vec::new()).await;
                 Message::WritersFound(found.map(|(writers, _)| writers).unwrap_or_default())
-            }
-            Effect::RaiseSpaceAlarm => {
-                let (action, member_id) = (AlarmAction::Activate as i32, replica.settings().member_id);
-                let alarm = AlarmRequest { action, member_id, alarm: AlarmType::Nospace as i32 };
-                Message::AlarmRaised(replica.propose(&Caller::MEMBER, alarm).await.map(drop).map_err(|e| e.to_string()))
             }
         }
     }
 }
 
 fn sample_load(node: &Node) -> Sample {
-    let uncommitted = node.replica.raft_status().proposals_pending.load(Relaxed);
-    node.replica.limits().proposal_window.adapt(uncommitted as usize);
     let actors = node.registry.actors();
     Sample {
         is_gate_full: node.registry.gates().iter().any(|gate| gate.waiting() > 0),
@@ -320,8 +295,6 @@ fn observe(node: &Node) -> Observation {
         };
         let latency = replica.member_connections().latency(member.id);
         let signs_of_life = replica.member_connections().signs_of_life(member.id);
-        // Any process at the URL answers probes. Only an open stream shows that it belongs to this cluster.
-        let revision_difference = signs_of_life.and_then(|_| replica.view().revisions.difference(&report.revisions));
         MemberObservation {
             id: member.id,
             client_urls: member.client_urls.clone(),
@@ -337,15 +310,14 @@ fn observe(node: &Node) -> Observation {
             connected_for: replica.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
             signs_of_life,
             silent_for: Duration::ZERO,
-            round_trip: latency.clock.map(|_| Duration::from_secs_f64(latency.last / 1e3)),
+            round_trip: latency.last_round_trip(),
             speed: report.speed,
             matched: None,
             address_fault: replica.member_connections().address_fault(member.id),
             link: links.iter().find(|link| link.peer == hex(member.id)).cloned(),
             flags: report.flags,
             reaches: replica.reached_by(member.id),
-            report_age: report.asked_at.map(|at| now.saturating_duration_since(at)),
-            revision_difference,
+            revision_difference: replica.revision_difference(member.id),
             release: report.release,
             is_disk_full: report.is_disk_full,
             problems: report.problems,
@@ -355,12 +327,6 @@ fn observe(node: &Node) -> Observation {
                 .and_then(|other| replica.backup().settings.difference(other)),
         }
     });
-    let actors = node.registry.actors();
-    let turn_time = |name| {
-        let turn = actors.iter().find(|actor| actor.name == name).and_then(|actor| actor.current_turn(now));
-        turn.map_or(Duration::ZERO, |(_, time)| time)
-    };
-    let syncs = &replica.metrics().wal_sync_times.with(&[]);
     let owners = replica.accounts().owners.reports(now);
     let store = replica.storage().load();
     let shows_keys = !view.auth.is_enabled();
@@ -387,11 +353,8 @@ fn observe(node: &Node) -> Observation {
             .chain(replica.accounts().prefixes.reached_limits(now, shows_keys))
             .collect(),
         exhausted_knobs: node.exhausted_knobs(),
-        log_syncs: LogSyncs { count: syncs.counts().total(), total_time: syncs.sum() },
-        is_store_full: store.backlog() == Backlog::Full,
-        applies_before_sync: actors.iter().any(|actor| actor.name == "wal" && actor.knob("unsynced_bytes").value() > 0),
-        log_write_time: turn_time("wal"),
-        apply_time: turn_time("apply"),
+        log_syncs: node.log_syncs(),
+        log_write_time: node.turn_time("wal", now),
         store_sync_time: node.maintenance.store_writer.write_time(now),
         refusals: refusals::counts().refusals,
         backup_problems: replica.backup().status.load().problems.clone(),

@@ -60,8 +60,10 @@ impl Environment<Verifier> for Effects {
             Effect::AskVoters { own, voters, skips_etcd } => {
                 let revision = own.hash.hash_revision;
                 let answers = join_all(voters.iter().map(|voter| ask_voter(node, voter, revision, skips_etcd))).await;
+                // The monitor also remembers a difference that cannot be measured just now.
                 let have_revisions_differed =
-                    node.health().problems.iter().any(|problem| problem.id == DIFFERENT_REVISIONS.id);
+                    node.health().problems.iter().any(|problem| problem.is(&DIFFERENT_REVISIONS))
+                        || voters.iter().any(|voter| node.replica.revision_difference(voter.id).unwrap_or(0) != 0);
                 Message::VotersAnswered { own, answers, have_revisions_differed }
             }
             Effect::AskMembers(members) => {

@@ -119,7 +119,7 @@ impl EarlyPort {
             return self.kept.0.try_send((socket.into_std().ok()?, address)).ok();
         }
         let socket: AnySocket = match &self.tls {
-            Some(tls) => Box::new(tls.accept(Box::new(socket), Some(address)).await.ok()?),
+            Some(tls) => Box::new(tls.accept(Box::new(socket), Some(address), false).await.ok()?),
             None => Box::new(socket),
         };
         let service = service_fn(|request: Request<Incoming>| {

@@ -12,6 +12,7 @@ use actd_config::{Config, Retention};
 use actd_control::{
     accounts::Accounts,
     backup::{BackupState, recorder::Recorder},
+    guard,
     monitor::{self, problems::settings::CommonFlags},
 };
 use actd_kit::{
@@ -77,6 +78,7 @@ pub(crate) struct Senders {
     pub leases: LeaseSender,
     pub snapshotter: Snapshotter,
     pub store_writer: StoreWriter,
+    pub guard: guard::Handle,
     pub monitor: monitor::Handle,
 }
 
@@ -87,7 +89,7 @@ pub(crate) fn handles(
     logins: Arc<Logins>,
     backup: Option<&PreparedBackup>,
 ) -> Handles {
-    let Senders { raft, leases, snapshotter, store_writer, monitor } = senders;
+    let Senders { raft, leases, snapshotter, store_writer, guard, monitor } = senders;
     Handles {
         settings: node_settings(config, opened.ids),
         view: ViewCell::new(opened.apply_core.view()),
@@ -97,6 +99,7 @@ pub(crate) fn handles(
         leases,
         snapshotter,
         store_writer,
+        guard: Arc::new(guard),
         monitor: Arc::new(monitor),
         backup: Arc::new(BackupState {
             url: config.backup_url.clone(),
@@ -225,40 +228,20 @@ pub(crate) fn transport(
         registry,
     );
     let imported_bytes = Arc::new(AtomicU64::new(0));
-    let monitor = handles.monitor.clone();
+    let guard = handles.guard.clone();
     let databases = StoreTransfers {
         imported_bytes: imported_bytes.clone(),
         snapshotter: handles.snapshotter.clone(),
         raft: raft.clone(),
         view: view.clone(),
         metrics: handles.metrics.replica.clone(),
-        is_disk_full: Arc::new(move || monitor.health().is_disk_full),
+        is_disk_full: Arc::new(move || guard.state().is_disk_full),
         dir: stores.clone(),
         incoming_file: config.member_path().join("incoming.db"),
     };
-    let monitor = handles.monitor.clone();
-    let storage = handles.storage.clone();
-    let (backup, view) = (handles.backup.clone(), view.clone());
-    let (is_standby, is_stopping) = (standby::is_standby(config), handles.is_stopping.clone());
-    let learners_max = Some(config.learners_max());
-    let raft_status = handles.raft_status.clone();
-    let flags = handles.settings.common_flags.clone();
+    let own = handles.clone();
     Transport::start(peer::Wiring {
-        own_report: Box::new(move || {
-            let (health, snapshot_bytes) = (monitor.health(), imported_bytes.load(Ordering::Relaxed));
-            let report = MemberReport::new(health.is_disk_full, health.reported_problems());
-            let current = view.load();
-            let disk_room = crate::node::deletions::own_room(&health, &storage, &current.kv);
-            let synced_index = Some(raft_status.read().durable_index);
-            let report =
-                MemberReport { learners_max, snapshot_bytes, disk_room, synced_index, flags: flags.clone(), ..report };
-            let is_stopping = is_stopping.load(Ordering::Relaxed);
-            let (revisions, limits) =
-                (view.revisions.newest(current.applied_index), (current.applied_index, current.limits.version));
-            let (status, backup_settings) = (backup.status.load(), Some(backup.settings));
-            let report = MemberReport { backup: status.state, backup_newest: status.newest.clone(), ..report };
-            MemberReport { is_standby, is_stopping, revisions, limits, backup_settings, speed: health.speed, ..report }
-        }),
+        own_report: Box::new(move || own_report(&own, imported_bytes.load(Ordering::Relaxed))),
         cluster_id: handles.settings.cluster_id,
         member_id: handles.settings.member_id,
         identity: pipeline.identity.clone(),
@@ -279,6 +262,40 @@ pub(crate) fn transport(
         registry: registry.clone(),
         metrics: handles.metrics.replica.clone(),
     })
+}
+
+fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
+    let guard = handles.guard.state();
+    let raft = handles.raft_status.read();
+    let view = handles.view.load();
+    let backup = handles.backup.status.load();
+    let is_stopping = handles.is_stopping.load(Ordering::Relaxed);
+    let mut report = MemberReport {
+        is_standby: handles.settings.is_standby,
+        disk_room: node::deletions::own_room(&guard, &handles.storage, &view.kv),
+        synced_index: Some(raft.durable_index),
+        is_stopping,
+        limits: (view.applied_index, view.limits.version),
+        backup: backup.state,
+        backup_newest: backup.newest.clone(),
+        revisions: handles.view.revisions.newest(view.applied_index),
+        learners_max: Some(handles.settings.max_learners),
+        snapshot_bytes,
+        backup_settings: Some(handles.backup.settings),
+        speed: guard.speed,
+        flags: handles.settings.common_flags.clone(),
+        // A short election must not bring clients back to a member that is aside.
+        serves: guard.can_take_clients()
+            && (raft.leader != 0 || raft.is_electing)
+            && !raft.is_disk_stalled
+            && !is_stopping,
+        stated_obstacle: Some(guard.obstacle),
+        ..MemberReport::new(guard.is_disk_full, handles.monitor.health().reported_problems())
+    };
+    if guard.has_old_peer {
+        report.add_obstacle_to_problems();
+    }
+    report
 }
 
 fn common_flags(config: &Config) -> CommonFlags {
@@ -336,7 +353,7 @@ pub(crate) fn store_writer(
     replay_end: u64,
     log_bytes: Arc<AtomicU64>,
 ) -> writer::Wiring {
-    let (monitor, raft_status) = (handles.monitor.clone(), handles.raft_status.clone());
+    let (guard, raft_status) = (handles.guard.clone(), handles.raft_status.clone());
     writer::Wiring {
         durable_commit: Box::new(move || raft_status.read().durable_commit),
         view: handles.view.clone(),
@@ -345,7 +362,7 @@ pub(crate) fn store_writer(
         snapshot_index,
         replay_end,
         log_bytes,
-        is_space_short: Box::new(move || monitor.health().is_space_short()),
+        is_space_short: Box::new(move || guard.state().is_space_short()),
     }
 }
 

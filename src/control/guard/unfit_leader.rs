@@ -1,14 +1,14 @@
 //! Decides when a leader with a full disk or a damaged store hands over. The first accepts no writes. The second cannot send
 //! snapshots, so no member that needs one catches up.
 
-use std::{cmp::Reverse, time::Duration};
+use std::time::Duration;
 
 use actd_replica::{peer::Obstacle, raft::ChangeCause};
 
 use super::{
     Observation,
     slow_leader::ATTEMPT_PAUSE,
-    successor::{HandOver, candidates, obstacle, reaches_fewer},
+    successor::{HandOver, candidates},
 };
 
 #[derive(Default)]
@@ -22,15 +22,14 @@ pub(crate) struct UnfitLeader {
 impl UnfitLeader {
     pub(crate) fn update(&mut self, now: &Observation) -> Option<HandOver> {
         let commit = self.commit.replace(now.commit)?;
-        let is_damaged = now.store_damage.is_some() && now.uptime >= self.paused_until;
+        let is_damaged = now.is_store_damaged && now.uptime >= self.paused_until;
         let (worst, cause, reason) = match now.leader == now.own_id {
             true if now.is_disk_full => (Obstacle::DamagedStore, ChangeCause::DiskFull, "the disk is almost full"),
             // The causes are part of the format of incidents, so this one has no name. The damage is an incident itself.
             true if is_damaged => (Obstacle::SlowDisk, ChangeCause::Transfer, "this member's store is damaged"),
             _ => return None,
         };
-        let best = candidates(now, commit, worst)
-            .min_by_key(|member| (obstacle(member), reaches_fewer(now, member), Reverse(member.matched)))?;
+        let best = candidates(now, commit, worst).next()?;
         tracing::warn!(to = best.name, "transferring leadership, because {reason}");
         self.paused_until = now.uptime + ATTEMPT_PAUSE;
         Some(HandOver { to: best.id, cause })
@@ -39,10 +38,8 @@ impl UnfitLeader {
 
 #[cfg(test)]
 mod tests {
-    use actd_client::admin::problems::STORE_DAMAGED;
-
     use super::*;
-    use crate::monitor::problems::MemberObservation;
+    use crate::guard::MemberObservation;
 
     /// Observes a damaged leader with one follower for 150 s. Returns the seconds of its attempts.
     fn attempts(change: impl Fn(&mut Observation)) -> Vec<u64> {
@@ -50,7 +47,7 @@ mod tests {
         let member = |id| MemberObservation { id, is_connected: true, matched, round_trip, ..Default::default() };
         let mut now = Observation { own_id: 1, leader: 1, commit: 9, ..Default::default() };
         now.members = vec![member(1), member(2)];
-        now.store_damage = Some("a wrong checksum".to_owned());
+        now.is_store_damaged = true;
         change(&mut now);
         let mut core = UnfitLeader::default();
         let hands_over = |second: &u64| {
@@ -69,20 +66,20 @@ mod tests {
             });
             attempts.len()
         };
-        assert_eq!(full(|voter| voter.problems = vec![STORE_DAMAGED.id.to_owned()]), 149);
-        assert_eq!(full(|voter| voter.is_disk_full = true), 0);
+        assert_eq!(full(|voter| voter.obstacle = Obstacle::DamagedStore), 149);
+        assert_eq!(full(|voter| voter.obstacle = Obstacle::FullDisk), 0);
         assert_eq!(full(|voter| voter.matched = Some(8)), 0);
     }
 
     #[test]
     fn it_tries_once_a_minute_and_only_with_a_healthy_voter() {
         assert_eq!(attempts(|_| ()), [1, 61, 121]);
-        assert!(attempts(|now| now.store_damage = None).is_empty());
+        assert!(attempts(|now| now.is_store_damaged = false).is_empty());
         assert!(attempts(|now| now.leader = 2).is_empty());
         assert!(attempts(|now| now.members[1].matched = Some(8)).is_empty());
         assert!(attempts(|now| now.members[1].is_learner = true).is_empty());
         assert!(attempts(|now| now.members[1].is_connected = false).is_empty());
-        assert!(attempts(|now| now.members[1].is_disk_full = true).is_empty());
-        assert!(attempts(|now| now.members[1].problems = vec![STORE_DAMAGED.id.to_owned()]).is_empty());
+        assert!(attempts(|now| now.members[1].obstacle = Obstacle::FullDisk).is_empty());
+        assert!(attempts(|now| now.members[1].obstacle = Obstacle::DamagedStore).is_empty());
     }
 }

@@ -10,13 +10,13 @@
 //! The pause after a hand-over is for links that flap. If the leadership comes back while the same link is still broken, for
 //! example because the successor restarts, the leader hands over again. That cannot go in circles, because each step gains a link.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use actd_kit::sim::{self, Bug};
 
 use super::{
     MemberObservation, Observation,
-    successor::{more_links, obstacle, other_voters},
+    successor::{more_links, other_voters},
 };
 
 /// Members notice the silence of a third one at most 1.7 s apart, which is the interval of the heartbeats on a stream.
@@ -47,11 +47,11 @@ impl BrokenLink {
         candidate.reaches.iter().flatten().any(has_lasted)
     }
 
-    /// Returns the best of `candidates`, if one is known to reach more voters.
+    /// Returns the first of `candidates` that is known to reach more voters.
     pub(super) fn choose<'a>(
         &self,
         now: &Observation,
-        candidates: impl Iterator<Item = &'a MemberObservation>,
+        mut candidates: impl Iterator<Item = &'a MemberObservation>,
     ) -> Option<&'a MemberObservation> {
         let is_confirmed = |member: &&MemberObservation| {
             let Some((since, report_age)) = self.better_since.get(&member.id).zip(member.report_age) else {
@@ -59,13 +59,13 @@ impl BrokenLink {
             };
             now.uptime.saturating_sub(report_age) >= *since + CONFIRMATION_TIME || sim::has(Bug::HandOverOnOldReport)
         };
-        candidates.filter(is_confirmed).max_by_key(|member| (more_links(now, member), Reverse(obstacle(member))))
+        candidates.find(is_confirmed)
     }
 }
 
 /// Returns the other voters to which this member has no link.
 pub(super) fn unreached_voters(now: &Observation) -> impl Iterator<Item = &MemberObservation> {
-    let reached = now.members.iter().find(|member| member.id == now.own_id).and_then(|own| own.reaches.as_ref());
+    let reached = now.own().and_then(|own| own.reaches.as_ref());
     let others = now.members.iter().filter(|member| !member.is_learner && member.id != now.own_id);
     others.filter(move |member| reached.is_some_and(|reached| !reached.contains(&member.id)))
 }

@@ -4,23 +4,22 @@
 //! one of its delays has been several times that of a quorum of other voters for some seconds. This time is longer than the age
 //! of their reports, so nobody moves if all become slow at once. A member that runs etcd reports nothing, and never counts as fast.
 //!
-//! While nobody waits for a slow disk of the leader, it hands over only after a minute: the change would stop its own clients.
+//! While nobody waits for a slow disk of the leader, it keeps leading: the change would stop its own clients.
 //!
 //! A leader may be slow because it leads. So the whole cluster hands over at most once in ten minutes, unless the former leader
 //! restarts and forgets it. An applier that hangs is the exception: no lease ends under such a leader, so any healthy voter is better.
 
 use std::time::Duration;
 
-use actd_client::admin::problems::{LEADER_WAS_SLOW, ProblemKind};
 use actd_replica::{
     peer::{Obstacle, Speed},
     raft::ChangeCause,
 };
 
 use super::{
-    LogSyncs, MemberObservation, Observation,
+    MemberObservation, Observation,
     broken_link::{BrokenLink, unreached_voters},
-    detector::{STORE_SYNC_TIME_MAX, SYNC_TIME_MAX},
+    disks::{LogSyncs, STORE_SYNC_TIME_MAX, SYNC_TIME_MAX},
     successor::{HandOver, candidates, other_voters, reaches_fewer},
 };
 
@@ -29,8 +28,6 @@ const SLOWER_TIMES: u64 = 4;
 /// Minimum time from one hand-over to the next, and from a failed attempt to the next.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(600);
 pub(super) const ATTEMPT_PAUSE: Duration = Duration::from_secs(60);
-/// A leader that is slow, but delays nobody, hands over after so many observations in a row.
-const UNNOTICED_OBSERVATIONS: u32 = 60;
 /// How long a hand-over is shown as a problem.
 const SHOWN_TIME: Duration = Duration::from_secs(3600);
 
@@ -125,7 +122,7 @@ impl SlowLeader {
             self.slow_observations = Default::default();
             return None;
         }
-        let fast_min = if hangs { 1 } else { quorum(now) };
+        let fast_min = if hangs { 1 } else { now.quorum() };
         for (cause, count) in CAUSES.iter().zip(&mut self.slow_observations) {
             let Some(own_ms) = (cause.delay_ms)(&measured) else { continue };
             let fast_ms =
@@ -133,13 +130,12 @@ impl SlowLeader {
             let is_slow = own_ms >= cause.delay_ms_min && other_voters(now).filter_map(fast_ms).count() >= fast_min;
             *count = if is_slow { *count + 1 } else { 0 };
             let reach_enough = able.iter().filter(|member| hangs || !reaches_fewer(now, member));
-            let fast = reach_enough.filter_map(|member| Some((member, fast_ms(member)?)));
-            let observations = if (cause.delays_clients)(now) { cause.observations } else { UNNOTICED_OBSERVATIONS };
-            if *count >= observations
-                && let Some((best, best_ms)) = fast.min_by_key(|(member, _)| total_ms(&member.speed))
-                && total_ms(&best.speed) < total_ms(&self.speed)
+            let mut faster = reach_enough.filter(|member| total_ms(&member.speed) < total_ms(&self.speed));
+            if *count >= cause.observations
+                && (cause.delays_clients)(now)
+                && let Some((best, best_ms)) = faster.find_map(|member| Some((member, fast_ms(member)?)))
             {
-                let (own, other) = (now.name_of(now.own_id), &best.name);
+                let (own, other) = (&now.own()?.name, &best.name);
                 let details = format!("{own} needed {own_ms} ms for {}, {other} only {best_ms} ms", cause.name);
                 tracing::warn!(to = other, "transferring leadership, because this member is slow: {details}");
                 let details = Some(details);
@@ -176,7 +172,7 @@ impl SlowLeader {
         let unfinished = Some(now.log_write_time).filter(|time| time.as_secs() > 0);
         let mut round_trips: Vec<_> = other_voters(now).filter_map(|member| member.round_trip).collect();
         round_trips.sort_unstable();
-        let to_quorum = quorum(now).checked_sub(2).and_then(|position| round_trips.get(position).copied());
+        let to_quorum = now.quorum().checked_sub(2).and_then(|position| round_trips.get(position).copied());
         let ms = |time: Duration| time.as_millis() as u64;
         Speed {
             log_ms: sync_time.max(unfinished).map(ms),
@@ -186,10 +182,9 @@ impl SlowLeader {
         }
     }
 
-    pub(crate) fn problem(&self, now: &Observation) -> Option<(&'static ProblemKind, String)> {
+    pub(crate) fn recent_hand_over(&self, now: &Observation) -> Option<String> {
         let attempt = self.last_attempt.as_ref().filter(|attempt| attempt.has_succeeded)?;
-        let details = attempt.details.clone().filter(|_| now.uptime < attempt.uptime + SHOWN_TIME)?;
-        Some((&LEADER_WAS_SLOW, details))
+        attempt.details.clone().filter(|_| now.uptime < attempt.uptime + SHOWN_TIME)
     }
 }
 
@@ -199,18 +194,12 @@ fn has_handed_over(member: &MemberObservation) -> bool {
     member.speed.has_handed_over && is_recent
 }
 
-fn quorum(now: &Observation) -> usize {
-    now.members.iter().filter(|member| !member.is_learner).count() / 2 + 1
-}
-
-fn total_ms(speed: &Speed) -> u64 {
+pub(super) fn total_ms(speed: &Speed) -> u64 {
     CAUSES.iter().filter_map(|cause| (cause.delay_ms)(speed)).fold(0, u64::saturating_add)
 }
 
 #[cfg(test)]
 mod tests {
-    use actd_client::admin::problems::{DISK_SLOW, STORE_DAMAGED};
-
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
@@ -225,7 +214,7 @@ mod tests {
             matched: Some(9),
             round_trip: Some(MS),
             reaches: Some((1..=3).filter(|other| *other != id).collect()),
-            speed: Speed { log_ms: Some(5 - id), store_ms: Some(0), network_ms: Some(1), has_handed_over: false },
+            speed: Speed { log_ms: Some(32 - 10 * id), store_ms: Some(0), network_ms: Some(1), has_handed_over: false },
             ..Default::default()
         };
         let (mut core, mut hand_overs, mut problem) = (SlowLeader::default(), Vec::new(), None);
@@ -235,7 +224,7 @@ mod tests {
             now.members.iter_mut().for_each(|member| member.report_age = Some(second % 4 * 1000 * MS));
             change(&mut now, second);
             hand_overs.extend(core.update(&now).map(|hand_over| (second, hand_over.to)));
-            problem = core.problem(&now).map(|(_, details)| details);
+            problem = core.recent_hand_over(&now);
         }
         (hand_overs, problem)
     }
@@ -253,26 +242,26 @@ mod tests {
     fn each_cause_moves_the_leadership_to_the_best_voter() {
         assert_eq!(with_slow_log(|_, _| ()), [(6, 3)]);
         assert_eq!(with_slow_log(|now, _| now.members[2].matched = Some(8)), [(6, 2)]);
-        assert_eq!(with_slow_log(|now, _| now.members[2].is_disk_full = true), [(6, 2)]);
-        assert_eq!(with_slow_log(|now, _| now.members[2].problems = vec![STORE_DAMAGED.id.to_owned()]), [(6, 2)]);
+        assert_eq!(with_slow_log(|now, _| now.members[2].obstacle = Obstacle::FullDisk), [(6, 2)]);
+        assert_eq!(with_slow_log(|now, _| now.members[2].obstacle = Obstacle::DamagedStore), [(6, 2)]);
         assert_eq!(run(9, |now, second| now.apply_time = 1000 * second * MS).0, [(6, 3)]);
         assert_eq!(run(30, |now, _| now.members.iter_mut().for_each(|m| m.round_trip = Some(200 * MS))).0, [(10, 3)]);
     }
 
     #[test]
-    fn a_slow_disk_that_nobody_waits_for_moves_the_leadership_after_a_minute() {
+    fn a_slow_disk_moves_the_leadership_only_if_somebody_waits_for_it() {
         let hand_overs = |change: fn(&mut Observation, u32)| {
             let slow = |now: &mut Observation, second| {
                 now.applies_before_sync = true;
                 change(now, second);
             };
-            run(61, slow).0.first().map(|(second, _)| *second)
+            run(600, slow).0.first().map(|(second, _)| *second)
         };
         assert_eq!(
             hand_overs(|now, second| now.log_syncs = LogSyncs { count: second.into(), total_time: 300 * second * MS }),
-            Some(60)
+            None
         );
-        assert_eq!(hand_overs(|now, second| now.store_sync_time = 1000 * second * MS), Some(60));
+        assert_eq!(hand_overs(|now, second| now.store_sync_time = 1000 * second * MS), None);
         assert_eq!(hand_overs(|now, second| now.apply_time = 1000 * second * MS), Some(6));
         let fills_the_memory = |now: &mut Observation, second| {
             now.store_sync_time = 1000 * second * MS;
@@ -331,8 +320,8 @@ mod tests {
             ("the report is old", |now, second| now.members[2].report_age = Some(second * 1000 * MS)),
             ("it reports no links", |now, _| now.members[2].reaches = None),
             ("it is behind", |now, _| now.members[2].matched = Some(8)),
-            ("its disk is full", |now, _| now.members[2].is_disk_full = true),
-            ("its disk is slow", |now, _| now.members[2].problems = vec![DISK_SLOW.id.to_owned()]),
+            ("its disk is full", |now, _| now.members[2].obstacle = Obstacle::FullDisk),
+            ("its disk is slow", |now, _| now.members[2].obstacle = Obstacle::SlowDisk),
             ("a learner is cut off", |now, _| now.members[1].is_learner = true),
             ("the former leader is cut off", |now, _| now.members[1].speed.has_handed_over = true),
         ];

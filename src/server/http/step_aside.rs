@@ -1,0 +1,72 @@
+//! Moves clients to other members while this one has stepped aside. The guard decides when that is so.
+//!
+//! etcd's Go client ignores health checks, and reconnects after a GOAWAY. It avoids an endpoint only if a connection fails before
+//! the server's HTTP/2 settings. So:
+//!
+//! 1. New HTTP/2 connections get a response of HTTP/1.1 with the reason, instead of the settings.
+//! 2. Open connections get a GOAWAY (`Clients::send_away`).
+//! 3. Their calls then end with `Unavailable`. This is no refusal: a write may be in the log already.
+//!
+//! Operators come in with HTTP/1.1, which TLS then prefers. There, only requests for data are refused. The metrics port is not
+//! affected.
+
+use std::{io, time::Duration};
+
+use actd_kit::web::{self, AnySocket};
+use futures_util::StreamExt;
+use http::{Response, StatusCode};
+use http_body::Body as _;
+use http_body_util::{BodyStream, StreamBody};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
+use tonic::body::Body;
+
+use crate::{
+    api::{Handler, RECEIVE_TIMEOUT, status},
+    node::Replica,
+};
+
+/// The first bytes of each HTTP/2 connection.
+const HTTP2_START: [u8; 3] = *b"PRI";
+/// Time for a client to read the refusal. Closing a socket with unread data would reset it.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the socket, unless it uses HTTP/2 and this member is still aside.
+pub(super) async fn refuse_http2(mut socket: AnySocket, replica: &Replica) -> io::Result<AnySocket> {
+    let mut start = [0; HTTP2_START.len()];
+    timeout(RECEIVE_TIMEOUT, socket.read_exact(&mut start)).await??;
+    let Some(reason) = replica.refusal().filter(|_| start == HTTP2_START) else {
+        let (reader, writer) = tokio::io::split(socket);
+        return Ok(Box::new(tokio::io::join(io::Cursor::new(start).chain(reader), writer)));
+    };
+    let response = format!("HTTP/1.1 503 Service Unavailable\r\nContent-Length: {}\r\n\r\n{reason}", reason.len());
+    let refuse = async {
+        socket.write_all(response.as_bytes()).await?;
+        socket.shutdown().await?;
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await
+    };
+    timeout(CLOSE_TIMEOUT, refuse).await??;
+    Err(io::Error::other(reason))
+}
+
+/// Returns the result of `respond`, unless this member is aside or steps aside. For requests for data that are no gRPC calls.
+pub(crate) async fn unless_aside(handler: &Handler, respond: impl Future<Output = Response<Body>>) -> Response<Body> {
+    let unavailable = |text: &str| web::text_error(StatusCode::SERVICE_UNAVAILABLE, text).map(Body::new);
+    if let Some(reason) = handler.node.replica.refusal() {
+        return unavailable(reason);
+    }
+    let client = handler.client.clone();
+    let response = tokio::select! {
+        biased;
+        response = respond => response,
+        reason = client.sent_away() => return unavailable(status::sent_away(reason).message()),
+    };
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    response.map(|body| {
+        Body::new(StreamBody::new(BodyStream::new(body).take_until(async move { client.sent_away().await })))
+    })
+}

@@ -1,0 +1,128 @@
+//! Starts the actor `guard`, and carries out its effects. The design is in [`actd_control::guard`].
+
+use std::{
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
+
+use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use actd_config::Config;
+use actd_control::guard::{
+    Effect, Guard, GuardInbox, Message, Observation, Wiring, activity::Work, disks::DiskObservation,
+};
+use actd_kit::{
+    actor::{
+        Environment, Worker,
+        placement::{ActorThreads, NEEDED_FOR_WRITES},
+        tuning::ActorState,
+    },
+    disk::space,
+    web::clients::Clients,
+};
+use actd_store::storage::{Backlog, Storage};
+
+use crate::node::{Caller, Handles, Node};
+
+/// Starts the guard. When this returns, a full disk is protected.
+pub(crate) fn start(
+    actor_threads: &mut ActorThreads,
+    config: &Config,
+    (handles, node): (&Handles, &Arc<Node>),
+    clients: Clients,
+    inbox: GuardInbox,
+) {
+    let wiring = Wiring {
+        member_id: handles.settings.member_id,
+        quota_bytes: handles.settings.quota_bytes,
+        election_timeout: handles.settings.election_timeout,
+        view: handles.view.clone(),
+        raft: handles.raft.clone(),
+        raft_status: handles.raft_status.clone(),
+        handle: handles.guard.clone(),
+    };
+    let dirs = [&config.data_dir, &config.wal_dir].into_iter().filter(|dir| !dir.is_empty()).cloned().collect();
+    let disks = Disks { dirs, reserve_bytes: config.disk_reserve() };
+    let guard = Guard::new(wiring, disks.read(), Instant::now());
+    // The stop of the member must not wait for a file system that hangs.
+    let worker = Worker::with_thread("read-disks").unwrap_or_default();
+    actor_threads.start(inbox, Effects { node: node.clone(), clients, disks, worker }, move || guard);
+}
+
+#[derive(Clone)]
+struct Disks {
+    dirs: Vec<String>,
+    reserve_bytes: Option<u64>,
+}
+
+impl Disks {
+    fn read(&self) -> Vec<DiskObservation> {
+        let read =
+            |dir: &String| Some(DiskObservation::new(dir.clone(), space(Path::new(dir)).ok()?, self.reserve_bytes));
+        self.dirs.iter().filter_map(read).collect()
+    }
+}
+
+struct Effects {
+    node: Arc<Node>,
+    clients: Clients,
+    disks: Disks,
+    worker: Worker,
+}
+
+impl Environment<Guard> for Effects {
+    async fn run(&self, effect: Effect) -> Message {
+        let node = &self.node;
+        let replica = &node.replica;
+        match effect {
+            Effect::ReadDisks => {
+                let disks = self.disks.clone();
+                Message::DisksRead(Some(self.worker.run(move || disks.read()).await))
+            }
+            Effect::AdaptWindow => {
+                let uncommitted = replica.raft_status().proposals_pending.load(Relaxed);
+                replica.limits().proposal_window.adapt(uncommitted as usize);
+                let done = node.traffic.calls() + replica.view().load().applied_index;
+                Message::WindowAdapted(Some(Work { is_waiting: replica.has_proposals(), done }))
+            }
+            Effect::Observe => Message::Observed(Box::new(observe(node).await)),
+            Effect::TryRead => Message::ReadTried(replica.catches_up_within(replica.settings().election_timeout).await),
+            Effect::AskMembers => {
+                let reports = node.members.current_reports().await;
+                Message::MembersAnswered(
+                    reports.into_iter().filter_map(|(id, report)| report.serves.then_some(id)).collect(),
+                )
+            }
+            Effect::SendClientsAway(fault) => {
+                self.clients.send_away(fault.refusal()).await;
+                Message::NoResult
+            }
+            Effect::RaiseSpaceAlarm => {
+                let (action, member_id) = (AlarmAction::Activate as i32, replica.settings().member_id);
+                let alarm = AlarmRequest { action, member_id, alarm: AlarmType::Nospace as i32 };
+                Message::AlarmRaised(replica.propose(&Caller::MEMBER, alarm).await.map(drop).map_err(|e| e.to_string()))
+            }
+        }
+    }
+}
+
+async fn observe(node: &Node) -> Observation {
+    let cluster = node.replica.observe_cluster().await;
+    let now = Instant::now();
+    let actors = node.registry.actors();
+    let mut needed_actors = actors.iter().filter(|actor| NEEDED_FOR_WRITES.contains(&actor.name));
+    let store = node.replica.storage().load();
+    Observation {
+        has_joined: node.has_joined.initialized(),
+        has_paused_writes: needed_actors.any(|actor| actor.controls.state() == ActorState::Paused),
+        log_syncs: node.log_syncs(),
+        log_write_time: node.turn_time("wal", now),
+        store_sync_time: node.maintenance.store_writer.write_time(now),
+        apply_time: node.turn_time("apply", now),
+        is_store_full: store.backlog() == Backlog::Full,
+        is_store_overflowing: store.backlog() == Backlog::Overflow,
+        is_store_damaged: store.damage().is_some(),
+        applies_before_sync: actors.iter().any(|actor| actor.name == "wal" && actor.knob("unsynced_bytes").value() > 0),
+        ..cluster
+    }
+}
