@@ -8,7 +8,7 @@ groups:
       - record: instance:etcd_disk_wal_fsync_duration_seconds:p99_5m
         expr: histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])))
       - record: instance_actor:actd_actor_busy:ratio_rate5m
-        expr: rate(actd_actor_busy_seconds_total[5m])
+        expr: max without (thread) (rate(actd_actor_busy_seconds_total[5m]))
       - record: instance_actor:actd_actor_inbox:usage
         expr: actd_actor_inbox_messages / actd_actor_inbox_capacity_messages
 

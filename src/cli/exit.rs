@@ -13,6 +13,20 @@ pub struct Exit {
     pub text: String,
     /// The usage text, which is printed below the error text.
     pub usage: String,
+    /// For commands that go on after a request has failed.
+    pub cause: Option<Cause>,
+}
+
+/// Why an endpoint has not given the expected answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    Connection(actd_client::ConnectionFault),
+    /// The server does not know the path, so it may be etcd.
+    NoSuchPage,
+    /// The member is starting or waiting.
+    NotServing,
+    LoginNeeded,
+    OtherCluster,
 }
 
 /// The exit codes of etcdctl.
@@ -25,7 +39,16 @@ pub const BAD_ARGS: u8 = 128;
 
 impl Exit {
     pub fn new(code: u8, text: impl Into<String>) -> Self {
-        Self { code, text: text.into(), usage: String::new() }
+        Self { code, text: text.into(), usage: String::new(), cause: None }
+    }
+
+    #[must_use]
+    pub fn because(self, cause: impl Into<Option<Cause>>) -> Self {
+        Self { cause: cause.into(), ..self }
+    }
+
+    pub fn is(&self, cause: Cause) -> bool {
+        self.cause == Some(cause)
     }
 
     pub fn failed(text: impl Into<String>) -> Self {

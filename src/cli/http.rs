@@ -1,22 +1,26 @@
 //! Requests to the HTTP endpoints of a member, such as `/metrics` and `/actors`.
 
-use std::time::Duration;
+use std::{error::Error, io, time::Duration};
 
-use actd_client::Client;
+use actd_client::{
+    Client, ConnectionFault,
+    admin::{fallback, problems::NOT_SERVING_HEADER},
+};
 use actd_kit::go::Url;
 use actd_replica::peer::{dial, dial::DialOptions};
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::{Exit, connect::Target, names::printable};
+use crate::{Exit, connect::Target, exit::Cause, names::printable};
 
 /// Stands for no timeout. `Duration::MAX` would overflow when added to the current time.
 const UNLIMITED: Duration = Duration::from_secs(365 * 86_400);
 
-/// The end of the error text if the server does not know the path.
-pub const NO_SUCH_PAGE: &str = "this server has no such page; it may be etcd";
+/// Timeout for finding out why a connection was closed.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Parses the JSON in the body of a response.
 pub fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Exit> {
@@ -64,10 +68,14 @@ pub async fn request(
         request = request.header(header::AUTHORIZATION, token);
     }
     let request = request.body(Full::from(body)).map_err(|e| failed(&e))?;
+    let broken = |e: &(dyn Error + 'static)| failed(&e).because(ConnectionFault::of(e).map(Cause::Connection));
     let exchange = async {
-        let mut connection = dial::connect::<Full<Bytes>>(&url, options).await.map_err(|e| failed(&e))?;
-        let (head, body) = connection.send_request(request).await.map_err(|e| failed(&e))?.into_parts();
-        Ok::<_, Exit>((head, body.collect().await.map_err(|e| failed(&e))?.to_bytes()))
+        let mut connection = dial::connect::<Full<Bytes>>(&url, options.clone()).await.map_err(|e| broken(&e))?;
+        let (head, body) = match connection.send_request(request).await {
+            Ok(response) => response.into_parts(),
+            Err(e) => return Err(find_tls_error(&url, options).await.map_or_else(|| broken(&e), |e| broken(&e))),
+        };
+        Ok((head, body.collect().await.map_err(|e| broken(&e))?.to_bytes()))
     };
     let timeout = timeout.unwrap_or(UNLIMITED);
     let too_late = |_| Exit::failed(format!("{endpoint}: no answer within {timeout:?}"));
@@ -85,5 +93,29 @@ pub async fn request(
     let is_missing_page = head.status == StatusCode::NOT_FOUND && text.is_none();
     let lines = || String::from_utf8_lossy(&body).trim().lines().map(printable).collect::<Vec<_>>().join("\n");
     let text = text.map_or_else(lines, printable);
-    Err(if is_missing_page { failed(&NO_SUCH_PAGE) } else { failed(&text) })
+    if is_missing_page {
+        return Err(failed(&"this server has no such page; it may be etcd").because(Cause::NoSuchPage));
+    }
+    let is_not_serving = head.headers.contains_key(NOT_SERVING_HEADER) || fallback::is_not_serving(&text);
+    Err(failed(&text).because(is_not_serving.then_some(Cause::NotServing)))
+}
+
+/// Returns the error if TLS is the reason why a server closes connections. A server refuses a client's certificate after the
+/// handshake, and the HTTP library then only says that the connection was closed.
+async fn find_tls_error(url: &Url, options: DialOptions) -> Option<io::Error> {
+    /// The type of a TLS alert, and the first number of its version.
+    const ALERT: [u8; 2] = [21, 3];
+    let read_first_bytes = async {
+        let mut socket = dial::open_boxed(url, options).await?;
+        // If the write fails, the read tells why.
+        let _ = socket.write_all(b"GET /version HTTP/1.0\r\n\r\n").await;
+        socket.read_u16().await.map(u16::to_be_bytes)
+    };
+    match tokio::time::timeout(EXPLANATION_TIMEOUT, read_first_bytes).await.ok()? {
+        Ok(ALERT) => {
+            let text = "the server requires TLS; use an address that begins with https://";
+            Some(ConnectionFault::NeedsTls.error(io::ErrorKind::InvalidData, text))
+        }
+        result => result.err().filter(|e| ConnectionFault::of(e).is_some_and(ConnectionFault::is_of_tls)),
+    }
 }

@@ -204,7 +204,7 @@ fn convert_error(root: &Command, path: &[&'static Command], error: &clap::Error)
         text = format!("{text}\n{similar}");
         text.pop();
     }
-    Err(Exit { code: FAILED, text, usage: usage(path) + "\n" })
+    Err(Exit { code: FAILED, text, usage: usage(path) + "\n", cause: None })
 }
 
 /// Lists the names that are similar to `unknown`. They begin with it, or differ in at most two letters, as in etcd's

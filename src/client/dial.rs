@@ -18,9 +18,9 @@ use tonic::{
 };
 
 use super::Options;
-use crate::names;
 #[cfg(feature = "tls")]
 pub use crate::tls::Connector;
+use crate::{ConnectionFault, names};
 
 /// HTTP/2 flow control: how many bytes a member may send on a stream before the caller has read them.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -127,7 +127,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 type AnySocket = Box<dyn Socket>;
 
-/// Error texts for connections on which the client has not sent a request yet.
+/// Error texts for connections on which the client has not sent a request yet. The HTTP/2 library keeps only the text of a socket's
+/// error, so these constants also identify the errors.
 const CLOSED: &str = "the server closed the connection without an answer; check the port and the TLS settings";
 const NEEDS_TLS: &str = "the server requires TLS; use an address that begins with https://";
 const NO_GRPC: &str = "the server does not speak gRPC; use the port for clients";
@@ -294,7 +295,7 @@ fn describe(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         _ if error.to_string().contains("failed to lookup address") => UNKNOWN_HOST.to_owned(),
-        _ if error.to_string().contains("does not look like a TLS handshake") => {
+        _ if ConnectionFault::of(error) == Some(ConnectionFault::NotTls) => {
             format!("{error}; {USES_NO_TLS}")
         }
         io::ErrorKind::UnexpectedEof => {

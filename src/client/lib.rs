@@ -87,6 +87,7 @@ mod builders;
 mod cache;
 mod calls;
 mod candidate;
+mod connection_error;
 mod dial;
 mod discovery;
 mod election;
@@ -128,6 +129,7 @@ use tracing::Instrument;
 pub use self::{
     barrier::{Barrier, DoubleBarrier},
     cache::{Cache, LiveSetting},
+    connection_error::{CertificateFault, ConnectionFault},
     dial::Connector,
     discovery::ServiceChannel,
     election::{Election, Observer},

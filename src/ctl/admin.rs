@@ -14,7 +14,8 @@ use std::{
 use actd_cli::{
     Exit,
     connect::Target,
-    http::{NO_SUCH_PAGE, get, parse_json, request},
+    exit::Cause,
+    http::{get, parse_json, request},
     names::parse_printable,
 };
 use actd_client::{
@@ -24,7 +25,6 @@ use actd_client::{
         load::{LoadReport, MemberConnection},
         problems::STEPPED_ASIDE,
     },
-    pb::etcdserverpb::StatusRequest,
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -44,8 +44,6 @@ const WAIT_FOR_VOTER: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// [`Admin::reconnect`] logs in again after this time, because tokens expire.
 const LOGIN_AGE_MAX: Duration = Duration::from_secs(60);
-/// Timeout for finding out why a connection has failed.
-const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connection to a member that has answered.
 pub(crate) struct Admin {
@@ -282,8 +280,8 @@ impl Admin {
         let reason = |member: &MemberConnection| {
             let is_own = |endpoint: &str| member.client_urls.iter().any(|url| is_same_endpoint(url, endpoint));
             match errors.iter().find(|(endpoint, _)| is_own(endpoint)) {
-                Some((_, error)) if error.ends_with(NO_SUCH_PAGE) => "it runs etcd".to_owned(),
-                Some((_, error)) => error.clone(),
+                Some((_, error)) if error.is(Cause::NoSuchPage) => "it runs etcd".to_owned(),
+                Some((_, error)) => error.text.clone(),
                 None if member.client_urls.is_empty() => "it has not started yet".to_owned(),
                 None => {
                     format!("it cannot be asked at {}; add its address to --endpoints", member.client_urls.join(" "))
@@ -323,14 +321,14 @@ async fn choose(call: &Call, target: &Target, endpoints: &[String]) -> Result<(S
         let serves_all = report.member.leader != "0" && report.members.iter().any(is_voter) && !is_aside;
         let wait = if serves_all || endpoints.len() == 1 { Duration::ZERO } else { WAIT_FOR_VOTER };
         tokio::time::sleep_until(began + wait + if position == 0 { Duration::ZERO } else { HEAD_START }).await;
-        Ok::<_, String>((endpoint.clone(), report))
+        Ok::<_, Exit>((endpoint.clone(), report))
     };
     let mut probes: FuturesUnordered<_> = endpoints.iter().enumerate().map(ask).collect();
     let mut errors = Vec::new();
     while let Some(result) = probes.next().await {
         match result {
             Ok((endpoint, report)) => return Ok((endpoint, with_own_member(report))),
-            Err(error) => errors.push(error),
+            Err(error) => errors.push(error.text),
         }
     }
     Err(Exit::failed(format!("no endpoint answers: {}", errors.join("; "))))
@@ -345,26 +343,11 @@ fn with_own_member(mut report: LoadReport) -> LoadReport {
     report
 }
 
-async fn probe(call: &Call, target: &Target, endpoint: &str, timeout: Option<Duration>) -> Result<LoadReport, String> {
+async fn probe(call: &Call, target: &Target, endpoint: &str, timeout: Option<Duration>) -> Result<LoadReport, Exit> {
     match get(timeout, &target.at(endpoint), None, "/actors").await {
-        Ok(body) => parse_answer(call, &body).map_err(|exit| format!("{endpoint}: {}", exit.text)),
-        Err(exit) => Err(explain(call, target, endpoint, exit.text.replace("/actors: ", ": ")).await),
+        Ok(body) => parse_answer(call, &body).map_err(|exit| Exit::failed(format!("{endpoint}: {}", exit.text))),
+        Err(exit) => Err(Exit { text: exit.text.replace("/actors: ", ": "), ..exit }),
     }
-}
-
-/// Returns a better text for the error of an HTTP request if TLS is its cause. A server refuses a client's certificate after
-/// the handshake, and the HTTP library then only says that the connection was closed. The gRPC client finds the reason.
-pub(crate) async fn explain(call: &Call, target: &Target, endpoint: &str, error: String) -> String {
-    if ["refused", "no answer within", "timeout", "tls: ", NO_SUCH_PAGE].iter().any(|clear| error.contains(clear)) {
-        return error;
-    }
-    let Ok(client) = call.lazy_client(Target { user: None, ..target.at(endpoint) }) else { return error };
-    let Err(status) = client.with_timeout(Some(EXPLANATION_TIMEOUT)).status(StatusRequest {}).await else {
-        return error;
-    };
-    let reason = status.message();
-    let start = ["remote error: tls: ", "the server requires TLS"].iter().find_map(|text| reason.find(text));
-    start.map_or(error, |start| format!("{endpoint}: {}", &reason[start..]))
 }
 
 #[cfg(test)]

@@ -75,13 +75,15 @@ fn actors_and_gates_are_shown() {
     let names: Vec<&str> =
         all["actors"].as_array().expect("actors").iter().filter_map(|a| a["name"].as_str()).collect();
     let expected = ["raft", "wal", "apply", "snapshotter", "lease_expirer", "membership", "monitor", "verifier"];
-    for name in expected.into_iter().chain(["store_writer", "peers", "rpc-0", "watch_hub-0"]) {
+    for name in expected.into_iter().chain(["store_writer", "peers", "rpc", "watch_hub"]) {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");
     assert_eq!((&apply["is_housekeeping"], &apply["is_paused"]), (&json!(false), &json!(false)));
     assert_eq!(get(&server, "/gates/proposals")["slots"], json!(10_000));
-    for info in actd_kit::actor::knobs::KNOBS {
+    assert_eq!(get(&server, "/actors/watch_hub-0")["is_paused"], false, "the old name");
+    // A single member has no peer.
+    for info in actd_kit::actor::knobs::KNOBS.iter().filter(|info| info.name != "peer") {
         let is_it =
             |knob: &&Value| knob["setting"] == info.key && knob["name"].as_str().unwrap().starts_with(info.name);
         assert!(all["knobs"].as_array().unwrap().iter().any(|knob| is_it(&knob)), "{info:?} belongs to nothing");
@@ -216,6 +218,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/limits", &actor_change("snapshotter", json!({ "capacity": 5 })), 400, "snapshotter bytes_per_second"),
         ("/limits", &actor_change("monitor", json!({})), 400, "actors have: "),
         ("/limits", r#"{"kind":"gate","name":"proposals","values":{"slots":0}}"#, 400, "slots must be between 1 and "),
+        ("/limits", &actor_change("peer-m9", json!({ "unacknowledged_bytes": "1MiB" })), 400, "there is no actor"),
         ("/actors/wall", r#"{"state":"paused"}"#, 400, "there is no actor \"wall\"; there are "),
         ("/actors/wal", r#"{"batch":1}"#, 400, "unknown field `batch`"),
         ("/actors/wal", "", 400, "the request is invalid: "),
@@ -223,7 +226,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/actors/rpc-0", r#"{"state":"paused"}"#, 400, "it serves clients"),
         ("/actors/lease_expirer", r#"{"state":"paused"}"#, 400, "leases would expire"),
         ("/actors/accounts", r#"{"state":"paused"}"#, 400, "budgets could not be lifted"),
-        ("/actors/monitor", r#"{"state":"paused"}"#, 400, "before the disk is full"),
+        ("/actors/guard", r#"{"state":"paused"}"#, 400, "before the disk is full"),
         ("/actors/membership", r#"{"state":"paused"}"#, 400, "outdated answers"),
         ("/gates/proposals", r#"{"slots":1}"#, 404, "change limits at /limits"),
         ("/budgets", "{}", 404, "change limits at /limits"),

@@ -25,7 +25,7 @@ fn waited(server: &Server, key: &str) -> f64 {
 }
 
 /// Writes 100 keys `count` times, with values that cannot be compressed.
-fn fill(server: &Server, count: usize, value_bytes: usize) {
+pub(crate) fn fill(server: &Server, count: usize, value_bytes: usize) {
     let (mut rng, mut value) = (StdRng::seed_from_u64(1), vec![0; value_bytes]);
     block_on(async {
         let mut client = Client::connect(server).await;
@@ -171,4 +171,31 @@ fn expired_leases_that_pile_up_are_a_problem() {
     run_successfully(&server, "limit actor lease_expirer default");
     eventually("all are revoked", || revoked() == 2_000.0);
     eventually("the problem ends", || get_json(&server, "/actors")["problems"] == serde_json::json!([]));
+}
+
+#[test]
+fn one_peer_has_a_window_of_its_own_and_its_member_misses_nothing() {
+    let members = common::start_cluster(common::actd(), 3);
+    let leader = eventually("a leader", || {
+        members.iter().position(|member| member.metric("etcd_server_is_leader") == Some(1.0))
+    });
+    let [slow, other] = [1, 2].map(|offset| (leader + offset) % 3);
+    run_successfully(&members[leader], &format!("limit actor peer-n{slow} unacknowledged_bytes=16KiB"));
+    let limit = |n| members[leader].metric(&format!(r#"actd_limit{{limit="unacknowledged_bytes",name="peer-n{n}"}}"#));
+    assert_eq!([slow, other].map(limit), [Some(16_384.0), None]);
+    run_successfully(&members[slow], "limit actor wal state=paused");
+    let of_peer = |name| members[leader].metric(&format!(r#"actd_{name}{{actor="peer-n{slow}"}}"#)).unwrap_or(0.0);
+    eventually("a full window", || {
+        fill(&members[leader], 1, 10);
+        of_peer("peer_window_full_seconds_total") > 0.0
+    });
+    let unacknowledged = of_peer("peer_unacknowledged_bytes");
+    fill(&members[leader], 20, 1_000);
+    eventually("a lag", || of_peer("peer_lag_entries") > 20.0 && of_peer("actor_busy_seconds_total") > 1.0);
+    assert!(
+        of_peer("peer_unacknowledged_bytes") <= unacknowledged
+            && waited(&members[leader], "unacknowledged_bytes") > 0.0
+    );
+    run_successfully(&members[slow], "limit actor wal state=running");
+    eventually("no lag", || of_peer("peer_lag_entries") == 0.0);
 }

@@ -3,7 +3,7 @@
 mod budgets;
 mod causes;
 mod changes;
-mod knobs;
+pub(crate) mod knobs;
 mod load;
 mod owners;
 mod writes;

@@ -168,24 +168,26 @@ fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
 }
 
 #[test]
-fn prometheus_gets_the_first_twenty_owners_of_each_rank() {
+fn a_new_busy_owner_gets_series_in_place_of_one_that_was_busier() {
     let server = start(&[]);
+    let requests = |n: u8| server.metric(&format!(r#"actd_owner_requests_total{{owner="127.0.1.{n}"}}"#));
     block_on(async {
-        let mut watches = Vec::new();
-        for n in 1..=25 {
+        let send = async |n, count| {
             let mut client = Client::connect_from(&server, Ipv4Addr::new(127, 0, 1, n)).await;
-            client.set(format!("/{n}"), "").await;
-            client.range(get_range("/", "0")).await.expect("a read");
-            let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
-            watches.push(WatchStream::with_watcher(&client, create).await);
+            for _ in 0..count {
+                client.record("key").await;
+            }
+        };
+        for n in 1..=30 {
+            send(n, 20).await;
         }
-        for rank in ["requests_total", "apply_seconds_total", "rows_read_total", "sent_bytes_total", "watchers"] {
-            let metrics = common::http_get(server.client_port, "/metrics").expect("the metrics");
-            assert_eq!(metrics.matches(&format!("\nactd_owner_{rank}{{")).count(), 20, "{rank}");
-        }
+        assert_eq!([1, 30].map(requests), [Some(20.0); 2]);
+        common::eventually_async(async || get_json(&server, "/actors")["member"]["cost"] == 0.0).await;
+        send(31, 5).await;
     });
-    let rows = |n: u8| server.metric(&format!(r#"actd_owner_rows_read_total{{owner="127.0.1.{n}"}}"#));
-    assert_eq!([5, 6, 25].map(rows), [None, Some(6.0), Some(25.0)]);
+    assert_eq!(requests(31), Some(5.0));
+    let page = common::http_get(server.client_port, "/metrics").expect("the metrics");
+    assert_eq!(page.matches("\nactd_owner_request_seconds_total{").count(), 31, "30 owners, and the rest");
 }
 
 #[test]

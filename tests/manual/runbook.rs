@@ -1,7 +1,7 @@
 //! Generates the alerts for problems from their texts in the source, and the runbook: one entry for each alert in `dashboards/rules.yml`. An entry begins with a quotation that is made
 //! from the alert. The text below the quotation is written by hand, and is kept.
 
-use actd_client::admin::problems::{PROBLEM_KINDS, ProblemKind, Severity};
+use actd_client::admin::problems::{Course, PROBLEM_KINDS, ProblemKind, Severity};
 use serde_json::Value;
 
 use super::{cell, check_generated, check_generated_file, read, read_page, repository};
@@ -20,26 +20,12 @@ const CONDITIONS: [(&str, &str, &str); 8] = [
     ("actdActorPaused", r#"actd_problem{problem="actor_paused"} == 1"#, "15m"),
 ];
 
-/// The problems that come and go. Each pause would begin the waiting time of `for` again, so their alerts count the samples
-/// with the problem in a window.
-const INTERMITTENT: [&str; 9] = [
-    "reads_slow",
-    "requests_fail",
-    "link_broken",
-    "member_crashes",
-    "slow_requests",
-    "member_trouble",
-    "member_behind",
-    "applier_behind",
-    "watchers_behind",
-];
-
 /// Returns the condition and the waiting time. Without pauses, an alert fires after one minute if it is critical, else after five.
 fn default_condition(kind: &ProblemKind) -> (String, &'static str) {
     let series = format!(r#"actd_problem{{problem="{}"}}"#, kind.id);
     // A new cause must not begin the count again.
     let samples_in = |window| format!("count_over_time(max without (cause) ({series})[{window}:15s])");
-    match (INTERMITTENT.contains(&kind.id), kind.severity) {
+    match (kind.course == Course::Intermittent, kind.severity) {
         (true, Severity::Critical) => (format!("{} >= 4", samples_in("5m")), "15s"),
         (true, _) => (format!("{} >= 16", samples_in("15m")), "1m"),
         (false, Severity::Critical) => (format!("{series} == 1"), "1m"),

@@ -1,5 +1,6 @@
 //! Tests what operators see: metrics, logs, traces, problems, incidents and the web page.
 
+mod bottlenecks;
 mod du;
 mod exam;
 mod incidents;

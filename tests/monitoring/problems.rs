@@ -5,16 +5,18 @@ use std::process::Command;
 
 use actd_client::{
     admin::problems::Problem,
-    pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
+    pb::etcdserverpb::{AlarmRequest, AlarmType, MemberAddRequest, WatchCreateRequest, alarm_request::AlarmAction},
 };
 use common::{
     Client, Server,
-    calls::{block_on, delete, put},
+    calls::{WatchStream, block_on, delete, put},
     disk::SlowSyncs,
     tls::Authority,
 };
 use serde_json::Value;
 use time::OffsetDateTime;
+
+use crate::support::{doctor, enable_auth, run, run_successfully};
 
 fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)
@@ -145,7 +147,7 @@ fn refused_clients() {
         }
     });
     // The first report may have counted only some of the refusals.
-    let text = "Clients are denied access: etcdserver: user name is empty (10 in the last minute)";
+    let text = "Clients are denied access: etcdserver: user name is empty (10 in the last minute); most denied calls are of 127.0.0.1";
     wait_for_problems(&server, text, |found| {
         found.iter().any(|problem| problem.id == "access_denied" && problem.text == text)
     });
@@ -175,4 +177,142 @@ fn certificates_that_expire_soon() {
         .output()
         .expect("actdctl runs");
     common::eventually("a refused handshake", || server.metric(refused) > Some(0.0));
+}
+
+/// Waits until a problem has exactly these subjects, and returns it.
+fn expect_subjects(server: &Server, id: &str, subjects: &[&str]) -> Problem {
+    let is_it = |problem: &Problem| {
+        problem.id == id
+            && problem.all_about().count() == subjects.len()
+            && subjects.iter().all(|subject| problem.about_subject(subject).is_some())
+    };
+    wait_for_problems(server, id, |found| found.iter().any(is_it)).into_iter().find(is_it).expect("it was found")
+}
+
+#[test]
+fn clients_that_repeat_a_mistake_are_named_with_their_error() {
+    let server = start(&["--max-request-bytes=1000"]);
+    block_on(async {
+        let connect = async |n| Client::connect_from(&server, [127, 0, 0, n].into()).await;
+        let [mut large, mut late, mut hasty] = [connect(2).await, connect(3).await, connect(4).await];
+        let revision = late.set("key", "").await;
+        late.compact(revision, false).await.unwrap();
+        for _ in 0..12 {
+            let refusal = large.put(put("key", vec![0; 2_000])).await.unwrap_err();
+            assert!(!format!("{:?}", refusal.metadata()).contains("actd"), "{refusal:?}");
+            let create = WatchCreateRequest { key: "key".into(), start_revision: 1, ..Default::default() };
+            assert_eq!(WatchStream::with_watcher(&late, create).await.next().await.compact_revision, revision);
+        }
+        // Each write now takes about 100 ms.
+        run_successfully(&server, "limit actor wal syncs_per_second=10");
+        for _ in 0..40 {
+            let _ = tokio::time::timeout(std::time::Duration::from_millis(10), hasty.put(put("key", ""))).await;
+        }
+    });
+    let problem = expect_subjects(&server, "calls_fail", &["too_large", "compacted", "deadline"]);
+    assert_eq!(problem.about_subject("compacted").unwrap().owner.as_deref(), Some("127.0.0.3"));
+    assert!(problem.text.contains(r#"most calls of 127.0.0.2 fail with "request is too large""#), "{problem:?}");
+    assert_eq!(server.metric(r#"actd_owner_errors_total{grpc_code="OutOfRange",owner="127.0.0.3"}"#), Some(12.0));
+}
+
+#[test]
+fn calls_that_a_learner_or_a_member_without_a_leader_refuses_are_counted() {
+    let mut voter = start(&[]);
+    let mut learner = Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]);
+    let [voter_url, url] = [&voter, &learner].map(|member| format!("http://127.0.0.1:{}", member.peer_port));
+    let handled = |member: &Server, code, method| {
+        let labels =
+            format!(r#"grpc_code="{code}",grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#);
+        member.metric(&format!("grpc_server_handled_total{{{labels}}}"))
+    };
+    block_on(async {
+        let add = MemberAddRequest { peer_urls: vec![url.clone()], is_learner: true };
+        Client::connect(&voter).await.cluster.member_add(add).await.unwrap();
+        learner.join("m1", &format!("m0={voter_url},m1={url}"));
+        let mut client = Client::connect(&learner).await;
+        for _ in 0..12 {
+            client.put(put("key", "")).await.unwrap_err();
+        }
+        assert_eq!(handled(&learner, "FailedPrecondition", "Put"), Some(12.0));
+        expect_subjects(&learner, "calls_fail", &["learner"]);
+
+        // Two voters, of which one is gone.
+        let id = crate::support::get_json(&learner, "/actors")["member"]["id"].as_str().unwrap().to_owned();
+        common::eventually("a promotion", || run(&voter, &format!("member promote {id}")).status.success());
+        common::eventually("a voter", || learner.metric("etcd_server_is_learner") == Some(0.0));
+        voter.kill();
+        common::eventually("no leader", || learner.metric("etcd_server_has_leader") == Some(0.0));
+        let mut request = tonic::Request::new(put("key", ""));
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        assert_eq!(client.kv.put(request).await.unwrap_err().message(), "etcdserver: no leader");
+        assert_eq!(handled(&learner, "Unavailable", "Put"), Some(1.0));
+    });
+}
+
+#[test]
+fn a_connection_at_its_limit_of_streams_is_counted() {
+    let server = start(&["--max-concurrent-streams=2"]);
+    let count_is = async |count| {
+        common::eventually_async(async || server.metric("actd_client_connections_at_stream_limit") == Some(count)).await
+    };
+    block_on(async {
+        let client = Client::connect(&server).await;
+        let watch =
+            || WatchStream::with_watcher(&client, WatchCreateRequest { key: "key".into(), ..Default::default() });
+        let _first = watch().await;
+        count_is(0.0).await;
+        let second = watch().await;
+        count_is(1.0).await;
+        drop(second);
+        count_is(0.0).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn files_that_would_stop_the_next_start() {
+    let authority = Authority::generate();
+    ["server", "other"].into_iter().for_each(|name| authority.sign(name));
+    let limits = authority.file("limits", "yml");
+    std::fs::write(&limits, "{}").unwrap();
+    let flags = [&authority.server_flags("server")[..], &[format!("--limits-file={}", limits.display())]].concat();
+    let server = Server::start_with_tls(common::actd(), &flags);
+    std::fs::copy(authority.file("other", "key"), authority.file("server", "key")).unwrap();
+    std::fs::write(&limits, "prefixes: /secret/").unwrap();
+    let problem = expect_subjects(&server, "next_start_fails", &["certificate", "limits"]);
+    assert!(!problem.text.contains("secret"), "{problem:?}");
+    assert_eq!(server.metric(r#"actd_problem{problem="next_start_fails",severity="warning"}"#), Some(1.0));
+    authority.sign("server");
+    std::fs::write(&limits, "{}").unwrap();
+    std::fs::rename(server.data_dir(), server.dir().join("moved")).unwrap();
+    expect_subjects(&server, "next_start_fails", &["data"]);
+}
+
+#[test]
+fn from_the_start_of_authentication_only_root_sees_prefixes_addresses_and_failed_logins() {
+    let server = start(&[]);
+    let pages = || {
+        ["/actors", "/cluster", "/metrics", "/readyz?verbose", "/incidents", "/causes"]
+            .map(|path| common::http_response(server.client_port, path).expect("a response").1)
+    };
+    run_successfully(&server, "limit prefix /secret/ keys=0");
+    common::eventually("all pages name the prefix", || {
+        run(&server, "put /secret/key value");
+        pages().iter().all(|page| page.contains("/secret/"))
+    });
+    enable_auth(&server);
+    pages().iter().for_each(|page| assert!(!page.contains("secret"), "{page}"));
+
+    let fail_until_root_sees = |command, text: &str| {
+        common::eventually(text, || {
+            (0..3).for_each(|_| assert!(!run(&server, command).status.success()));
+            let output = doctor(&server, "--user=root:pw ");
+            if output.contains(text) { Ok(()) } else { Err(output) }
+        });
+    };
+    fail_until_root_sees("--user=mallory:pw get key", r#"the last failed login of 127.0.0.1 was as "mallory""#);
+    fail_until_root_sees("--user=alice:pw get key", "the last failed call of alice came from 127.0.0.1:");
+    for page in pages().into_iter().chain([doctor(&server, "")]) {
+        assert!(["secret", "mallory", "came from"].iter().all(|hidden| !page.contains(hidden)), "{page}");
+    }
 }

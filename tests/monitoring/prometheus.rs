@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
@@ -24,7 +24,7 @@ const LINES_MAX: usize = 40;
 const RATE: f64 = 10.0;
 
 /// The title of a panel, its legend, and the expected number of lines and the value of each, within a fifth.
-const KNOWN_VALUES: [(&str, &str, usize, f64); 17] = [
+const KNOWN_VALUES: [(&str, &str, usize, f64); 18] = [
     ("Members with a leader", "", 1, 1.0),
     ("Keys", "", 1, 1.0),
     ("Members", "", 3, 1.0),
@@ -34,6 +34,7 @@ const KNOWN_VALUES: [(&str, &str, usize, f64); 17] = [
     ("Owners: requests", "{{owner}}", 1, 12.0 * RATE),
     ("Owners: watchers", "{{owner}}", 1, 3.0),
     ("Owners: refused requests", "{{owner}}", 1, 0.0),
+    ("Owners: errors", "{{owner}} {{grpc_code}}", 1, 3.0 * RATE),
     ("Prefixes: keys", "{{prefix}}", 1, 1.0),
     // A put, a new lease and an expired one for each member.
     ("Proposals", "{{instance}}", 3, 9.0 * RATE),
@@ -46,13 +47,14 @@ const KNOWN_VALUES: [(&str, &str, usize, f64); 17] = [
     ("Refused or dropped messages", "{{instance}} {{actor}} {{reason}}", 0, 0.0),
 ];
 /// These panels are empty, or may be, until something is wrong.
-const TROUBLE_PANELS: [&str; 6] = [
+const TROUBLE_PANELS: [&str; 7] = [
     "Critical problems",
     "Problems",
     "Slowest watchers: revisions",
     "Slowest watchers: time",
     "Limits: time waited",
     "Gates: waiting now",
+    "Gates: busy",
 ];
 
 fn dashboards() -> PathBuf {
@@ -106,11 +108,29 @@ fn queries() -> Vec<Query> {
     found
 }
 
-struct Prometheus(Child, u16);
+pub(super) struct Prometheus(Child, u16);
 
 impl Prometheus {
+    /// Scrapes the targets of `jobs` once a second.
+    pub(super) fn start(dir: &Path, jobs: &Value) -> Self {
+        let config = json!({
+            "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
+            "rule_files": [dashboards().join("rules.yml")],
+            "scrape_configs": jobs,
+        });
+        std::fs::write(dir.join("prometheus.yml"), config.to_string()).expect("write the configuration");
+        let [port] = common::free_ports();
+        let mut command = Command::new(common::tool("prometheus"));
+        command.args([
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=series",
+            &format!("--web.listen-address=127.0.0.1:{port}"),
+        ]);
+        Self(command.current_dir(dir).stderr(Stdio::null()).spawn().expect("Prometheus starts"), port)
+    }
+
     /// Returns the labels and the value of each line.
-    fn query(&self, query: &str) -> Result<Vec<(Value, f64)>, String> {
+    pub(super) fn query(&self, query: &str) -> Result<Vec<(Value, f64)>, String> {
         let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
         let (_, text) = common::http_response(self.1, &format!("/api/v1/query?query={query}")).ok_or("no response")?;
         let answer: Value = serde_json::from_str(&text).map_err(|e| format!("{e}: {text}"))?;
@@ -120,7 +140,8 @@ impl Prometheus {
 
     /// Says what is wrong with the result of a query.
     fn check(&self, Query { title, legend, text }: &Query, may_be_empty: bool) -> Result<(), String> {
-        let lines = self.query(text).map_err(|e| format!("{title}: {e}"))?;
+        let mut lines = self.query(text).map_err(|e| format!("{title}: {e}"))?;
+        lines.retain(|(labels, value)| labels["owner"] != "(other)" || *value != 0.0);
         let is_right = match KNOWN_VALUES.iter().find(|known| (known.0, known.1) == (title, legend)) {
             Some((.., count, expected)) => {
                 lines.len() == *count && lines.iter().all(|(_, value)| (value - expected).abs() <= expected / 5.0)
@@ -186,24 +207,11 @@ fn each_panel_shows_the_known_load_of_its_cluster_and_no_alert_fires() {
     let other = Server::start_in(&common::memory_dir(), common::actd(), &["--metrics=extensive"]);
     let target = |name: String, member: &Server| json!({ "targets": [format!("127.0.0.1:{}", member.client_port)], "labels": { "instance": name } });
     let targets = Vec::from_iter(members.iter().enumerate().map(|(n, member)| target(format!("n{n}"), member)));
-    let config = json!({
-        "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
-        "rule_files": [dashboards().join("rules.yml")],
-        "scrape_configs": [
-            { "job_name": "actd-one", "static_configs": targets },
-            { "job_name": "actd-other", "static_configs": [target("n0".to_owned(), &other)] },
-        ],
-    });
-    std::fs::write(dir.path().join("prometheus.yml"), config.to_string()).expect("write the configuration");
-    let [port] = common::free_ports();
-    let mut command = Command::new(common::tool("prometheus"));
-    command.args([
-        "--config.file=prometheus.yml",
-        "--storage.tsdb.path=data",
-        &format!("--web.listen-address=127.0.0.1:{port}"),
+    let jobs = json!([
+        { "job_name": "actd-one", "static_configs": targets },
+        { "job_name": "actd-other", "static_configs": [target("n0".to_owned(), &other)] },
     ]);
-    let prometheus =
-        Prometheus(command.current_dir(dir.path()).stderr(Stdio::null()).spawn().expect("Prometheus starts"), port);
+    let prometheus = Prometheus::start(dir.path(), &jobs);
     let runtime = Runtime::new().unwrap();
     members.iter().for_each(|member| start_load(&runtime, member, "/app/k", RATE));
     start_load(&runtime, &other, "/other/k", 4.0 * RATE);
@@ -245,33 +253,49 @@ fn each_panel_shows_the_known_load_of_its_cluster_and_no_alert_fires() {
     wait_until_right(|| {
         queries.iter().filter(is_for_trouble).filter_map(|query| prometheus.check(query, false).err()).collect()
     });
-    let rules = common::http_get(port, "/api/v1/rules").expect("a response");
+    let rules = common::http_get(prometheus.1, "/api/v1/rules").expect("a response");
     assert!(rules.contains(r#""health":"ok""#) && !rules.contains(r#""health":"err""#), "{rules}");
 }
 
 #[test]
-fn a_member_has_at_most_1500_series_of_its_own() {
-    let members = common::start_cluster(common::actd(), 3);
+fn a_scrape_has_fewer_than_3000_series() {
+    check_series(100);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_scrape_has_fewer_than_3000_series_with_12000_changing_clients() {
+    check_series(12_000);
+}
+
+/// Each client has an address and a prefix of its own, and one of its two calls fails.
+fn check_series(clients: u16) {
+    let mut members = common::prepare_cluster_in(&common::memory_dir(), common::actd(), 3);
+    // A large machine has so many.
+    members[0].add_flags(&["--client-threads=8"]);
+    common::start_all(&mut members);
+    let page = || common::http_get(members[0].client_port, "/metrics").expect("read /metrics");
+    let rest = || members[0].metric(r#"actd_owner_requests_total{owner="(other)"}"#).unwrap();
     common::calls::block_on(async {
-        let mut watches = Vec::new();
-        for n in 0..40 {
-            let (prefix, address) = (format!("/{n}/"), [127, 0, 1, n]);
+        for n in 0..clients {
+            let address = [127, 1, (n / 200) as u8, (1 + n % 200) as u8];
             let mut client = Client::connect_from(&members[0], address.into()).await;
-            let create = WatchCreateRequest { key: format!("{prefix}k").into(), ..Default::default() };
-            watches.push(WatchStream::with_watcher(&client, create).await);
-            client.set(format!("{prefix}k"), "v").await;
-            client.range(get_range(prefix, format!("/{n}0"))).await.expect("a list");
+            client.range(get_range(format!("/{n}/"), format!("/{n}0"))).await.expect("a list");
+            client.put(PutRequest::default()).await.expect_err("no key");
+            if n % (clients / 2) == clients / 2 - 1 {
+                assert_eq!(rest(), 2.0 * f64::from(n + 1 - 30), "each call of the others counts once");
+            }
         }
-        let page = || common::http_get(members[0].client_port, "/metrics").expect("read /metrics");
-        let is_full = |page: &String| page.matches("\nactd_prefix_keys{").count() == 12;
-        let page = common::eventually_async(async || Some(page()).filter(is_full)).await;
-        let count = |start: &str| page.matches(&format!("\n{start}")).count();
-        // Each RPC thread adds series, and a large machine has eight of them.
-        let per_core = page.matches(r#""rpc-0""#).count() + page.matches(r#""watch_hub-0""#).count();
-        let series = count("actd_") + (8 - count(r#"actd_thread_busy_seconds_total{thread="rpc-"#)) * per_core;
-        println!("{} series, {per_core} for each core", count("actd_"));
-        assert!(series <= 1_500, "{series}");
-        assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
-        assert!(!page.contains(" 18446744073709"), "a number stands for no limit");
     });
+    let page = common::eventually("the prefixes", || {
+        Some(page()).filter(|page| page.matches("\nactd_prefix_keys{").count() == 21)
+    });
+    let count = |start: &str| page.matches(&format!("\n{start}")).count();
+    assert_eq!([count("actd_owner_requests_total"), count("actd_owner_errors_total")], [31, 41]);
+    let series = page.lines().filter(|line| !line.starts_with('#')).count();
+    println!("{series} series, {} of actd alone", count("actd_"));
+    // The rest is for series that appear with their first use: TLS, locks, and further types of requests.
+    assert!(series < 2_800, "{series}");
+    assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
+    assert!(!page.contains(" 18446744073709"), "a number stands for no limit");
 }

@@ -261,6 +261,27 @@ fn spans_have_the_names_and_attributes_of_etcd() {
     assert!(collector.received().iter().all(|found| found.span.parent_span_id != rejected.span.span_id));
 }
 
+#[test]
+fn a_write_has_a_span_for_each_stage() {
+    let [port] = common::free_ports();
+    let collector = Collector::start(port);
+    let server = start_server(port, 1_000_000, "50");
+    block_on(async { Client::connect(&server).await.set("key", "").await });
+    let call = collector.wait_for_span("etcdserverpb.KV/Put", ("rpc.response.status_code", "OK")).span;
+    let stages = eventually("six stages", || {
+        let stages = collector.received().into_iter().filter(|found| found.scope == "actd").map(|found| found.span);
+        Some(Vec::from_iter(stages)).filter(|stages| stages.len() == 6)
+    });
+    assert!(stages.iter().map(|stage| &stage.name).eq(["gate", "raft", "wal", "replicate", "apply", "respond"]));
+    assert!(stages.iter().all(|stage| stage.parent_span_id == call.span_id));
+    assert!(stages.windows(2).all(|pair| pair[0].end_time_unix_nano == pair[1].start_time_unix_nano));
+    assert!(call.start_time_unix_nano <= stages[0].start_time_unix_nano);
+    assert!(
+        stages[0].start_time_unix_nano < stages[5].end_time_unix_nano
+            && stages[5].end_time_unix_nano <= call.end_time_unix_nano
+    );
+}
+
 /// Also tests that the server sends its last spans when it stops. The time between two batches is so long that the
 /// server sends no spans before it stops.
 #[test]
@@ -283,8 +304,8 @@ fn a_client_decides_whether_its_calls_are_traced() {
         assert!(collector.received().is_empty());
         server.terminate();
         let mut received = collector.received();
-        // Ignores reads, because etcd also traces the reads of its health checks.
-        received.retain(|found| found.span.name != "range");
+        // Ignores reads, because etcd also traces the reads of its health checks. Only actd has spans for stages.
+        received.retain(|found| found.span.name != "range" && found.scope != "actd");
         let keys: Vec<&str> = received.iter().filter_map(|found| Some(found.attributes.get("key")?.as_str())).collect();
         assert_eq!(keys, traced);
         assert_eq!(received.len(), 2 * traced.len(), "{received:#?}");

@@ -80,6 +80,12 @@ fn limits_become_a_file_whose_change_restarts_the_pods() {
     assert!(pod(&objects).contains("ETCD_LIMITS_FILE") && pod(&objects).contains("db-actd-limits"));
     assert_ne!(pod(&objects), pod(&changed));
     assert!(chart.refusal("limits.gate.proposals.slots=1").contains("gate"));
+    assert!(chart.refusal("limits.actors.wal.sync_per_second=50").contains("sync_per_second"));
+    assert!(chart.refusal("limits.actors.wall.syncs_per_second=50").contains("wall"));
+    assert!(chart.refusal("limits.owners.alice.wieght=50").contains("wieght"));
+    for knob in actd_kit::actor::knobs::KNOBS {
+        chart.render(&format!("limits.{}s.{}.{}=1", knob.kind(), knob.name, knob.key));
+    }
 }
 
 #[test]

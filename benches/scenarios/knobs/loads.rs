@@ -183,3 +183,23 @@ pub fn member_joins_over_a_narrow_link(run: &Run) -> Outcome {
     };
     scarce::in_own_network(measure).ok_or_else(|| "needs root, `ip` and `tc`".to_owned())
 }
+
+/// A member returns, and gets 20 MB from the log.
+pub fn member_catches_up_over_a_narrow_link(run: &Run) -> Outcome {
+    let measure = || {
+        let mut cluster = run.start(3);
+        let mut absent = cluster.members.pop()?;
+        absent.kill();
+        block_on(async {
+            let mut client = RawClient::new(cluster.connect(0).await);
+            for n in 0..run.options.pick(20, 2_000) {
+                client.send(&requests::put(n, 10_000)).await.expect("the put succeeds");
+            }
+        });
+        scarce::narrow_link(50)?;
+        let began = Instant::now();
+        let writes = puts_during(&cluster, || absent.restart());
+        Some([writes.percentile_ms(50), began.elapsed().as_secs_f64()])
+    };
+    scarce::in_own_network(measure).ok_or_else(|| "needs root, `ip` and `tc`".to_owned())
+}

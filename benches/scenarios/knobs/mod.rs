@@ -27,7 +27,7 @@ struct Row {
     measure: fn(&Run) -> Result<[f64; 2], String>,
 }
 
-const ROWS: [Row; 7] = [
+const ROWS: [Row; 8] = [
     Row {
         actor: "raft",
         key: "queue_delay",
@@ -51,6 +51,14 @@ const ROWS: [Row; 7] = [
         gain: "neighbour's syncs: p99, ms",
         price: "writes: p50, ms",
         measure: loads::volume_with_few_iops,
+    },
+    Row {
+        actor: "peer",
+        key: "unacknowledged_bytes",
+        values: &["default", "1MiB", "128KiB", "16KiB"],
+        gain: "writes: p50, ms",
+        price: "catching up, s",
+        measure: loads::member_catches_up_over_a_narrow_link,
     },
     Row {
         actor: "apply",

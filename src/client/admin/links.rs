@@ -31,6 +31,9 @@ pub struct LinkFault {
     /// The text of the error, if it is known.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// Whether the other side has ended the connection. It then knows more.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_remote: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +112,7 @@ impl Link {
         let shorten = |fault: &LinkFault| {
             let length = if fault.cause == LinkCause::Certificate { REPORTED_REASON_CHARS_MAX } else { 0 };
             let printable = fault.reason.chars().filter(|c| *c == ' ' || c.is_ascii_graphic());
-            LinkFault { cause: fault.cause, reason: printable.take(length).collect() }
+            LinkFault { reason: printable.take(length).collect(), ..*fault }
         };
         Self {
             peer: self.peer.clone(),
@@ -120,14 +123,17 @@ impl Link {
 }
 
 impl LinkFault {
-    pub const NOT_CONNECTED: Self = Self { cause: LinkCause::NotConnected, reason: String::new() };
+    pub const NOT_CONNECTED: Self = Self::new(LinkCause::NotConnected, String::new());
+
+    pub const fn new(cause: LinkCause, reason: String) -> Self {
+        Self { cause, reason, is_remote: false }
+    }
 
     /// One fault of a network often has several effects. Returns the one that says most about it.
     pub fn clearest<'a>(faults: impl IntoIterator<Item = &'a Self>) -> Option<&'a Self> {
         use LinkCause::*;
         let order = [Certificate, LargeMessages, OtherProcess, TimedOut, Refused, Other, NotConnected];
-        let is_from_other_side = |fault: &Self| fault.reason.contains("remote error");
-        let rank = |fault: &&Self| (order.iter().position(|cause| *cause == fault.cause), is_from_other_side(fault));
+        let rank = |fault: &&Self| (order.iter().position(|cause| *cause == fault.cause), fault.is_remote);
         faults.into_iter().min_by_key(rank)
     }
 }
@@ -150,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_report_has_short_reasons_and_tolerates_new_causes() {
-        let fault = |cause, reason: &str| Some(LinkFault { cause, reason: reason.to_owned() });
+        let fault = |cause, reason: &str| Some(LinkFault::new(cause, reason.to_owned()));
         let outgoing = fault(LinkCause::Certificate, "bad\u{7f} certificate\n");
         let link = Link { peer: "2".to_owned(), outgoing, incoming: fault(LinkCause::Refused, "os error 111") };
         let json = r#"{"peer":"2","outgoing":{"cause":"certificate","reason":"bad certificate"},"incoming":{"cause":"refused"}}"#;

@@ -20,7 +20,7 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    /// Returns the name of an actor for people: a peer has the name of its member instead of the id.
+    /// Converts the name `peer-ID`, which release 0.2.0 uses, to `peer-NAME`.
     pub fn actor_title(&self, actor: &str) -> String {
         let member = self.members.iter().find(|member| actor.strip_prefix("peer-") == Some(&member.id));
         let named = member.filter(|member| !member.name.is_empty());
@@ -78,7 +78,7 @@ pub struct ActorLoad {
     /// The type of the message that the actor is handling.
     pub doing: Option<String>,
     pub doing_seconds: f64,
-    /// The part of the time in which the actor worked.
+    /// The share of the time in which the actor worked, or was held by its limit.
     pub busy: f64,
     pub per_second: f64,
     pub wait_p99_seconds: Option<f64>,

@@ -2,6 +2,7 @@
 //!
 //! Missing fields get their default values and unknown ones are ignored, so that a client can read a newer server.
 
+pub mod fallback;
 pub mod incidents;
 pub mod keys;
 pub mod limits;
@@ -13,6 +14,16 @@ use links::Link;
 use load::{OwnerLoad, PrefixLoad};
 use problems::Problem;
 use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DataFault {
+    Missing,
+    OfOtherCluster,
+    /// One that only a newer release knows.
+    #[serde(other)]
+    Other,
+}
 
 /// The state of one member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -27,6 +38,9 @@ pub struct MemberStatus {
     /// False if the member did not answer. Then only the fields above, `role` and `error` are set.
     pub answers: bool,
     pub error: Option<String>,
+    /// Set if the member runs, but cannot answer because of its data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_fault: Option<DataFault>,
     pub role: String,
     /// The etcd version that the member speaks.
     pub version: String,

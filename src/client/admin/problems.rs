@@ -1,7 +1,12 @@
 //! The list of all problems that a member can find, with their texts. The dashboard, `top`, `doctor`, `/readyz?verbose`,
 //! the log and the alerts in `dashboards/rules.yml` all use these texts.
 //!
-//! `monitor::problems` decides which problems exist.
+//! `monitor::problems` decides which problems exist. All that depends on the kind of a problem is a column of the table below. So a
+//! new diagnosis needs its row, a function that returns [`Details`], and a call of that function.
+//!
+//! Texts are only for people. Code decides by the id, the cause and [`About`]. For older releases, see [`super::fallback`].
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +33,6 @@ impl Severity {
 }
 
 /// A kind of problem, and the texts that are the same each time.
-#[derive(Debug)]
 pub struct ProblemKind {
     /// The value of the label `problem` in `/metrics`.
     pub id: &'static str,
@@ -42,6 +46,151 @@ pub struct ProblemKind {
     pub effect: &'static str,
     /// What to do now.
     pub advice: &'static str,
+    pub scope: Scope,
+    pub names: Names,
+    pub course: Course,
+    pub delay: Delay,
+    /// The findings with which this one usually comes and ends. `doctor` gives it only one line below them.
+    pub below: &'static [Below],
+}
+
+impl fmt::Debug for ProblemKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.id)
+    }
+}
+
+/// To whom a problem belongs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// The member that has found it.
+    Member,
+    /// The same, but it tells the others, because their clients may notice it.
+    ToldToOthers,
+    /// It is the same for all members that see it.
+    Cluster,
+    /// It sums up events that are incidents of their own.
+    Summary,
+}
+
+/// What the details of a problem can name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Names {
+    /// No key and no user. Of all other problems, the public incidents have only the title.
+    Nothing,
+    Anything,
+    /// While authentication is enabled, they leave out prefixes or addresses, which root gets from `/causes`.
+    MoreForRoot,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Course {
+    Steady,
+    /// It comes and goes, so its alert counts the samples with the problem in a window.
+    Intermittent,
+}
+
+/// For how many seconds a problem must exist before it is reported. Short disturbances are normal.
+#[derive(Clone, Copy, Debug)]
+pub enum Delay {
+    Seconds(u64),
+    /// Longer while the process is new, because the members of a cluster do not start at the same moment.
+    AfterStart(u64),
+}
+
+/// See [`ProblemKind::below`].
+#[derive(Clone, Copy, Debug)]
+pub enum Below {
+    /// The same problem on another member.
+    Itself,
+    Kind(&'static ProblemKind),
+    /// A problem with a [`Cause`].
+    Slowness,
+    /// Such a problem, a broken link, or a lost quorum.
+    Delays,
+}
+
+/// Values of [`About::subject`].
+pub const LEASES: &str = "leases";
+pub const WATCHERS: &str = "watchers";
+
+/// Who and what a problem is about.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct About {
+    /// The name of a member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// Each prefix in the text must be in such a field, so that it can be hidden.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// Depends on the kind: what leaks, a kind of error, a limit, a file, or the id of another member's problem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+}
+
+/// What a rule has found: a text, and the facts in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Details {
+    pub text: String,
+    pub about: Vec<About>,
+}
+
+impl Details {
+    pub fn new(text: String) -> Self {
+        Self { text, about: vec![About::default()] }
+    }
+
+    /// Creates details that are about each of these members.
+    pub fn of_members<'a>(text: String, names: impl IntoIterator<Item = &'a str>) -> Self {
+        let about = |name: &str| About { member: Some(name.to_owned()), ..About::default() };
+        Self { text, about: names.into_iter().map(about).collect() }
+    }
+
+    /// Joins the texts with `separator`. Returns `None` if there is nothing to join.
+    pub fn join(all: impl IntoIterator<Item = Self>, separator: &str) -> Option<Self> {
+        all.into_iter().reduce(|mut joined, next| {
+            joined.append(next, separator);
+            joined
+        })
+    }
+
+    pub fn append(&mut self, next: Self, separator: &str) {
+        self.text.extend([separator, &next.text]);
+        self.about.extend(next.about);
+    }
+
+    #[must_use]
+    pub fn member(self, name: &str) -> Self {
+        self.with(|about| about.member = Some(name.to_owned()))
+    }
+
+    #[must_use]
+    pub fn owner(self, name: Option<&String>) -> Self {
+        self.with(|about| about.owner = name.cloned())
+    }
+
+    #[must_use]
+    pub fn prefix(self, name: Option<&String>) -> Self {
+        self.with(|about| about.prefix = name.cloned())
+    }
+
+    #[must_use]
+    pub fn subject(self, subject: &str) -> Self {
+        self.with(|about| about.subject = Some(subject.to_owned()))
+    }
+
+    fn with(mut self, change: impl Fn(&mut About)) -> Self {
+        self.about.iter_mut().for_each(change);
+        self
+    }
+}
+
+impl From<String> for Details {
+    fn from(text: String) -> Self {
+        Self::new(text)
+    }
 }
 
 /// Why requests are slow. The causes from `member` on often follow from an earlier one on another member.
@@ -76,13 +225,64 @@ pub struct Problem {
     pub advice: String,
     /// Only `slow_requests` and `disk_slow` have one.
     pub cause: Option<Cause>,
+    #[serde(flatten)]
+    pub about: About,
+    /// For a problem that is about several members, owners or prefixes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_about: Vec<About>,
+    /// Whether `/causes` may tell root more. Releases up to 0.2.0 send `None`, and nothing in `about`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_more_for_root: Option<bool>,
 }
 
 impl Problem {
     pub fn new(kind: &ProblemKind, since: String, details: &str) -> Self {
         let text = if details.is_empty() { kind.title.to_owned() } else { format!("{}: {details}", kind.title) };
         let (effect, advice) = (kind.effect.to_owned(), kind.advice.to_owned());
-        Self { id: kind.id.to_owned(), severity: kind.severity, since, text, effect, advice, cause: None }
+        Self {
+            id: kind.id.to_owned(),
+            severity: kind.severity,
+            since,
+            text,
+            effect,
+            advice,
+            cause: None,
+            about: About::default(),
+            also_about: Vec::new(),
+            has_more_for_root: Some(false),
+        }
+    }
+
+    pub fn set_about(&mut self, all: impl IntoIterator<Item = About>) {
+        let mut all = all.into_iter();
+        self.about = all.next().unwrap_or_default();
+        self.also_about = all.collect();
+    }
+
+    pub fn all_about(&self) -> impl Iterator<Item = &About> {
+        std::iter::once(&self.about).chain(&self.also_about)
+    }
+
+    pub fn about_subject(&self, subject: &str) -> Option<&About> {
+        self.all_about().find(|about| about.subject.as_deref() == Some(subject))
+    }
+
+    pub fn prefixes(&self) -> impl Iterator<Item = &str> {
+        self.all_about().filter_map(|about| about.prefix.as_deref())
+    }
+
+    /// Removes the details and the prefixes, unless all prefixes are public.
+    pub fn hide_prefixes(&mut self, is_public: impl Fn(&str) -> bool) {
+        if !self.prefixes().all(is_public) {
+            self.text = self.kind().map_or(self.id.as_str(), |kind| kind.title).to_owned();
+            self.has_more_for_root = Some(true);
+            self.also_about.iter_mut().chain([&mut self.about]).for_each(|about| about.prefix = None);
+        }
+    }
+
+    /// `None` for the problems of newer releases, and for those that only `doctor` finds.
+    pub fn kind(&self) -> Option<&'static ProblemKind> {
+        PROBLEM_KINDS.iter().copied().find(|kind| self.is(kind))
     }
 
     pub fn is(&self, kind: &ProblemKind) -> bool {
@@ -102,13 +302,20 @@ impl Problem {
     }
 }
 
-/// The prefix of the response from a member that is starting or waiting. The reason follows it.
-pub const NOT_SERVING: &str = "the member does not serve clients yet";
+/// The responses of a member that is starting or waiting have this header.
+pub const NOT_SERVING_HEADER: &str = "actd-not-serving";
 
 macro_rules! problems {
-    ($($name:ident, $severity:ident, $id:literal, $alert:literal, $title:literal, $effect:literal, $advice:literal;)*) => {
+    ($(
+        $name:ident, $severity:ident, $id:literal, $alert:literal,
+        scope: $scope:ident, names: $names:ident, course: $course:ident, delay: $delay:ident($seconds:literal),
+        below: [$($below:ident $(($other:expr))?),*],
+        $title:literal, $effect:literal, $advice:literal;
+    )*) => {
         $(pub static $name: ProblemKind = ProblemKind {
             id: $id, severity: Severity::$severity, alert: $alert, title: $title, effect: $effect, advice: $advice,
+            scope: Scope::$scope, names: Names::$names, course: Course::$course, delay: Delay::$delay($seconds),
+            below: &[$(Below::$below $(($other))?),*],
         };)*
 
         /// All kinds of problems. Of two problems with the same severity, the one that comes first here is shown first.
@@ -118,250 +325,322 @@ macro_rules! problems {
 
 problems! {
     CLUSTER_SPLIT, Critical, "cluster_split", "actdClusterSplit",
+        scope: Cluster, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "Two clusters with different data have the same ID",
         "Clients get different data, depending on the member that they use. Each side serves while it has a quorum.",
         "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. config/manual/disasters.md has the details.";
     ENTRIES_LOST, Critical, "entries_lost", "actdEntriesLost",
+        scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The cluster has lost committed log entries that a member still has",
         "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads.",
         "Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories.";
     TOO_FEW_PODS, Critical, "too_few_pods", "actdTooFewPods",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The StatefulSet was made too small for a quorum",
         "All writes and linearizable reads fail.",
         "Scale it back to this size. When all pods are ready, it can shrink again.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
+        scope: Cluster, names: Nothing, course: Steady, delay: AfterStart(1), below: [Itself],
         "No quorum",
         "All writes and linearizable reads fail.",
         "Start the missing members. If they are lost forever, run `actdctl recover`.";
     NO_LEADER, Critical, "no_leader", "etcdNoLeader",
+        scope: Cluster, names: Anything, course: Steady, delay: AfterStart(1), below: [Kind(&NO_QUORUM)],
         "There is no leader",
         "All writes and linearizable reads through this member fail.",
         "Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded.";
     DIFFERENT_REVISIONS, Critical, "different_revisions", "actdDifferentRevisions",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "Members have different revisions after the same log entry",
         "Their data differs, so answers depend on the member that a client asks.",
         "Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members.";
     WRONG_ADDRESS, Critical, "wrong_address", "actdWrongAddress",
+        scope: Cluster, names: Anything, course: Steady, delay: Seconds(3), below: [],
         "Another process answers at the peer URL of a member",
         "If one of the two runs on a copy of the data directory of the other, acknowledged writes can be lost.",
         "If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory.";
     CORRUPT, Critical, "corrupt", "actdCorruptAlarm",
+        scope: Cluster, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The data of the members differs (alarm CORRUPT)",
         "All changes of keys and leases fail.",
         "Find the wrong member with `actdctl endpoint hashkv --cluster` and replace it. Then run `actdctl alarm disarm`.";
     STORE_FULL, Critical, "store_full", "actdStoreFull",
+        scope: Cluster, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Itself],
         "The store is full (alarm NOSPACE)",
         "Puts fail. Reads and deletions work.",
         "See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes. Then run `actdctl alarm disarm`.";
     SPACE_ALARM_LEFT, Critical, "space_alarm_left", "actdSpaceAlarmLeft",
+        scope: Cluster, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "The store has space again, but the alarm NOSPACE is still active",
         "Puts fail. Reads and deletions work.",
         "Run `actdctl alarm disarm`.";
     DISK_FULL, Critical, "disk_full", "actdDiskFull",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk is almost full",
         "This member refuses writes. While a quorum of others works, it also gets no new data, and sends its clients there.",
         "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     DISKS_FULL, Critical, "disks_full", "actdDisksFull",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disks of too many members are almost full",
         "Puts fail on all members. Reads and small deletions work as long as these disks have room for the log.",
         "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
+        scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk does not respond",
         "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there.",
         "Check the disk and the kernel's log. If the other members are healthy, stop this one.";
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
+        scope: ToldToOthers, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "A file of the store is damaged",
         "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others.",
         "Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup. Without one, `actdctl export --skip-damaged` saves what is left.";
     NO_ROOM_FOR_SNAPSHOT, Critical, "no_room_for_snapshot", "actdNoRoomForSnapshot",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "This member has no room for a snapshot from the leader",
         "It cannot catch up, so its answers are old or time out. The other members work.",
         "Free space on its disk, or enlarge it. If its own data fills the disk and all other voters work, stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
+        scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor that all writes need",
         "Writes wait, and fail after their timeout. A paused `wal` acts like a disk that hangs, which others can make up for.",
         "Resume it with `actdctl limit actor NAME state=running`.";
     CERTIFICATE_EXPIRED, Critical, "certificate_expired", "actdCertificateExpired",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A TLS certificate has expired",
         "Clients or members that check it cannot connect.",
         "Replace the file. New connections use the new certificate without a restart.";
     CANNOT_ACCEPT, Critical, "cannot_accept", "actdCannotAccept",
+        scope: ToldToOthers, names: Anything, course: Steady, delay: Seconds(2), below: [],
         "A member cannot accept connections",
         "New connections of clients and members wait or fail. Open ones still work.",
         "If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory.";
     REQUESTS_FAIL, Critical, "requests_fail", "actdRequestsFail",
+        scope: ToldToOthers, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Requests fail",
         "Clients of this member get errors, or wait for more than 5 s.",
         "Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members.";
     STEPPED_ASIDE, Warning, "stepped_aside", "actdSteppedAside",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A member sends its clients to the others",
         "Clients that know other members use those. Clients that know only this member cannot connect.",
         "Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=NAME`.";
     LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
+        scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Members run, but do not reach each other",
         "A member serves only while it has a link to the leader. One more fault can stop all writes.",
         "Check the routes and the firewalls between the peer ports of these members.";
     PEERS_REFUSED, Warning, "peers_refused", "actdPeersRefused",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The peer port refuses a certificate, and a member is not connected",
         "A member with this certificate cannot connect to this one.",
         "Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, and name the address from which the member connects.";
     MEMBER_CRASHES, Warning, "member_crashes", "actdMemberCrashes",
+        scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "A member crashes again and again",
         "Each time, its clients must reconnect, and the cluster has one member less.",
         "Read the last lines of its log before each start. If they show no error, it was killed: check its memory limit, its liveness probe and the kernel's log.";
     DISK_SLOW, Warning, "disk_slow", "etcdHighFsyncDurations",
+        scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk is slow",
         "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow.",
         "Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one.";
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
+        scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Requests are slow",
         "Requests wait longer than usual.",
         "`actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load.";
     MEMBER_TROUBLE, Warning, "member_trouble", "actdMemberTrouble",
+        scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Another member has a problem",
         "If that member leads the cluster, clients of all members notice it.",
         "Look at the dashboard of that member, or run `actdctl doctor`.";
     MEMBER_AWAY, Warning, "member_away", "etcdMembersDown",
+        scope: Summary, names: Anything, course: Steady, delay: AfterStart(2), below: [Kind(&NO_QUORUM)],
         "Not all members are connected",
         "Clients notice nothing while more than half of the members are connected.",
         "Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first.";
     URL_UNREACHABLE, Warning, "url_unreachable", "actdUrlUnreachable",
+        scope: Cluster, names: Anything, course: Steady, delay: Seconds(3), below: [],
         "A member runs, but nothing answers at its peer URL",
         "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost.",
         "Check the firewall before its peer port, and that --listen-peer-urls has the same port and scheme (http or https). If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it.";
     VOTER_MISSING, Warning, "voter_missing", "actdVoterMissing",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(5), below: [],
         "The cluster has fewer voters than it should have",
         "Clients notice nothing, but the cluster survives fewer failures.",
         "Start a new member with --standby. It votes as soon as it has all data.";
     MEMBER_BEHIND, Warning, "member_behind", "actdMemberBehind",
+        scope: Cluster, names: Nothing, course: Intermittent, delay: Seconds(0), below: [Delays],
         "A member is behind the others",
         "Serializable reads and watches on this member are late. If another member fails, writes may wait for it.",
         "Compare its disk, CPU and network with those of the other members.";
     APPLIER_BEHIND, Warning, "applier_behind", "actdApplierBehind",
+        scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [Delays, Itself],
         "A member applies writes late",
         "Its requests wait, and its serializable reads and watches are late.",
         "`actdctl top` shows whose writes keep the applier busy. If there are none, check the CPU and the disk of this member.";
     MEMBER_DISK_FULL, Warning, "member_disk_full", "actdMemberDiskFull",
+        scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The disk of another member is almost full",
         "That member refuses writes. The other members work.",
         "Free space on the disk of that member, or enlarge it.";
     STORE_FILLS, Warning, "store_fills", "etcdDatabaseQuotaLowSpace",
+        scope: Cluster, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Itself, Kind(&STORE_FULL)],
         "The store is almost full",
         "Clients notice nothing yet. When the quota is reached, puts fail.",
         "See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes.";
     DISK_FILLS, Warning, "disk_fills", "actdDiskFills",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk has little space left",
         "Clients notice nothing yet. When it is almost full, this member refuses writes.",
         "Free space on this disk, or enlarge it.";
     SPACE_NOT_FREED, Warning, "space_not_freed", "actdSpaceNotFreed",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The disk space of deleted data cannot be freed",
         "Clients notice nothing yet. But the store needs more disk space than its data.",
         "If the disk is full, free some space on it. Otherwise check the disk. The member tries again by itself.";
     BACKUP_LATE, Warning, "backup_late", "actdBackupLate",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Kind(&NO_QUORUM)],
         "The continuous backup is late",
         "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
         "Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
     BACKUP_SHARED, Warning, "backup_shared", "actdBackupShared",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "Another cluster writes to the same backup",
         "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant.",
         "Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it.";
     BACKUP_NOT_VISIBLE, Warning, "backup_not_visible", "actdBackupNotVisible",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "This member does not see the newest changes in the backup",
         "Clients notice nothing. But a restore on this machine fails, or gets old data.",
         "Let --backup-url lead to the same place on all machines: a bucket, or a shared file system. Until then, restore on the machine of the member that ships.";
     BACKUP_SETTINGS_DIFFER, Warning, "backup_settings_differ", "actdBackupSettingsDiffer",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The members have different settings for the continuous backup",
         "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key.",
         "Start all members with the same --backup-url and the same key in --backup-key-file.";
     REQUESTS_REFUSED, Warning, "requests_refused", "actdRequestsRefused",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Slowness],
         "Requests of clients are refused",
         "These clients get errors.",
         "The log and the error of the client have the reason.";
     LIMIT_TOO_LOW, Warning, "limit_too_low", "actdLimitTooLow",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(60), below: [],
         "Work has waited for a limit for over a minute",
         "This work is late. If it arrives faster than the limit allows, it gets later and later.",
         "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use.";
     READS_SLOW, Warning, "reads_slow", "actdSlowDiskReads",
+        scope: Member, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Reads from the disk are slow",
         "Requests and watchers that need values outside the cache are slow. If a write needs such a value, all writes of this member wait.",
         "Check the device and its limits. `actdctl limit actor store_writer cache_bytes=SIZE` keeps more values in memory.";
     WATCHERS_BEHIND, Warning, "watchers_behind", "actdWatchLag",
+        scope: Member, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [],
         "Watchers are behind",
         "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing.",
         "If a client reads too slowly, check this client and its network. Otherwise its watcher is catching up, and `actdctl actors` shows whether a limit slows this down.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
+        scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The leader changes often",
         "At each change, writes wait for up to two seconds.",
         "Check the disks, the CPUs and the network of the members that lost the leadership.";
     CERTIFICATE_EXPIRES, Warning, "certificate_expires", "actdCertificateExpires",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A TLS certificate expires within 30 days",
         "Clients notice nothing yet. Afterwards, clients or members that check it cannot connect.",
         "Replace the file. New connections use the new certificate without a restart.";
+    NEXT_START_FAILS, Warning, "next_start_fails", "actdNextStartFails",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Itself],
+        "The next start would fail",
+        "Clients notice nothing yet. But after a restart, this member would not run, or would have no data.",
+        "Put the right files back before you restart it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member.";
     ACTOR_PAUSED, Warning, "actor_paused", "actdActorPaused",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor",
         "The work of this actor waits.",
         "Resume it with `actdctl limit actor NAME state=running`.";
     DIFFERENT_RELEASES, Warning, "different_releases", "actdDifferentReleases",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "Members run different releases of actd",
         "Clients notice nothing. But do not run a cluster like this for long.",
         "Update the other members, too.";
     SETTINGS_STAY_DIFFERENT, Warning, "settings_stay_different", "actdSettingsStayDifferent",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself],
         "Members have had different settings for over ten minutes",
         "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections.",
         "Start all members with the same values.";
     PREFIX_FULL, Note, "prefix_full", "actdPrefixFull",
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A prefix has reached its budget",
         "Puts below this prefix fail. All other keys work.",
         "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
     BUDGET_REACHED, Note, "budget_reached", "actdBudgetReached",
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A budget refuses requests",
         "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
         "If this is not intended, slow the client down, or raise the budget with `actdctl limit`.";
     ACCESS_DENIED, Note, "access_denied", "actdAccessDenied",
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness, Itself],
         "Clients are denied access",
         "These clients get errors. Other clients notice nothing.",
         "Check their passwords, roles and certificates. If only some members refuse their tokens, give all members the same key in --auth-token.";
+    CALLS_FAIL, Note, "calls_fail", "",
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness, Itself],
+        "A client keeps getting the same error",
+        "This client does not work. Other clients notice nothing.",
+        "Correct the client: its endpoints, the size of its requests, the revision that it asks for, or its timeout.";
     SETTINGS_DIFFER, Note, "settings_differ", "",
+        scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself, Kind(&SETTINGS_STAY_DIFFERENT)],
         "Members have different settings",
         "What the cluster does depends on which member is asked, and on which one leads.",
         "Nothing, while you restart the members with new values. Otherwise start all of them with the same ones.";
     CLIENT_URL_SHARED, Note, "client_url_shared", "",
+        scope: Cluster, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "Members advertise the same client URL",
         "Clients and tools that use the member list do not reach each of these members.",
         "Give each member its own address in --advertise-client-urls.";
     POSSIBLE_LEAK, Note, "possible_leak", "",
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Itself],
         "A client may leak leases, watchers or connections",
         "Clients notice nothing yet. Each of them needs memory.",
         "Nothing, if this growth is intended. Otherwise make the client close what it no longer needs.";
     LEADER_RUNS_ETCD, Note, "leader_runs_etcd", "",
+        scope: Member, names: Anything, course: Steady, delay: Seconds(5), below: [],
         "No standby replaces a lost voter while the leader runs etcd",
         "Clients notice nothing.",
         "Make a member that runs actd the leader, with `actdctl move-leader`.";
     MEMBER_REPLACED, Note, "member_replaced", "",
+        scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "A member was replaced in the last day",
         "Clients notice nothing.",
         "Nothing, if it is back. Otherwise repair its machine and start it again. It joins as a standby. If it runs etcd, add it with `actdctl member add`.";
     LEADER_WAS_SLOW, Note, "leader_was_slow", "",
+        scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [Delays],
         "A slow leader has handed over in the last hour",
         "Requests were slow for some seconds. Those through the former leader stay slow until the cause is gone.",
         "Check the disk or the network of the former leader.";
     LEADER_CHANGED, Note, "leader_changed", "",
+        scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [Kind(&NO_QUORUM), Itself],
         "The leader has changed in the last hour",
         "At the change, writes waited for the new leader.",
         "Nothing, if this was a single event.";
     MEMBER_JOINS, Note, "member_joins", "",
+        scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "A learner was added, but has not started yet",
         "Clients notice nothing.",
         "Start it. If it is not needed, remove it with `actdctl member remove`.";
     STORE_SLOW, Note, "store_slow", "",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk of the store is slow",
         "Clients notice nothing while the member has memory for new writes.",
         "If this lasts, use a faster disk for the data directory.";
     MASS_EXPIRY, Note, "mass_expiry", "",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "Many leases expire at once",
         "Their keys are deleted.",
         "Nothing, if this is intended. Otherwise find out why their clients have stopped renewing them.";
     HEAVY_READS, Note, "heavy_reads", "",
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness],
         "One owner has very many lists or watchers",
         "Other clients still get their share, but may be slower.",
         "Nothing, if this is intended. Otherwise change the client, or give it a budget with `actdctl limit owner`.";

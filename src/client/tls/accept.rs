@@ -20,6 +20,7 @@ use super::{
     stream::{PeekedSocket, Stream, with_etcd_text},
     verify::ClientVerifier,
 };
+use crate::{CertificateFault, ConnectionFault};
 
 /// Time limit for a client's first message, and again for the rest of the handshake. etcd allows 10 s for both
 /// together.
@@ -167,13 +168,16 @@ impl Acceptor {
         let (_, connection) = stream.get_ref();
         let certificate = connection.peer_certificates().and_then(|chain| chain.first());
         let identity = certificate.map(|der| Certificate::parse(der).and_then(|parsed| parsed.identity()));
+        let refusal = |fault, text: &str| ConnectionFault::Certificate(fault).error(io::ErrorKind::Other, text);
         let checked = match &identity {
             _ if self.listener_kind == ListenerKind::Grpc && connection.alpn_protocol() != Some(b"h2") => {
-                Err("the client did not ask for HTTP/2 (ALPN h2), which gRPC needs".to_owned())
+                Err(io::Error::other("the client did not ask for HTTP/2 (ALPN h2), which gRPC needs"))
             }
-            Some(None) => Err("tls: the client's certificate has damaged names".to_owned()),
+            Some(None) => Err(refusal(CertificateFault::Invalid, "tls: the client's certificate has damaged names")),
             Some(Some(identity)) if self.checks_address => match client_address {
-                Some(address) => address::check(identity, address.ip()).await,
+                Some(address) => {
+                    address::check(identity, address.ip()).await.map_err(|e| refusal(CertificateFault::WrongName, &e))
+                }
                 None => Ok(()),
             },
             _ => Ok(()),
@@ -181,9 +185,7 @@ impl Acceptor {
         let identity = identity.flatten();
         match checked {
             Ok(()) => Ok(Stream::tls(stream, identity)),
-            Err(reason) => {
-                Err(Rejected { server_name, identity, ..self.rejected(client_address, io::Error::other(reason)) })
-            }
+            Err(reason) => Err(Rejected { server_name, identity, ..self.rejected(client_address, reason) }),
         }
     }
 

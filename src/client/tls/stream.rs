@@ -11,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
 use super::{Identity, verify::NAME_NOT_ALLOWED};
+use crate::{CertificateFault, ConnectionFault};
 
 /// An open connection: with TLS after the handshake, or without TLS.
 #[derive(Debug)]
@@ -146,7 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
     }
 }
 
-/// Replaces the messages of common TLS errors. Most get etcd's message, which monitoring tools may search for.
+/// Gives a TLS error its [`ConnectionFault`], and replaces the messages of common ones. Most get etcd's message, which monitoring tools may search for.
 pub(crate) fn with_etcd_text(error: io::Error) -> io::Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) else { return error };
     let text = match tls {
@@ -165,7 +166,38 @@ pub(crate) fn with_etcd_text(error: io::Error) -> io::Error {
         }
         e => format!("tls: {e}"),
     };
-    io::Error::new(error.kind(), text)
+    fault_of(tls).error(error.kind(), text)
+}
+
+fn fault_of(error: &TlsError) -> ConnectionFault {
+    use AlertDescription::*;
+    match error {
+        TlsError::AlertReceived(
+            BadCertificate
+            | UnsupportedCertificate
+            | CertificateRevoked
+            | CertificateExpired
+            | CertificateUnknown
+            | CertificateRequired
+            | UnknownCA,
+        ) => ConnectionFault::OwnCertificate,
+        TlsError::AlertReceived(_) => ConnectionFault::Alert,
+        TlsError::InvalidMessage(InvalidMessage::InvalidContentType) => ConnectionFault::NotTls,
+        TlsError::NoCertificatesPresented => ConnectionFault::Certificate(CertificateFault::Missing),
+        TlsError::InvalidCertificate(error) => ConnectionFault::Certificate(certificate_fault_of(error)),
+        _ => ConnectionFault::Tls,
+    }
+}
+
+fn certificate_fault_of(error: &CertificateError) -> CertificateFault {
+    use CertificateError::*;
+    match error {
+        UnknownIssuer | BadSignature => CertificateFault::UnknownAuthority,
+        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => CertificateFault::Expired,
+        Revoked => CertificateFault::Revoked,
+        NotValidForName | NotValidForNameContext { .. } => CertificateFault::WrongName,
+        _ => CertificateFault::Invalid,
+    }
 }
 
 fn alert_text(alert: AlertDescription) -> String {

@@ -132,6 +132,8 @@ pub enum Effect {
     TidyMetrics,
     /// Calls [`Prefixes::update`](crate::accounts::prefixes::Prefixes::update).
     UpdatePrefixes,
+    /// Applies the limits of `peer-NAME` again if the members have changed. A new member gets its name only at its first start.
+    LimitNewPeers,
     RemoveExpiredTokens,
 }
 
@@ -238,6 +240,7 @@ impl Core {
         self.check_authors(turn);
         for (ticks, effect) in [
             (1, Effect::UpdatePrefixes),
+            (1, Effect::LimitNewPeers),
             (SAMPLE_TICKS, Effect::SampleOwners),
             (SAMPLE_TICKS, Effect::TidyMetrics),
             (TOKENS_TICKS, Effect::RemoveExpiredTokens),

@@ -10,9 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::{limits::format_bytes, load::OwnerLoad};
+use actd_client::admin::{
+    limits::format_bytes,
+    load::OwnerLoad,
+    problems::{Details, WATCHERS},
+};
 use actd_kit::{
-    actor::{Owner, ReachedLimit, tuning::OwnerBudget},
+    actor::{CallError, Failures, LastFailure, Owner, ReachedLimit, tuning::OwnerBudget},
     web::clients::source_address,
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -41,6 +45,8 @@ pub(super) const REQUEST_COST: f64 = 25e-6;
 pub(super) const WRITTEN_BYTE_COST: f64 = 10e-9;
 pub(super) const SENT_BYTE_COST: f64 = 1e-9;
 pub(super) const ROW_COST: f64 = 200e-9;
+/// Errors are rarer than requests, so those of one or two such periods count as recent.
+const ERROR_PERIOD: Duration = Duration::from_secs(14);
 /// Number of owners that are shown for each kind of load.
 const OWNERS_PER_RANK: usize = 10;
 
@@ -50,6 +56,8 @@ pub struct Owners {
     known: Mutex<Known>,
     /// The actor publishes them.
     samples: ArcSwap<LastSamples>,
+    /// These are an [`ERROR_PERIOD`] apart.
+    error_samples: ArcSwap<LastSamples>,
     /// Addresses of proxies that name the address of their clients.
     trusted_proxies: Vec<IpAddr>,
 }
@@ -58,6 +66,8 @@ pub struct Owners {
 struct Known {
     by_name: BTreeMap<String, Owner>,
     last_id: u64,
+    /// The sum of all owners that were removed.
+    forgotten: Totals,
     budgets: BTreeMap<String, OwnerBudget>,
 }
 
@@ -73,6 +83,8 @@ struct Sample {
     time: Instant,
     /// By the id of their owner.
     totals: BTreeMap<u64, Totals>,
+    /// Also by the kind and the code of the error.
+    errors: BTreeMap<(u64, CallError, u8), u64>,
 }
 
 /// What the requests of an owner have cost, since the owner was first seen or per second.
@@ -80,6 +92,8 @@ struct Sample {
 pub struct Totals {
     pub requests: f64,
     pub refused: f64,
+    pub errors: f64,
+    pub call_seconds: f64,
     pub checked_passwords: f64,
     /// Time in which the applier has executed the owner's writes, in seconds.
     pub apply_seconds: f64,
@@ -111,11 +125,13 @@ impl Totals {
             + self.apply_seconds
     }
 
-    fn of(owner: &Owner) -> Self {
+    fn of(owner: &Owner, failures: &Failures) -> Self {
         let usage = &owner.usage;
         Self {
             requests: usage.requests.load(Relaxed) as f64,
             refused: usage.refused.load(Relaxed) as f64,
+            errors: failures.counts.values().sum::<u64>() as f64,
+            call_seconds: usage.call_nanos.load(Relaxed) as f64 / 1e9,
             checked_passwords: usage.checked_passwords.load(Relaxed) as f64,
             apply_seconds: usage.apply_time().as_secs_f64(),
             applied_writes: usage.applied_writes.load(Relaxed) as f64,
@@ -128,16 +144,26 @@ impl Totals {
 
     /// Returns the rates since `earlier`.
     fn per_second_since(&self, earlier: &Self, time: Duration) -> Self {
-        let rate = |now: f64, before: f64| (now - before) / time.as_secs_f64().max(0.001);
+        self.combine(earlier, |now, before| (now - before) / time.as_secs_f64().max(0.001))
+    }
+
+    fn plus(&self, other: &Self) -> Self {
+        self.combine(other, |a, b| a + b)
+    }
+
+    /// Applies `operation` to each pair of counters.
+    fn combine(&self, other: &Self, operation: impl Fn(f64, f64) -> f64) -> Self {
         Self {
-            requests: rate(self.requests, earlier.requests),
-            refused: rate(self.refused, earlier.refused),
-            checked_passwords: rate(self.checked_passwords, earlier.checked_passwords),
-            apply_seconds: rate(self.apply_seconds, earlier.apply_seconds),
-            applied_writes: rate(self.applied_writes, earlier.applied_writes),
-            written_bytes: rate(self.written_bytes, earlier.written_bytes),
-            rows_read: rate(self.rows_read, earlier.rows_read),
-            sent_bytes: rate(self.sent_bytes, earlier.sent_bytes),
+            errors: operation(self.errors, other.errors),
+            call_seconds: operation(self.call_seconds, other.call_seconds),
+            requests: operation(self.requests, other.requests),
+            refused: operation(self.refused, other.refused),
+            checked_passwords: operation(self.checked_passwords, other.checked_passwords),
+            apply_seconds: operation(self.apply_seconds, other.apply_seconds),
+            applied_writes: operation(self.applied_writes, other.applied_writes),
+            written_bytes: operation(self.written_bytes, other.written_bytes),
+            rows_read: operation(self.rows_read, other.rows_read),
+            sent_bytes: operation(self.sent_bytes, other.sent_bytes),
             watchers: self.watchers,
         }
     }
@@ -157,6 +183,21 @@ pub struct Report {
     pub watched_prefix: Option<String>,
     /// The limit that has refused a request in the last minute.
     pub reached_limit: Option<ReachedLimit>,
+    pub errors: Vec<Errors>,
+    /// The number of calls in the time of [`Errors::recent`].
+    pub recent_calls: u64,
+    pub last_failure: LastFailure,
+}
+
+/// The number of an owner's calls that have failed in one way.
+#[derive(Clone, Copy, Debug)]
+pub struct Errors {
+    pub kind: CallError,
+    /// The code of the gRPC status.
+    pub code: u8,
+    pub total: u64,
+    /// In the last 15 to 30 s.
+    pub recent: u64,
 }
 
 impl Owners {
@@ -174,7 +215,14 @@ impl Owners {
             return owner.clone();
         }
         if known.by_name.len() >= OWNERS_MAX {
-            known.by_name.retain(|_, owner| owner.is_in_use());
+            let Known { by_name, forgotten, .. } = &mut *known;
+            by_name.retain(|_, owner| {
+                let is_in_use = owner.is_in_use();
+                if !is_in_use {
+                    *forgotten = forgotten.plus(&Totals::of(owner, &owner.usage.failures()));
+                }
+                is_in_use
+            });
         }
         known.last_id += 1;
         let owner = Owner::new(known.last_id, name);
@@ -211,19 +259,42 @@ impl Owners {
 
     /// Copies all counters, so that [`Self::reports`] can compute rates. Must run every few seconds.
     pub fn sample(&self, now: Instant) {
-        let totals = self.known().by_name.values().map(|owner| (owner.id(), Totals::of(owner))).collect();
-        let older = self.samples.load().newer.clone();
-        let newer = Some(Arc::new(Sample { time: now, totals }));
-        self.samples.store(Arc::new(LastSamples { older, newer }));
+        let mut sample = Sample { time: now, totals: BTreeMap::new(), errors: BTreeMap::new() };
+        for owner in self.known().by_name.values() {
+            let failures = owner.usage.failures();
+            sample.totals.insert(owner.id(), Totals::of(owner, &failures));
+            sample
+                .errors
+                .extend(failures.counts.iter().map(|(&(kind, code), &count)| ((owner.id(), kind, code), count)));
+        }
+        let sample = Arc::new(sample);
+        for (samples, period) in [(&self.samples, Duration::ZERO), (&self.error_samples, ERROR_PERIOD)] {
+            let older = samples.load().newer.clone();
+            if older.as_ref().is_none_or(|older| now - older.time >= period) {
+                samples.store(Arc::new(LastSamples { older, newer: Some(sample.clone()) }));
+            }
+        }
     }
 
     /// Returns all owners.
     pub fn reports(&self, now: Instant) -> Vec<Report> {
+        self.reports_and_total(now).0
+    }
+
+    /// Also returns the sum of all counters, with those of forgotten owners.
+    pub fn reports_and_total(&self, now: Instant) -> (Vec<Report>, Totals) {
+        let before_errors = self.error_samples.load().older.clone();
         let samples = self.samples.load();
         let known = self.known();
         let earlier = samples.older.as_deref().or(samples.newer.as_deref());
         let report = |(name, owner): (&String, &Owner)| {
-            let totals = Totals::of(owner);
+            let failures = owner.usage.failures();
+            let totals = Totals::of(owner, &failures);
+            let errors = failures.counts.iter().map(|(&(kind, code), &total)| {
+                let before = before_errors.as_ref().and_then(|sample| sample.errors.get(&(owner.id(), kind, code)));
+                Errors { kind, code, total, recent: total - before.unwrap_or(&0) }
+            });
+            let calls_before = before_errors.as_ref().and_then(|sample| Some(sample.totals.get(&owner.id())?.requests));
             let before = earlier.and_then(|sample| sample.totals.get(&owner.id())).copied().unwrap_or_default();
             let period = earlier.map_or(Duration::MAX, |sample| now.saturating_duration_since(sample.time));
             Report {
@@ -235,9 +306,14 @@ impl Owners {
                 listed_prefix: owner.usage.listed_prefix.get(),
                 watched_prefix: owner.usage.watched_prefix.get(),
                 reached_limit: owner.limits.reached(now),
+                errors: errors.collect(),
+                recent_calls: (totals.requests - calls_before.unwrap_or(0.0)) as u64,
+                last_failure: failures.last.clone(),
             }
         };
-        known.by_name.iter().map(report).collect()
+        let reports = Vec::from_iter(known.by_name.iter().map(report));
+        let total = reports.iter().fold(known.forgotten, |sum, report| sum.plus(&report.totals));
+        (reports, total)
     }
 }
 
@@ -286,8 +362,10 @@ pub fn describe_limit(owner: &str, limit: ReachedLimit) -> String {
 }
 
 /// Describes the rate limits that have refused a request in the last minute.
-pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = String> {
-    reports.iter().filter_map(|report| Some(describe_limit(&report.name, report.reached_limit?)))
+pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = Details> {
+    reports.iter().filter_map(|Report { name, reached_limit, .. }| {
+        Some(Details::new(describe_limit(name, (*reached_limit)?)).owner(Some(name)))
+    })
 }
 
 /// Returns the owner whose writes take most of the applier's time. This member knows only the owners of its own requests, and
@@ -334,19 +412,27 @@ fn greedy(reports: &[Report], owner: &Report, text: String, limit: &str) -> Gree
     let is_plain =
         owner.name.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.name.starts_with('-');
     let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
-    Greedy { text, budget: is_plain.then(|| format!("owner {} {limit}", owner.name)), is_only_owner: !has_others }
+    Greedy {
+        name: owner.name.clone(),
+        text,
+        budget: is_plain.then(|| format!("owner {} {limit}", owner.name)),
+        is_only_owner: !has_others,
+    }
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
-pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<String> {
-    let below = |prefix: &Option<String>| {
-        prefix.as_ref().filter(|_| shows_keys).map_or_else(String::new, |prefix| format!(", mostly below {prefix}"))
+pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<Details> {
+    let describe = |owner: &Report, load: String, prefix: &Option<String>| {
+        let prefix = prefix.as_ref().filter(|_| shows_keys);
+        let below = prefix.map_or_else(String::new, |prefix| format!(", mostly below {prefix}"));
+        Details::new(format!("{} {load}{below}", owner.name)).owner(Some(&owner.name)).prefix(prefix)
     };
     let lists = main_cause(reports, |report| report.per_second.rows_read, HEAVY_ROWS_PER_SECOND).map(|owner| {
-        format!("{} lists {:.0} keys a second{}", owner.name, owner.per_second.rows_read, below(&owner.listed_prefix))
+        describe(owner, format!("lists {:.0} keys a second", owner.per_second.rows_read), &owner.listed_prefix)
+            .subject("lists")
     });
     let watchers = main_cause(reports, |report| report.totals.watchers, HEAVY_WATCHERS).map(|owner| {
-        format!("{} has {:.0} watchers{}", owner.name, owner.totals.watchers, below(&owner.watched_prefix))
+        describe(owner, format!("has {:.0} watchers", owner.totals.watchers), &owner.watched_prefix).subject(WATCHERS)
     });
     lists.into_iter().chain(watchers).collect()
 }
@@ -466,8 +552,11 @@ mod tests {
         // Owner `a` reads many rows but receives no bytes. It is still named.
         assert!(greedy_reader(&reports_under_load).unwrap().text.starts_with("a reads 500000 keys"));
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
-        assert_eq!(heavy_reads(&reports_under_load, true), expected);
-        assert_eq!(heavy_reads(&reports_under_load, false)[0], "a lists 500000 keys a second");
+        assert_eq!(
+            Vec::from_iter(heavy_reads(&reports_under_load, true).into_iter().map(|found| found.text)),
+            expected
+        );
+        assert_eq!(heavy_reads(&reports_under_load, false)[0].text, "a lists 500000 keys a second");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
     }

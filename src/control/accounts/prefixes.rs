@@ -24,7 +24,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::load::{OTHER_KEYS, PrefixLoad};
+use actd_client::admin::{
+    load::{OTHER_KEYS, PrefixLoad},
+    problems::Details,
+};
 use actd_kit::actor::{Owner, RateLimits, ReachedLimit, tuning::PrefixBudget};
 use actd_store::mvcc::{index::Index, prefix_sizes::prefix_summary};
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -115,6 +118,8 @@ struct Groups {
     slots: Vec<Option<Arc<Prefix>>>,
     /// The first unknown group for each hash value.
     candidates: Vec<Candidate>,
+    /// The sum of the groups that have lost their place.
+    replaced: Totals,
 }
 
 #[derive(Default)]
@@ -309,6 +314,16 @@ impl Prefixes {
         reports
     }
 
+    /// Returns what was counted for the groups that no longer have counters.
+    pub fn total_of_replaced(&self, count: Count) -> u64 {
+        self.groups.load().replaced[count as usize]
+    }
+
+    /// Returns whether everybody may see this prefix while authentication is enabled.
+    pub fn is_public(&self, name: &str) -> bool {
+        self.listed.load().iter().any(|listed| listed.is_public && listed.prefix.name == name)
+    }
+
     /// Returns the longest listed prefix of a key, or else its group. Unless `shows_keys` is true, returns only a public one.
     pub fn name_of(&self, key: &[u8], shows_keys: bool) -> String {
         let listed = self.listed.load();
@@ -319,14 +334,17 @@ impl Prefixes {
     }
 
     /// Describes the rate limits that have refused a request in the last minute.
-    pub fn reached_limits(&self, now: Instant, shows_keys: bool) -> Vec<String> {
+    pub fn reached_limits(&self, now: Instant, shows_keys: bool) -> Vec<Details> {
         let describe = |Listed { prefix, is_public, .. }: &Listed| {
             let limit = prefix.limits.reached(now)?;
-            let text = match shows_keys || *is_public {
+            let is_shown = shows_keys || *is_public;
+            let text = match is_shown {
                 true => prefix.describe(limit),
                 false => format!("a prefix has reached {limit}"),
             };
-            Some(format!("{text} (last refused: {})", prefix.last_refused.load_full()?))
+            let owner = prefix.last_refused.load_full()?;
+            let details = Details::new(format!("{text} (last refused: {owner})"));
+            Some(details.owner(Some(&owner)).prefix(is_shown.then_some(&prefix.name)))
         };
         self.listed.load().iter().filter_map(describe).collect()
     }
@@ -342,7 +360,12 @@ impl Groups {
             }
             slots[slot] = Some(group.clone());
         }
-        Self { all, slots, candidates: (0..CANDIDATES_MAX).map(|_| Candidate::default()).collect() }
+        Self {
+            all,
+            slots,
+            replaced: Totals::default(),
+            candidates: (0..CANDIDATES_MAX).map(|_| Candidate::default()).collect(),
+        }
     }
 
     fn find_or_propose(&self, name: &[u8]) -> Option<&Prefix> {
@@ -363,6 +386,7 @@ impl Groups {
 
     /// Returns the next table. If this one is full, at most one group changes.
     fn with_candidates(&self, now: Instant) -> Self {
+        let mut replaced = self.replaced;
         let readable = self.candidates.iter().filter_map(|Candidate { name, requests }| {
             let name = str::from_utf8(name.get()?).ok().filter(|name| !name.contains(char::is_control))?;
             Some((requests.load(Relaxed), name))
@@ -379,7 +403,8 @@ impl Groups {
                 let is_candidate_busy = most_requests >= BUSY_REQUESTS.max(2 * quietest.requests_per_second);
                 let is_group_idle = now - quietest.active_at >= IDLE_TIME;
                 if is_candidate_busy || is_group_idle {
-                    all.swap_remove(position);
+                    let totals = all.swap_remove(position).totals();
+                    replaced = array::from_fn(|count| replaced[count] + totals[count]);
                 }
             }
         }
@@ -388,7 +413,7 @@ impl Groups {
             group.sample(now);
             all.push(Arc::new(group));
         }
-        Self::new(all)
+        Self { replaced, ..Self::new(all) }
     }
 }
 
@@ -580,10 +605,10 @@ mod tests {
         let texts = |names: [&str; 2]| {
             names.map(|name| format!("{name} has reached requests_per_second=1 (last refused: bob)"))
         };
-        assert_eq!(table.prefixes.reached_limits(table.now, false), texts(["a prefix", "the prefix /shown/"]));
-        assert_eq!(
-            table.prefixes.reached_limits(table.now, true),
-            texts(["the prefix /hidden/", "the prefix /shown/"])
-        );
+        let reached = |shows_keys| {
+            Vec::from_iter(table.prefixes.reached_limits(table.now, shows_keys).into_iter().map(|found| found.text))
+        };
+        assert_eq!(reached(false), texts(["a prefix", "the prefix /shown/"]));
+        assert_eq!(reached(true), texts(["the prefix /hidden/", "the prefix /shown/"]));
     }
 }

@@ -83,6 +83,7 @@ impl Member {
                 effect:
                     Effect::SampleOwners
                     | Effect::UpdatePrefixes
+                    | Effect::LimitNewPeers
                     | Effect::TidyMetrics
                     | Effect::RemoveExpiredTokens
                     | Effect::Read(_),

@@ -6,7 +6,7 @@ use std::{
 };
 
 use actd_client::{
-    admin::problems::{ACTOR_PAUSED, Problem},
+    admin::problems::{ACTOR_PAUSED, Details, NEXT_START_FAILS, Problem},
     pb::etcdserverpb::AlarmType,
 };
 use actd_kit::actor::{Actor, Turn, shell::Flow, timers::QUIET_INTERVAL, tuning::ActorState};
@@ -67,6 +67,7 @@ pub struct Monitor {
     /// While the member is busy, the time of the next search for problems.
     search_at: Option<Instant>,
     membership_problems: Found,
+    start_obstacles: Vec<Details>,
     is_paused: bool,
     /// Whether an earlier core has panicked, and no period of the history has ended since.
     is_restarted: bool,
@@ -113,6 +114,7 @@ impl Actor for Monitor {
             Message::LoadSampled(sample) => self.on_sample(sample, turn),
             Message::Observed(observation) => self.search_problems(*observation, turn),
             Message::CertificatesRead(certificates) => self.update(|health| health.certificates = certificates),
+            Message::NextStartChecked(obstacles) => self.start_obstacles = obstacles,
             Message::CountersCopied(counters) => self.update(|health| health.load.add_counters(counters)),
             Message::PeriodMeasured(period) => self.add_period(period, turn),
             Message::HistorySaved(records) => {
@@ -160,6 +162,7 @@ fn on_timer(timer: Timer, recorder: &Recorder, turn: &mut Turn<Monitor>) {
         Timer::History => {
             await_period_end(turn);
             turn.run(Effect::MeasurePeriod(recorder.last_period.clone()), SHORT_TIMEOUT, Message::NoResult);
+            turn.run(Effect::CheckNextStart, 5 * SHORT_TIMEOUT, Message::NoResult);
         }
         Timer::Minute => {
             turn.after(MINUTE, Message::Timer(timer));
@@ -193,7 +196,8 @@ impl Monitor {
             incidents_file: FileState::Idle,
             main_writer: MainWriter::default(),
             search_at: None,
-            membership_problems: Found::new(),
+            membership_problems: Found::default(),
+            start_obstacles: Vec::new(),
             is_paused: false,
             is_restarted,
             health,
@@ -294,6 +298,8 @@ impl Monitor {
         for member in &mut observed.members {
             member.matched = load.matched_index(member.id);
         }
+        observed.found.extend(self.membership_problems.iter().cloned());
+        observed.found.add_all(&NEXT_START_FAILS, self.start_obstacles.iter().cloned());
         let guard = self.wiring.guard.state();
         let store_bytes = view.store_bytes();
         let is_half_full = quota_bytes.is_some_and(|quota| store_bytes > quota / 2);
@@ -310,6 +316,7 @@ impl Monitor {
             commit: raft.commit,
             lost_by_cluster: raft.lost_by_cluster,
             applied: view.applied_index,
+            is_auth_enabled: view.auth.is_enabled(),
             has_corrupt_alarm: view.alarms.is_active(AlarmType::Corrupt),
             has_space_alarm: view.alarms.is_active(AlarmType::Nospace),
             store_bytes,
@@ -327,7 +334,6 @@ impl Monitor {
             slow_hand_over: guard.slow_hand_over.clone(),
             paused_actors: load.paused_actors.clone(),
             certificates: self.health.certificates.clone(),
-            membership_problems: self.membership_problems.clone(),
             ..observed
         }
     }

@@ -7,12 +7,7 @@ use std::{
 };
 
 use actd_kit::{
-    actor::{
-        Registry,
-        knobs::Reading,
-        placement::{self, InboxLimit},
-        stats::Snapshot,
-    },
+    actor::{Registry, Stats, knobs::Reading},
     metrics::BucketCounts,
 };
 use actd_store::request::stages::STAGE_NAMES;
@@ -50,9 +45,9 @@ pub struct Work {
 }
 
 impl Work {
-    pub fn of(actor: &Snapshot, registry: &Registry) -> Self {
-        // One turn of the applier can last longer than the period of a rate.
-        let busy_time = busy_time(actor, registry) + actor.current_turn_time;
+    pub fn of(actor: &Stats, registry: &Registry, now: Instant) -> Self {
+        let busy_time = registry.busy_time(actor, now);
+        let actor = actor.snapshot(now);
         let mut work = Self { messages: actor.messages, busy_time, ..Self::default() };
         for kind in &actor.kinds {
             work.wait_times.add(&kind.wait_times.counts());
@@ -60,13 +55,4 @@ impl Work {
         }
         work
     }
-}
-
-/// Returns the total time for which an actor has worked. For an RPC runtime, this is the busy time of its thread,
-/// because the runtime does most of its work outside of actor messages.
-pub fn busy_time(actor: &Snapshot, registry: &Registry) -> Duration {
-    let serves_clients = placement::actor_info(actor.name).inbox_limit == InboxLimit::Clients;
-    let threads = if serves_clients { registry.threads() } else { Vec::new() };
-    let thread = threads.iter().find(|thread| *thread.name == *actor.name);
-    thread.map_or(actor.turns.time, |thread| thread.busy_time())
 }

@@ -38,6 +38,6 @@ pub use story::{Account, Answer, tell};
 /// What other parts of a member report through [`super::Handle::report`].
 pub enum Event {
     /// A setting has changed. All members must use the same `text` for the same change, so that it is told once. `public_text`
-    /// contains no names of keys or users.
-    Setting { text: String, public_text: String },
+    /// contains no names of keys or users. `old_value` is the part of both texts that may differ between members.
+    Setting { text: String, public_text: String, old_value: String },
 }

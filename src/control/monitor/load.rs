@@ -1,8 +1,7 @@
 //! Finds out whether the member is busy, and keeps the counters from which the rates of the last seconds are computed.
 
-use std::{sync::Arc, time::Instant};
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use actd_kit::actor::tuning::ActorState;
 use actd_replica::raft::{CurrentState, Inspection};
 use actd_store::apply::View;
 
@@ -12,8 +11,9 @@ use crate::guard::activity::{Activity, Work};
 /// The statistics at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// Name, number of queued messages and state of each actor.
-    pub actors: Vec<(&'static str, u64, ActorState)>,
+    /// The name of each actor, and the number of its queued messages.
+    pub actors: Vec<(&'static str, u64)>,
+    pub paused_actors: BTreeSet<String>,
     /// Number of gRPC calls since the process started.
     pub calls: u64,
     /// Whether requests wait at a gate.
@@ -36,12 +36,11 @@ impl Load {
     /// Adds a sample, and returns whether the member is busy.
     pub(super) fn add(&mut self, measured: &Sample, raft: &CurrentState, view: &View, now: Instant) -> bool {
         // Changes wait for the backup's next tick, but no request waits for them.
-        let has_messages = measured.actors.iter().any(|(name, depth, _)| *depth > 0 && *name != "backup");
+        let has_messages = measured.actors.iter().any(|(name, depth)| *depth > 0 && *name != "backup");
         let has_entries = view.applied_index < if raft.is_leader { raft.last_index } else { raft.commit };
         let work = Work { is_waiting: has_messages || has_entries, done: view.applied_index + measured.calls };
         let is_busy = self.activity.is_busy(work, now);
-        let paused = measured.actors.iter().filter(|(.., state)| *state == ActorState::Paused);
-        self.paused_actors = paused.map(|(name, ..)| (*name).to_owned()).collect();
+        self.paused_actors = measured.paused_actors.iter().cloned().collect();
         is_busy || self.inspection.is_none() || measured.is_gate_full
     }
 

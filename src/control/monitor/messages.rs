@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use actd_client::admin::keys::Writer;
+use actd_client::admin::{keys::Writer, problems::Details};
 use actd_kit::actor::{self, placement::StopSignal};
 use actd_replica::raft::Inspection;
 
@@ -33,6 +33,8 @@ pub enum Message {
     Observed(Box<Observation>),
     /// The files with certificates, and when they expire: time since 1970.
     CertificatesRead(Vec<(String, Duration)>),
+    /// What would stop the next start.
+    NextStartChecked(Vec<Details>),
     CountersCopied(Arc<EarlierCounters>),
     PeriodMeasured(Period),
     /// The records that are in the file now.
@@ -73,6 +75,7 @@ pub enum Effect {
     /// Reads the fields of an [`Observation`] that belong to other parts of the member.
     Observe,
     ReadCertificates,
+    CheckNextStart,
     CopyCounters,
     /// Measures the period that has just ended. The argument is the period before it.
     MeasurePeriod(Period),

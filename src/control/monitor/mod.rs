@@ -9,7 +9,7 @@
 //! |---|---|---|
 //! | load | 1 s, or 100 ms while busy | read raft's state and the statistics; once a second, observe the cluster for problems, save new incidents, and search for the writer of a full store if that is due |
 //! | counters | 5 s | copy the counters for rates |
-//! | history | 10 s | measure the period, note the time in the file of incidents; once a minute, write the file |
+//! | history | 10 s | measure the period, check the files for the next start, note the time in the file of incidents; once a minute, write the file |
 //! | minute | 60 s | read the certificates, measure the largest prefixes |
 //!
 //! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::actors::monitor`.
@@ -37,7 +37,7 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::admin::{
     links::Link,
-    problems::{Problem, ProblemKind, REQUESTS_FAIL},
+    problems::{Problem, REQUESTS_FAIL, Scope},
 };
 use actd_kit::actor::{Inbox, Sender};
 use actd_store::mvcc::growth::GrowthHistory;
@@ -47,12 +47,10 @@ use self::load::Load;
 pub use self::{
     core::{Monitor, Wiring},
     messages::{Control, Effect, Message, Timer},
+    problems::Found,
 };
 use crate::monitor::history::History;
 pub use crate::monitor::periods::Period;
-
-/// A list of problems, each with the text that describes its details.
-pub type Found = Vec<(&'static ProblemKind, String)>;
 
 /// What the monitor knows about this member and its cluster.
 #[derive(Clone, Default)]
@@ -81,8 +79,8 @@ impl Health {
 
     /// Returns the ids of the problems that this member tells the others.
     pub fn reported_problems(&self) -> Vec<String> {
-        let ids = self.problems.iter().map(|problem| &problem.id);
-        ids.filter(|id| problems::REPORTED_TO_OTHERS.iter().any(|kind| kind.id == id.as_str())).cloned().collect()
+        let kinds = self.problems.iter().filter_map(Problem::kind);
+        kinds.filter(|kind| kind.scope == Scope::ToldToOthers).map(|kind| kind.id.to_owned()).collect()
     }
 }
 

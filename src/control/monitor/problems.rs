@@ -11,6 +11,7 @@
 //!   whether their disk is full, and which other problems they have.
 
 mod detector;
+pub mod failing_owners;
 pub mod failures;
 pub mod leaks;
 mod links;
@@ -24,25 +25,53 @@ mod tests;
 
 use std::time::Duration;
 
-use actd_client::admin::problems::{
-    CANNOT_ACCEPT, DISK_HANGS, DISK_SLOW, ENTRIES_LOST, Problem, ProblemKind, REQUESTS_FAIL, SLOW_REQUESTS,
-    STORE_DAMAGED, Severity, WRITES_PAUSED,
-};
+use actd_client::admin::problems::{Details, Problem, ProblemKind, Severity};
 use actd_kit::logs::timestamp;
 pub use detector::{Detector, MemberObservation, Observation};
 use memory::{IndexHistory, LeaderChanges};
 
-/// The problems that a member tells the others, because clients of all members may notice them.
-pub(super) static REPORTED_TO_OTHERS: [&ProblemKind; 8] = [
-    &ENTRIES_LOST,
-    &DISK_HANGS,
-    &STORE_DAMAGED,
-    &WRITES_PAUSED,
-    &CANNOT_ACCEPT,
-    &REQUESTS_FAIL,
-    &DISK_SLOW,
-    &SLOW_REQUESTS,
-];
+/// The problems that rules have found, each kind once.
+#[derive(Clone, Debug, Default)]
+pub struct Found(Vec<(&'static ProblemKind, Details)>);
+
+impl Found {
+    pub fn add(&mut self, kind: &'static ProblemKind, details: impl Into<Details>) {
+        match self.details_mut(kind) {
+            Some(known) => known.append(details.into(), "; "),
+            None => self.0.push((kind, details.into())),
+        }
+    }
+
+    pub fn add_all(&mut self, kind: &'static ProblemKind, all: impl IntoIterator<Item: Into<Details>>) {
+        self.extend(all.into_iter().map(|details| (kind, details)));
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &(&'static ProblemKind, Details)> {
+        self.0.iter()
+    }
+
+    fn details_mut(&mut self, kind: &ProblemKind) -> Option<&mut Details> {
+        self.0.iter_mut().find(|(known, _)| known.id == kind.id).map(|(_, details)| details)
+    }
+
+    fn remove(&mut self, kind: &ProblemKind) {
+        self.0.retain(|(known, _)| known.id != kind.id);
+    }
+}
+
+impl<D: Into<Details>> Extend<(&'static ProblemKind, D)> for Found {
+    fn extend<I: IntoIterator<Item = (&'static ProblemKind, D)>>(&mut self, all: I) {
+        all.into_iter().for_each(|(kind, details)| self.add(kind, details));
+    }
+}
+
+impl<D: Into<Details>> FromIterator<(&'static ProblemKind, D)> for Found {
+    fn from_iter<I: IntoIterator<Item = (&'static ProblemKind, D)>>(all: I) -> Self {
+        let mut found = Self::default();
+        found.extend(all);
+        found
+    }
+}
 
 /// Logs the problems that have begun or ended.
 pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{Environment, stepped::SteppedActor, tuning::ActorState};
+use actd_kit::actor::{Environment, stepped::SteppedActor};
 use actd_replica::raft::Inspection;
 use actd_store::apply::{View, ViewCell};
 
@@ -99,9 +99,11 @@ fn problems_are_found_while_raft_and_the_disk_do_not_respond() {
     let mut run = Run::new();
     run.world.borrow_mut().hanging = vec!["inspect", "save", "other"];
     run.pass(100_000);
-    run.world.borrow_mut().sample.actors = vec![("wal", 0, ActorState::Paused)];
-    run.handle
-        .set_membership_problems(vec![(&actd_client::admin::problems::CLUSTER_SPLIT, "another cluster".to_owned())]);
+    run.world.borrow_mut().sample.paused_actors.insert("wal".to_owned());
+    run.handle.set_membership_problems(Found::from_iter([(
+        &actd_client::admin::problems::CLUSTER_SPLIT,
+        "another cluster".to_owned(),
+    )]));
     run.pass(1_100);
     assert!(["writes_paused", "cluster_split"].iter().all(|id| run.has_problem(id)));
     assert_eq!(run.handle.health().reported_problems(), ["writes_paused"]);
@@ -111,7 +113,7 @@ fn problems_are_found_while_raft_and_the_disk_do_not_respond() {
 fn only_a_busy_member_is_sampled_ten_times_a_second() {
     let mut run = Run::new();
     for (waiting, samples) in [(0, 10), (5, 100), (0, 10)] {
-        run.world.borrow_mut().sample.actors = vec![("wal", waiting, ActorState::Running)];
+        run.world.borrow_mut().sample.actors = vec![("wal", waiting)];
         run.pass(3_000);
         run.pass(10_000);
         assert_eq!(["sample", "observe"].map(|effect| run.count(effect)), [samples, 10]);
@@ -132,6 +134,10 @@ fn the_history_grows_while_its_file_hangs_and_is_saved_later() {
     assert!(run.handle.health().history.unsaved().is_empty());
 }
 
+fn setting_event(text: &str) -> incidents::Event {
+    incidents::Event::Setting { text: text.to_owned(), public_text: String::new(), old_value: String::new() }
+}
+
 #[test]
 fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
     let mut run = Run::new();
@@ -140,7 +146,7 @@ fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
     assert_eq!(run.count("incidents"), 0, "a quiet member syncs nothing");
     run.world.borrow_mut().hanging = vec!["incidents"];
     for text in ["first", "second"] {
-        run.handle.report(incidents::Event::Setting { text: text.to_owned(), public_text: String::new() });
+        run.handle.report(setting_event(text));
         run.pass(2_000);
         assert!(run.handle.health().incidents.encode().contains(text));
         assert_eq!(run.count("incidents"), usize::from(text == "first"), "one write at a time");
@@ -150,6 +156,7 @@ fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
     assert_eq!(run.count("incidents"), 1);
     // Writes to a full disk fail.
     run.world.borrow_mut().is_disk_full = true;
+    run.handle.report(setting_event("third"));
     run.pass(60_000);
     assert!((5..=7).contains(&run.count("incidents")), "{}", run.count("incidents"));
 }
@@ -158,7 +165,7 @@ fn incidents_are_known_while_their_file_hangs_and_are_saved_later() {
 fn a_new_core_continues_the_incidents_and_the_history() {
     let mut run = Run::new();
     run.world.borrow_mut().sample.calls = 50;
-    run.handle.report(incidents::Event::Setting { text: "earlier".to_owned(), public_text: String::new() });
+    run.handle.report(setting_event("earlier"));
     run.pass(10_000);
     let restarted = Monitor::new(run.wiring.clone(), true);
     run.actor = SteppedActor::with_effects(Handle::new().1, restarted, run.world.clone());

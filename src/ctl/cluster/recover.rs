@@ -12,13 +12,14 @@ use std::{
 use actd_cli::{
     Command, Exit, Task,
     connect::Target,
+    exit::Cause,
     exit::write,
-    http::{NO_SUCH_PAGE, get},
+    http::get,
     names::{parse_printable, printable},
 };
 use actd_client::{
     admin::{
-        ClusterStatus, MemberStatus,
+        ClusterStatus, DataFault, MemberStatus, fallback,
         problems::{DISK_HANGS, NO_QUORUM, WRITES_PAUSED},
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest},
@@ -157,10 +158,10 @@ impl Remains {
         let line = |member: &MemberStatus| {
             let role = if member.is_voter() { "voter" } else { &member.role };
             let state = match member.answers {
-                // The error begins with the URL.
-                false => match member.error.as_deref().and_then(|error| error.split_once(": the member has ")) {
-                    Some((_, data)) => format!("has {data}"),
-                    None => "does not answer".to_owned(),
+                false => match member.data_fault {
+                    Some(DataFault::Missing) => "has no data yet".to_owned(),
+                    Some(DataFault::OfOtherCluster) => "has the data of another cluster".to_owned(),
+                    _ => "does not answer".to_owned(),
                 },
                 true if runs_etcd(member) && member.last_index == 0 => {
                     "runs etcd, and does not tell its state".to_owned()
@@ -260,8 +261,12 @@ impl Survey {
     async fn ask(&self, endpoint: &str) -> Option<Vec<MemberStatus>> {
         let target = self.target.at(endpoint);
         match get(Some(ASK_TIMEOUT), &target, None, "/cluster").await {
-            Ok(body) => parse_printable::<ClusterStatus>(&body).ok().map(|status| status.members),
-            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => self.ask_etcd(target).await,
+            Ok(body) => {
+                let ClusterStatus { mut members } = parse_printable(&body).ok()?;
+                fallback::complete(&mut members);
+                Some(members)
+            }
+            Err(exit) if exit.is(Cause::NoSuchPage) => self.ask_etcd(target).await,
             Err(_) => None,
         }
     }

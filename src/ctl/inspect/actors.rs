@@ -7,6 +7,7 @@ use actd_client::admin::{
     limits::{Kind, KnobLoad},
     load::{ActorLoad, LoadReport},
 };
+use actd_kit::actor::placement::kind_of;
 use actd_kit::go::GoDuration;
 use clap::Args;
 use serde_json::Value;
@@ -71,10 +72,14 @@ async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
 
 /// Each actor and limit has a row for each member, so that members are easy to compare.
 fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_all: bool) -> Result<String, Exit> {
-    // The name of a kind, such as `peer`, stands for all its actors.
-    let is_meant = |own: &str| name.is_none_or(|name| own == name || own.split('-').next() == Some(name));
     let (mut actors, mut knobs, mut help) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (member, report) in &answers.members {
+        // The name of a kind, such as `peer`, stands for all its actors. Names like `peer-ID` and `rpc-0` are accepted, too.
+        let is_meant = |own: &str| {
+            name.is_none_or(|name| {
+                report.actor_title(own) == report.actor_title(name) || kind_of(own) == name || own == kind_of(name)
+            })
+        };
         for actor in report.actors.iter().filter(|actor| kind == Kind::Actor && is_meant(&actor.name)) {
             if !actor.is_housekeeping || actor.is_paused || shows_all || name.is_some() {
                 actors.push(actor_row(member, actor));

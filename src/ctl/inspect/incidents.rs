@@ -2,11 +2,7 @@
 
 use std::{cmp::Reverse, fmt::Write, time::Duration};
 
-use actd_cli::{
-    Exit,
-    connect::Target,
-    http::{NO_SUCH_PAGE, get},
-};
+use actd_cli::{Exit, connect::Target, exit::Cause, http::get};
 use actd_client::admin::{
     incidents::{Incident, Story, Witness},
     problems::Severity,
@@ -52,7 +48,7 @@ pub(crate) async fn fetch(
     }
     let path = format!("/incidents?since={}s", period.unwrap_or(RECENT).as_secs().clamp(1, u32::MAX.into()));
     let ask = async |endpoint: &String| match get(Some(TIMEOUT), &target.at(endpoint), client.as_ref(), &path).await {
-        Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => Err(format!("{endpoint} keeps none, because it runs etcd")),
+        Err(exit) if exit.is(Cause::NoSuchPage) => Err(format!("{endpoint} keeps none, because it runs etcd")),
         answer => answer.and_then(|body| parse_answer::<Story>(call, &body)).map_err(|exit| exit.text),
     };
     let answers = join_all(endpoints.iter().map(ask)).await;

@@ -39,9 +39,8 @@ impl Registry {
     }
 }
 
-/// A setting is for all actors of one kind.
 fn setting(actor: &Stats, key: &str) -> Setting {
-    Setting::new(Kind::Actor, actor.name.split('-').next().unwrap_or(actor.name), key)
+    Setting::new(Kind::Actor, actor.name, key)
 }
 
 fn bounds(actor: &Stats) -> [(Setting, &AtomicUsize); 3] {
@@ -52,7 +51,8 @@ fn bounds(actor: &Stats) -> [(Setting, &AtomicUsize); 3] {
 
 pub(super) fn limits_of_actor(actor: &Stats) -> impl Iterator<Item = (Setting, u64)> {
     let knobs = actor.knobs.iter().map(|knob| (setting(actor, knob.key()), knob.value()));
-    knobs.chain(bounds(actor).map(|(setting, bound)| (setting, bound.load(Relaxed) as u64)))
+    let bounds = bounds(actor).map(|(setting, bound)| (setting, bound.load(Relaxed) as u64));
+    knobs.chain(bounds).map(|(setting, value)| (setting.for_all_of_kind(), value))
 }
 
 /// Returns whether a limit has changed. The caller must then wake the actor.

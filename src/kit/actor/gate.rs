@@ -27,6 +27,7 @@ use tokio::sync::oneshot;
 use super::{
     fair_queue::{FairQueue, Source},
     knobs::{self, Reading},
+    stopwatch::{Reason, Stopwatch},
     tuning::Setting,
 };
 
@@ -54,8 +55,10 @@ struct Inner {
     /// Additional limits on the slots and bytes in use, which follow the load. See [`Gate::set_window`].
     window_slots: AtomicUsize,
     window_bytes: AtomicUsize,
-    /// The time for which callers have waited because of the window, since [`Gate::take_window_wait`].
-    window_wait_nanos: AtomicU64,
+    /// Runs while callers wait because of the window.
+    window_reached: Stopwatch,
+    /// The sum of the waits of all callers, as far as they have ended.
+    wait_nanos: AtomicU64,
 }
 
 /// Number of slots or bytes of a gate that are in use, and their limit.
@@ -77,13 +80,13 @@ pub struct Window {
 struct Resource {
     used: AtomicUsize,
     max: AtomicUsize,
-    /// The total time for which callers have waited because of this limit.
-    wait_nanos: AtomicU64,
+    /// Runs while callers wait because of this limit.
+    reached: Stopwatch,
 }
 
 impl Resource {
     fn new(max: usize) -> Self {
-        Self { used: 0.into(), max: max.into(), wait_nanos: 0.into() }
+        Self { used: 0.into(), max: max.into(), reached: Stopwatch::default() }
     }
 
     /// Takes `n` slots or bytes, unless this would exceed the limit. If nothing is in use, any number is admitted, so
@@ -199,13 +202,11 @@ struct WaitGuard<'a> {
     /// Whether the caller has received its permit.
     has_permit: bool,
     began: Instant,
-    /// The counter of the limit that was reached when the wait began.
-    wait_nanos: &'a AtomicU64,
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.wait_nanos.fetch_add(self.began.elapsed().as_nanos() as u64, Relaxed);
+        self.gate.0.wait_nanos.fetch_add(self.began.elapsed().as_nanos() as u64, Relaxed);
         if self.has_permit {
             return;
         }
@@ -220,6 +221,7 @@ impl Drop for WaitGuard<'_> {
             let mut queue = self.gate.queue();
             inner.waiting.fetch_sub(queue.remove_cancelled(|waiter| waiter.admit.is_closed()), SeqCst);
             inner.cancelled.store(0, SeqCst);
+            self.gate.note_reached_limit();
         }
         // The next caller may need fewer bytes than the cancelled one, so it may fit now.
         self.gate.admit_waiting();
@@ -238,7 +240,8 @@ impl Gate {
             queue: Mutex::default(),
             window_slots: usize::MAX.into(),
             window_bytes: usize::MAX.into(),
-            window_wait_nanos: 0.into(),
+            window_reached: Stopwatch::default(),
+            wait_nanos: 0.into(),
         }))
     }
 
@@ -285,7 +288,7 @@ impl Gate {
         while let Some(waiter) = queue.next() {
             let is_cancelled = waiter.admit.is_closed();
             if !is_cancelled && !self.try_take(waiter.bytes) {
-                return;
+                break;
             }
             let waiter = queue.pop(!is_cancelled).expect("`next` has returned this caller");
             if self.0.waiting.fetch_sub(1, SeqCst) == 1 {
@@ -297,6 +300,7 @@ impl Gate {
                 self.release(waiter.bytes);
             }
         }
+        self.note_reached_limit();
     }
 
     /// Waits until a slot and `bytes` bytes are free, and takes them. A request for more bytes than the limit is
@@ -322,23 +326,34 @@ impl Gate {
             self.0.waiting.fetch_add(1, SeqCst);
         }
         let began = Instant::now();
-        let wait_nanos = self.wait_counter();
-        let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false, began, wait_nanos };
+        let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false, began };
         self.admit_waiting();
         (&mut waiting.admitted).await.expect("a caller stays in the queue until it is admitted");
         waiting.has_permit = true;
         Ok(Permit { gate: self.clone(), bytes })
     }
 
-    /// Returns the counter for waits at the limit of which the largest part is in use.
-    fn wait_counter(&self) -> &AtomicU64 {
+    fn stopwatches(&self) -> [&Stopwatch; 3] {
+        [&self.0.slots.reached, &self.0.bytes.reached, &self.0.window_reached]
+    }
+
+    /// Runs the stopwatch of the limit for which callers wait, and stops the others. The queue must be locked.
+    fn note_reached_limit(&self) {
+        let reached = (self.0.waiting.load(SeqCst) > 0).then(|| self.tightest_limit());
+        for stopwatch in self.stopwatches() {
+            stopwatch.set(Reason::Limit, reached.is_some_and(|reached| std::ptr::eq(reached, stopwatch)), Instant::now);
+        }
+    }
+
+    /// Returns the stopwatch of the limit of which the largest part is in use.
+    fn tightest_limit(&self) -> &Stopwatch {
         let Window { slots, bytes } = self.window();
         let inner = &*self.0;
         let share = |resource: &Resource, limit: usize| resource.usage().used as f64 / limit as f64;
         let lacks_slots = share(&inner.slots, slots) >= share(&inner.bytes, bytes);
         let (resource, limit) = if lacks_slots { (&inner.slots, slots) } else { (&inner.bytes, bytes) };
         let is_limited_by_window = limit < resource.usage().max;
-        if is_limited_by_window { &inner.window_wait_nanos } else { &resource.wait_nanos }
+        if is_limited_by_window { &inner.window_reached } else { &resource.reached }
     }
 
     /// Takes a permit without waiting. Returns `None` if the gate is full or other callers wait.
@@ -402,16 +417,27 @@ impl Gate {
         Window { slots: slots.min(self.slot_usage().max), bytes: bytes.min(self.byte_usage().max) }
     }
 
-    pub fn take_window_wait(&self) -> Duration {
-        Duration::from_nanos(self.0.window_wait_nanos.swap(0, Relaxed))
+    /// The total time in which at least one caller has waited.
+    pub fn busy_time(&self, now: Instant) -> Duration {
+        self.stopwatches().iter().map(|stopwatch| stopwatch.total(now)).sum()
     }
 
-    pub fn knobs(&self) -> impl Iterator<Item = Reading> {
-        knobs::of(Kind::Gate, self.name()).map(|info| {
+    /// The part of [`Self::busy_time`] in which the window was the reason.
+    pub fn window_wait(&self, now: Instant) -> Duration {
+        self.0.window_reached.total(now)
+    }
+
+    /// The sum of the waits of all callers, as far as they have ended.
+    pub fn total_wait_time(&self) -> Duration {
+        Duration::from_nanos(self.0.wait_nanos.load(Relaxed))
+    }
+
+    pub fn knobs(&self, now: Instant) -> impl Iterator<Item = Reading> {
+        knobs::of(Kind::Gate, self.name()).map(move |info| {
             let resource = if info.key == "slots" { &self.0.slots } else { &self.0.bytes };
             let setting = Setting::new(Kind::Gate, info.name, info.key);
             let Usage { used, max } = resource.usage();
-            let waited = Duration::from_nanos(resource.wait_nanos.load(Relaxed));
+            let waited = resource.reached.total(now);
             Reading { setting, help: info.help, value: max as u64, used: used as f64, waited }
         })
     }

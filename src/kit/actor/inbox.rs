@@ -182,7 +182,7 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
     /// Records that `messages` messages of `kind` were handled without a shell, and how long this took in total.
     pub fn record_handled(&self, kind: usize, messages: usize, total_time: Duration) {
         self.stats.record_service_time(kind, messages as u64, total_time);
-        self.stats.record_turn_end(messages, total_time);
+        self.stats.record_batch(messages);
     }
 
     /// See [`Sender::queued_count`].

@@ -19,6 +19,8 @@ use actd_client::admin::limits::Kind;
 
 use super::{
     jobs,
+    placement::kind_of,
+    stopwatch::{Reason, Stopwatch},
     tuning::{BYTES_MAX, COUNT_MAX, Setting, UNLIMITED},
 };
 
@@ -67,6 +69,14 @@ pub const KNOBS: &[KnobInfo] = &[
         default: Some(64 << 20),
         help: "Entries that this member has received, but not synced yet. Up to this size, its clients do not notice a slow \
                disk. Lower: a stall needs less memory. With 0, the member applies only what it has synced.",
+    },
+    KnobInfo {
+        name: "peer",
+        key: "unacknowledged_bytes",
+        range: (16 << 10, UNLIMITED),
+        default: Some(UNLIMITED),
+        help: "Entries that the leader has sent to one member, and that it has not synced yet. Lower: a thin link has room \
+               for other traffic, but the member catches up more slowly, and stops applying sooner when its disk stalls.",
     },
     KnobInfo {
         name: "apply",
@@ -134,7 +144,7 @@ const fn gate(name: &'static str, key: &'static str, range: (u64, u64), help: &'
 
 /// Returns the knobs of an actor, such as `watch_hub-0`, or of a gate.
 pub fn of(kind: Kind, name: &str) -> impl Iterator<Item = &'static KnobInfo> {
-    let name = name.split('-').next().filter(|_| kind == Kind::Actor).unwrap_or(name);
+    let name = if kind == Kind::Actor { kind_of(name) } else { name };
     KNOBS.iter().filter(move |info| info.name == name && info.kind() == kind)
 }
 
@@ -152,7 +162,7 @@ pub struct Reading {
     pub value: u64,
     /// The current use. For a rate, it is the sum since the start, which grows by the rate in each second.
     pub used: f64,
-    /// The total time for which work has waited for this knob.
+    /// The total time in which any work has waited for this knob.
     pub waited: Duration,
 }
 
@@ -176,14 +186,18 @@ struct State {
     used: AtomicU64,
     /// The time at which the rate has covered all work so far.
     paid_at: AtomicU64,
-    waited: AtomicU64,
-    /// `waited` contains all waits until this time.
-    waited_until: AtomicU64,
+    waited: Stopwatch,
+    actor_busy: Arc<Stopwatch>,
 }
 
 impl Knob {
     /// Creates the knobs of an actor, with their defaults.
     pub fn all_of(actor: &str) -> Vec<Self> {
+        Self::with_stopwatch(actor, &Arc::default())
+    }
+
+    /// Like [`Self::all_of`]. Waits for a rate also count in `actor_busy`.
+    pub(super) fn with_stopwatch(actor: &str, actor_busy: &Arc<Stopwatch>) -> Vec<Self> {
         let knob = |info: &'static KnobInfo| {
             Self(Arc::new(State {
                 info,
@@ -191,8 +205,8 @@ impl Knob {
                 value: info.default.unwrap_or(0).into(),
                 used: 0.into(),
                 paid_at: 0.into(),
-                waited: 0.into(),
-                waited_until: 0.into(),
+                waited: Stopwatch::default(),
+                actor_busy: actor_busy.clone(),
             }))
         };
         of(Kind::Actor, actor).map(knob).collect()
@@ -246,12 +260,11 @@ impl Knob {
     /// Returns the time until which the next work must wait for the rate, if it must. Call this only if there is such work,
     /// because the time counts as a wait.
     pub fn wait(&self, now: Instant) -> Option<Instant> {
-        let now = self.nanos(now);
-        let until = self.0.paid_at.load(Relaxed);
+        let until = self.0.start + Duration::from_nanos(self.0.paid_at.load(Relaxed));
         (until > now && self.value() != UNLIMITED).then(|| {
-            let counted = self.0.waited_until.fetch_max(until, Relaxed).max(now);
-            self.add_wait(Duration::from_nanos(until.saturating_sub(counted)));
-            self.0.start + Duration::from_nanos(until)
+            self.add_wait(now, until);
+            self.0.actor_busy.add(now, until);
+            until
         })
     }
 
@@ -272,17 +285,27 @@ impl Knob {
         self.0.used.store(used.to_bits(), Relaxed);
     }
 
-    pub fn add_wait(&self, time: Duration) {
-        self.0.waited.fetch_add(time.as_nanos() as u64, Relaxed);
+    pub fn add_wait(&self, from: Instant, to: Instant) {
+        self.0.waited.add(from, to);
     }
 
-    pub fn read(&self, actor: &str) -> Reading {
+    /// Notes whether work waits for a knob that is no rate.
+    pub fn set_waiting(&self, is_waiting: bool, now: Instant) {
+        self.0.waited.set(Reason::Limit, is_waiting, || now);
+    }
+
+    /// Notes whether such a knob holds its actor back.
+    pub fn set_actor_held(&self, is_held: bool, now: Instant) {
+        self.0.actor_busy.set(Reason::Limit, is_held, || now);
+    }
+
+    pub fn read(&self, actor: &str, now: Instant) -> Reading {
         Reading {
             setting: Setting::new(Kind::Actor, actor, self.key()),
             help: self.0.info.help,
             value: self.value(),
             used: f64::from_bits(self.0.used.load(Relaxed)),
-            waited: Duration::from_nanos(self.0.waited.load(Relaxed)),
+            waited: self.0.waited.total(now),
         }
     }
 }
@@ -303,7 +326,7 @@ mod tests {
             spend(&knob, now, now + step);
             now += step;
         }
-        knob.read(actor)
+        knob.read(actor, now)
     }
 
     #[test]

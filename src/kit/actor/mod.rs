@@ -7,7 +7,7 @@
 //! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
 //!   changes their settings at runtime,
 //! * the **knobs** that operators turn ([`knobs`]),
-//! * statistics of threads ([`threads`]),
+//! * the time in which actors, limits and gates are busy ([`stopwatch`]), and statistics of threads ([`threads`]),
 //! * the shell and its thread ([`shell`], [`placement`]), and a shell for tests ([`stepped`]),
 //! * **timers, notices and effects**, by which a core waits for time, other members and files ([`turn`], [`timers`]),
 //! * threads for blocking work ([`jobs`]),
@@ -16,6 +16,7 @@
 //! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
 //! ignores the capacity of a mailbox. The inbox sends at most one wake-up at a time, so the mailbox cannot grow.
 
+mod call_error;
 mod channel;
 pub mod control;
 mod disk_reader;
@@ -31,6 +32,7 @@ pub(crate) mod registry;
 pub mod shell;
 pub mod stats;
 pub mod stepped;
+pub mod stopwatch;
 #[cfg(test)]
 mod tests;
 pub mod threads;
@@ -39,13 +41,14 @@ pub mod tuning;
 pub mod turn;
 pub mod watchdog;
 
+pub use call_error::CallError;
 pub use disk_reader::DiskReader;
 pub use fair_queue::Source;
 pub use gate::{Gate, Permit, QueueFull};
 pub use inbox::{Inbox, Sender};
 pub use jobs::Worker;
 pub use knobs::Knob;
-pub use owner::Owner;
+pub use owner::{Failures, LastFailure, Owner};
 pub use rate_limits::{BUDGET_WAIT_MAX, LARGE_BYTES, RateLimits, ReachedLimit};
 pub use registry::Registry;
 pub use shell::{Actor, spawn_task};

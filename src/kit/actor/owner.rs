@@ -2,16 +2,18 @@
 //! many connections and processes they come from.
 
 use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
     ops::Deref,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use super::{
-    RateLimits,
+    CallError, RateLimits,
     fair_queue::{DEFAULT_WEIGHT, Source},
 };
 use crate::actor::tuning::OwnerBudget;
@@ -32,7 +34,11 @@ pub struct State {
 /// The total cost of an owner's requests since the owner was first seen.
 #[derive(Debug, Default)]
 pub struct Usage {
+    /// Calls, and the further watchers of a stream.
     pub requests: AtomicU64,
+    /// The duration of the calls, without streams and waits for locks.
+    pub call_nanos: AtomicU64,
+    failures: Mutex<Failures>,
     pub refused: AtomicU64,
     pub checked_passwords: AtomicU64,
     pub applied_writes: AtomicU64,
@@ -48,6 +54,20 @@ pub struct Usage {
     pub unrevoked_leases: AtomicI64,
     pub listed_prefix: MainPrefix,
     pub watched_prefix: MainPrefix,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Failures {
+    /// The number of failed calls, by the kind of error and its gRPC code.
+    pub counts: BTreeMap<(CallError, u8), u64>,
+    pub last: LastFailure,
+}
+
+/// Only root may see this.
+#[derive(Clone, Debug, Default)]
+pub struct LastFailure {
+    pub address: Option<SocketAddr>,
+    pub login_name: Option<String>,
 }
 
 /// Finds the prefix that most of the recent ranges have, with the majority vote algorithm of Boyer and Moore.
@@ -90,6 +110,16 @@ impl MainPrefix {
 }
 
 impl Usage {
+    pub fn failures(&self) -> MutexGuard<'_, Failures> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn add_error(&self, kind: CallError, code: u8, address: Option<SocketAddr>) {
+        let mut failures = self.failures();
+        *failures.counts.entry((kind, code)).or_default() += 1;
+        failures.last.address = address;
+    }
+
     /// Counts a write of `bytes` bytes that was applied.
     pub fn add_write(&self, bytes: usize, time: Duration) {
         self.applied_writes.fetch_add(1, Relaxed);

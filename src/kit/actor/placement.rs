@@ -101,12 +101,7 @@ pub const ACTORS: &[ActorInfo] = &[
         has_lock_free_inbox: true,
         ..DEFAULT_INFO
     },
-    ActorInfo {
-        kind: "watch_hub",
-        task: "sends changes to the watchers of one RPC thread",
-        thread: Thread::Rpc,
-        ..DEFAULT_INFO
-    },
+    ActorInfo { kind: "watch_hub", task: "sends changes to watchers", thread: Thread::Rpc, ..DEFAULT_INFO },
     ActorInfo {
         kind: "lease_expirer",
         task: "renews leases and revokes those that have expired, on the leader",
@@ -176,10 +171,20 @@ pub const ACTORS: &[ActorInfo] = &[
 /// While one of these actors is paused, the member stores or applies no writes.
 pub const NEEDED_FOR_WRITES: [&str; 3] = ["raft", "wal", "apply"];
 
+/// See [`ActorInfo::kind`].
+pub fn kind_of(actor: &str) -> &str {
+    actor.split_once('-').map_or(actor, |(kind, _)| kind)
+}
+
+/// Returns the name of the thread of an actor that exists once for each RPC thread.
+pub fn rpc_thread_of(actor: &str) -> Option<String> {
+    let (_, number) = actor.split_once('-')?;
+    (ACTORS[table_index(actor)?].thread == Thread::Rpc).then(|| format!("rpc-{number}"))
+}
+
 /// Index of the actor's row in [`ACTORS`].
 pub fn table_index(actor: &str) -> Option<usize> {
-    let kind = actor.split('-').next().unwrap_or(actor);
-    ACTORS.iter().position(|row| row.kind == kind)
+    ACTORS.iter().position(|row| row.kind == kind_of(actor))
 }
 
 /// The row of [`ACTORS`] for an actor. Panics if the table does not contain the actor.

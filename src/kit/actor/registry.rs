@@ -1,6 +1,9 @@
 //! All actors, gates and threads of the process, for metrics, the watchdog and operators.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
 
 use super::{
     Gate, Stats,
@@ -29,7 +32,8 @@ type Wake = Arc<dyn Fn() + Send + Sync>;
 
 impl Entries {
     fn value(&self, setting: &Setting) -> Option<u64> {
-        self.limits.get(setting).or_else(|| self.defaults.get(setting)).copied()
+        let of_kind = setting.for_all_of_kind();
+        self.limits.get(setting).or_else(|| self.limits.get(&of_kind)).or_else(|| self.defaults.get(&of_kind)).copied()
     }
 }
 
@@ -74,7 +78,7 @@ impl Registry {
 
     /// Returns the default of a setting, or `None` if no such actor has run on this member.
     pub fn default_of(&self, setting: &Setting) -> Option<u64> {
-        self.entries().defaults.get(setting).copied().or_else(|| setting.default_of_budget())
+        self.entries().defaults.get(&setting.for_all_of_kind()).copied().or_else(|| setting.default_of_budget())
     }
 
     /// Formats a value of a setting. `None` stands for its default.
@@ -94,11 +98,20 @@ impl Registry {
         self.entries().actors.iter().find(|(actor, _)| actor.name == name).cloned()
     }
 
+    /// Returns the total time for which an actor was busy. An actor `rpc` is all that its thread does, apart from the watch hub.
+    pub fn busy_time(&self, actor: &Stats, now: Instant) -> Duration {
+        let Some(number) = actor.name.strip_prefix("rpc-") else { return actor.busy_time(now) };
+        let hub = self.actor(&format!("watch_hub-{number}"));
+        let thread = self.threads().into_iter().find(|thread| *thread.name == *actor.name);
+        thread.zip(hub).map_or(Duration::ZERO, |(thread, (hub, _))| thread.time_without_hub(hub.time_in_turns(now)))
+    }
+
     /// Returns the state of all knobs.
     pub fn knobs(&self) -> Vec<Reading> {
+        let now = Instant::now();
         let Entries { actors, gates, .. } = &*self.entries();
-        let of_actors = actors.iter().flat_map(|(actor, _)| actor.knobs.iter().map(|knob| knob.read(actor.name)));
-        of_actors.chain(gates.iter().flat_map(Gate::knobs)).collect()
+        let of_actors = actors.iter().flat_map(|(actor, _)| actor.knobs.iter().map(|knob| knob.read(actor.name, now)));
+        of_actors.chain(gates.iter().flat_map(|gate| gate.knobs(now))).collect()
     }
 
     pub fn gates(&self) -> Vec<Gate> {

@@ -327,7 +327,8 @@ impl<A: Actor> Shell<A> {
         self.core.on_turn_end(&mut turn);
         // Record the times after `on_turn_end`, because some actors process all messages of the turn there.
         batch.record_times(&stats);
-        stats.record_turn_end(batch.messages, now.elapsed());
+        stats.record_batch(batch.messages);
+        stats.record_turn_end(now, Instant::now());
         let after = match flow {
             Flow::Stop => AfterTurn::Stop,
             Flow::Continue if has_more_messages || self.core.has_work() => AfterTurn::Again,

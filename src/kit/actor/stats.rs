@@ -2,6 +2,8 @@
 //! them, so all fields are atomics.
 
 use std::{
+    future::poll_fn,
+    pin::pin,
     sync::{
         Arc, OnceLock,
         atomic::{
@@ -13,7 +15,11 @@ use std::{
 };
 
 use crate::{
-    actor::{Knob, tuning::ActorState},
+    actor::{
+        Knob,
+        stopwatch::{Reason, Stopwatch},
+        tuning::ActorState,
+    },
     metrics::{AtomicHistogram, SHORT_TIME_BUCKETS},
 };
 
@@ -114,6 +120,10 @@ pub struct Stats {
     /// For each kind of message: how long the actor worked on the messages.
     service_times: Vec<Arc<AtomicHistogram>>,
     turns: DurationSum,
+    /// The knobs share it.
+    busy: Arc<Stopwatch>,
+    /// See [`Self::run_job`].
+    jobs: AtomicUsize,
     batches: AtomicU64,
     /// Number of messages that the actor has handled.
     messages: AtomicU64,
@@ -128,6 +138,7 @@ pub struct Stats {
 impl Stats {
     pub fn new(name: &'static str, kinds: &'static [&'static str], capacity: usize, capacity_bytes: usize) -> Self {
         let times = || kinds.iter().map(|_| Arc::new(AtomicHistogram::new(SHORT_TIME_BUCKETS))).collect();
+        let busy = Arc::default();
         Self {
             name,
             kinds,
@@ -138,7 +149,7 @@ impl Stats {
                 turn_micros_max: 1000.into(),
                 is_paused: false.into(),
             },
-            knobs: Knob::all_of(name),
+            knobs: Knob::with_stopwatch(name, &busy),
             start: Instant::now(),
             depth: 0.into(),
             bytes: 0.into(),
@@ -150,6 +161,8 @@ impl Stats {
             wait_times: times(),
             service_times: times(),
             turns: DurationSum::default(),
+            busy,
+            jobs: 0.into(),
             batches: 0.into(),
             messages: 0.into(),
             refusals: Default::default(),
@@ -167,6 +180,41 @@ impl Stats {
     /// Changes the state of the actor. The caller must wake the actor afterwards.
     pub fn set_state(&self, state: ActorState) {
         self.controls.is_paused.store(state == ActorState::Paused, Relaxed);
+        self.set_busy(Reason::Pause, state == ActorState::Paused, Instant::now);
+    }
+
+    /// Sets or clears a reason for which the actor counts as busy. `now` is called only if this is a change.
+    pub fn set_busy(&self, reason: Reason, is_set: bool, now: impl FnOnce() -> Instant) {
+        self.busy.set(reason, is_set, now);
+    }
+
+    /// Counts the actor as busy until `job` has ended. Must run on the actor's thread.
+    pub async fn run_job<F: Future>(&self, job: F) -> F::Output {
+        struct Running<'a>(&'a Stats);
+
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.set_busy(Reason::Job, self.0.jobs.fetch_sub(1, Relaxed) > 1, Instant::now);
+            }
+        }
+
+        self.jobs.fetch_add(1, Relaxed);
+        self.set_busy(Reason::Job, true, Instant::now);
+        let _running = Running(self);
+        job.await
+    }
+
+    /// Runs an actor that has its own shell. Each poll of `task` counts as a turn.
+    pub async fn run_turns<F: Future>(&self, task: F) -> F::Output {
+        let mut task = pin!(task);
+        let turn = |cx: &mut std::task::Context<'_>| {
+            let began = Instant::now();
+            self.record_turn_start(began);
+            let polled = task.as_mut().poll(cx);
+            self.record_turn_end(began, Instant::now());
+            polled
+        };
+        poll_fn(turn).await
     }
 
     /// Sets the name of the actor that waits while the data lane is full.
@@ -285,10 +333,16 @@ impl Stats {
     pub(super) fn record_turn_start(&self, now: Instant) {
         let before = self.turn_began_nanos.swap(self.nanos(now), Relaxed);
         debug_assert_eq!(before, 0, "{}: a turn began before the last one ended", self.name);
+        self.set_busy(Reason::Turn, true, || now);
     }
 
-    /// Total time for which the actor has worked, including its current turn.
+    /// Total time for which the actor has worked, or was held by a limit or a pause. For `rpc`, see [`super::Registry::busy_time`].
     pub fn busy_time(&self, now: Instant) -> Duration {
+        self.busy.total(now)
+    }
+
+    /// Total time of all turns, including the current one.
+    pub fn time_in_turns(&self, now: Instant) -> Duration {
         self.turns.read().time + self.current_turn(now).map_or(Duration::ZERO, |(_, time)| time)
     }
 
@@ -306,14 +360,18 @@ impl Stats {
         self.service_times[kind].add(count, total_time);
     }
 
-    pub(super) fn record_turn_end(&self, messages: usize, turn_time: Duration) {
-        self.turns.add(1, turn_time);
+    pub(super) fn record_turn_end(&self, began: Instant, now: Instant) {
+        self.current_kind.store(self.kinds.len(), Relaxed);
+        self.turn_began_nanos.store(0, Relaxed);
+        self.turns.add(1, now.saturating_duration_since(began));
+        self.set_busy(Reason::Turn, false, || now);
+    }
+
+    pub(super) fn record_batch(&self, messages: usize) {
         if messages > 0 {
             self.messages.fetch_add(messages as u64, Relaxed);
             self.batches.fetch_add(1, Relaxed);
         }
-        self.current_kind.store(self.kinds.len(), Relaxed);
-        self.turn_began_nanos.store(0, Relaxed);
         if self.depth() == 0 {
             self.oldest_queued_nanos.store(0, Relaxed);
         }
@@ -350,7 +408,6 @@ impl Stats {
             depth_max: self.depth_max.load(Relaxed),
             oldest_age_seconds: if oldest == 0 { 0.0 } else { self.nanos(now).saturating_sub(oldest) as f64 / 1e9 },
             kinds: self.kinds.iter().enumerate().map(kind).collect(),
-            turns: self.turns.read(),
             batches: self.batches.load(Relaxed),
             messages: self.messages.load(Relaxed),
             refusals: REFUSAL_NAMES.iter().zip(&self.refusals).map(|(name, n)| (*name, n.load(Relaxed))).collect(),
@@ -377,8 +434,6 @@ pub struct Snapshot {
     /// Age of the oldest message in the data lane.
     pub oldest_age_seconds: f64,
     pub kinds: Vec<KindTimes>,
-    /// Number of completed turns, and their total duration.
-    pub turns: DurationTotal,
     /// Number of turns with messages.
     pub batches: u64,
     /// Number of messages that the actor has handled.

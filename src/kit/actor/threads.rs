@@ -15,7 +15,7 @@ use std::{
 
 use tokio::{runtime::Handle, time::Instant};
 
-use super::Registry;
+use super::{Registry, stopwatch::NeverFalling};
 use crate::metrics::AtomicHistogram;
 
 /// Bounds of the histogram buckets for the time that a task waits for its thread, in seconds.
@@ -90,12 +90,18 @@ pub struct ThreadStats {
     pub delays: Arc<AtomicHistogram>,
     /// Whether a task of [`Self::measure_delay`] still waits.
     is_measuring: Arc<AtomicBool>,
+    time_without_hub: Arc<NeverFalling>,
 }
 
 impl ThreadStats {
     /// Total time in which the thread was busy and did not wait for work, since the process started.
     pub fn busy_time(&self) -> Duration {
         self.runtime.metrics().worker_total_busy_duration(0)
+    }
+
+    /// Returns the busy time of an RPC thread without the time of its watch hub.
+    pub(super) fn time_without_hub(&self, hub_time: Duration) -> Duration {
+        self.time_without_hub.raise_to(self.busy_time().saturating_sub(hub_time))
     }
 
     /// Returns whether the task of the last [`Self::measure_delay`] still waits for the thread.
@@ -192,7 +198,13 @@ pub fn observe_thread(registry: &Registry, name: &str) {
 pub fn measure_thread(registry: &Registry, name: &str) {
     let runtime = Handle::current();
     let delays = Arc::new(AtomicHistogram::new(DELAY_BUCKETS));
-    registry.add_thread(ThreadStats { name: name.into(), runtime, delays, is_measuring: Arc::default() });
+    registry.add_thread(ThreadStats {
+        name: name.into(),
+        runtime,
+        delays,
+        is_measuring: Arc::default(),
+        time_without_hub: Arc::default(),
+    });
 }
 
 #[cfg(test)]

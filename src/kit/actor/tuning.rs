@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     fair_queue::DEFAULT_WEIGHT,
     knobs::{self, KNOBS},
-    placement::{ACTORS, InboxLimit, table_index},
+    placement::{ACTORS, InboxLimit, kind_of, table_index},
 };
 use crate::go::GoDuration;
 
@@ -29,7 +29,7 @@ pub(super) const BYTES_MAX: u64 = 1 << 40;
 const WEIGHT_MAX: u64 = 10_000;
 const NAME_BYTES_MAX: usize = 1_000;
 
-/// One setting of a kind of actor, or of one gate, owner or prefix.
+/// One setting of a kind of actor, or of one peer, gate, owner or prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Setting {
     pub kind: Kind,
@@ -52,6 +52,18 @@ pub fn keys_of(kind: Kind, name: &str) -> Vec<&'static str> {
 impl Setting {
     pub fn new(kind: Kind, name: &str, key: &str) -> Self {
         Self { kind, name: name.to_owned(), key: key.to_owned() }
+    }
+
+    /// For a setting of one actor, returns that of all actors of its kind.
+    #[must_use]
+    pub fn for_all_of_kind(&self) -> Self {
+        let name = if self.kind == Kind::Actor { kind_of(&self.name) } else { &self.name };
+        Self::new(self.kind, name, &self.key)
+    }
+
+    /// Links differ, so each peer can have its own value. Other actors of one kind share theirs.
+    pub fn is_of_one_peer(&self) -> bool {
+        self.kind == Kind::Actor && self.name.starts_with("peer-")
     }
 
     /// Returns the lowest and the highest value, or why there is no such setting.
@@ -81,7 +93,7 @@ impl Setting {
 
     fn range_of_knob(&self) -> Result<(u64, u64), String> {
         let Self { kind, name, key } = self;
-        let actor = table_index(name).map(|row| &ACTORS[row]).filter(|info| info.kind == name);
+        let actor = table_index(name).map(|row| &ACTORS[row]).filter(|info| info.kind == name || self.is_of_one_peer());
         let is_adjustable = *kind == Kind::Gate || actor.is_some_and(|info| info.inbox_limit != InboxLimit::Clients);
         let knob_range = knobs::of(*kind, name).find(|info| info.key == key).map(|info| info.range);
         let is_test_bound = ["test_capacity", "test_bytes", "test_batch", "test_slots"].contains(&key.as_str());

@@ -6,7 +6,11 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use actd_client::tls::{ListenerKind, Rejected};
+use actd_client::{
+    CertificateFault,
+    ConnectionFault::{self, Certificate},
+    tls::{ListenerKind, Rejected},
+};
 
 use crate::logs::PerCauseLogLimiter;
 
@@ -36,17 +40,16 @@ pub struct Counts {
 
 pub const PORTS: [&str; 2] = ["client", "peer"];
 
-/// The labels for failed TLS handshakes in metrics, each with lowercase phrases. An error gets the first label for
-/// which its text contains one of the phrases.
-const HANDSHAKE_REASONS: [(&str, &[&str]); 8] = [
-    ("refused_by_other_side", &["remote error"]),
-    ("no_certificate", &["didn't provide"]),
-    ("unknown_authority", &["unknown authority", "badsignature"]),
-    ("expired", &["expired", "not valid yet"]),
-    ("revoked", &["revoked"]),
-    ("wrong_name", &["is valid for", "does not match", "authentication failed"]),
-    ("not_tls", &["does not look like"]),
-    ("timeout", &["in time"]),
+/// The labels for failed TLS handshakes in metrics.
+const HANDSHAKE_REASONS: [(&str, &[ConnectionFault]); 8] = [
+    ("refused_by_other_side", &[ConnectionFault::OwnCertificate, ConnectionFault::Alert]),
+    ("no_certificate", &[Certificate(CertificateFault::Missing)]),
+    ("unknown_authority", &[Certificate(CertificateFault::UnknownAuthority)]),
+    ("expired", &[Certificate(CertificateFault::Expired)]),
+    ("revoked", &[Certificate(CertificateFault::Revoked)]),
+    ("wrong_name", &[Certificate(CertificateFault::WrongName)]),
+    ("not_tls", &[ConnectionFault::NotTls]),
+    ("timeout", &[ConnectionFault::Timeout]),
 ];
 const OTHER_REASON: &str = "other";
 
@@ -70,16 +73,16 @@ pub fn handshake_reasons() -> impl Iterator<Item = &'static str> {
 
 fn count_handshake(rejected: &Rejected) {
     let error = rejected.error.to_string();
-    let lowercase = error.to_lowercase();
-    let known = HANDSHAKE_REASONS.into_iter().find(|(_, words)| words.iter().any(|word| lowercase.contains(word)));
+    let fault = ConnectionFault::of(&rejected.error).unwrap_or(ConnectionFault::Tls);
+    let known = HANDSHAKE_REASONS.into_iter().find(|(_, faults)| faults.contains(&fault));
     let reason = known.map_or(OTHER_REASON, |(reason, _)| reason);
     // The error for an expired certificate contains the current time, so no two are equal.
-    let error = if reason == "expired" { "tls: certificate has expired or is not yet valid" } else { &error };
-    let is_about_certificate = !["refused_by_other_side", "not_tls", "timeout", OTHER_REASON].contains(&reason);
+    let is_expired = fault == Certificate(CertificateFault::Expired);
+    let error = if is_expired { "tls: certificate has expired or is not yet valid" } else { &error };
     let is_peer_port = rejected.listener_kind == ListenerKind::Peers;
     if !is_peer_port {
         count(Kind::Denial, &format!("TLS handshake failed: {error}"));
-    } else if is_about_certificate {
+    } else if matches!(fault, Certificate(_)) {
         count(Kind::PeerCertificate, error);
     }
     let port = PORTS[usize::from(is_peer_port)];

@@ -11,7 +11,7 @@ use std::{
 };
 
 use actd_client::{
-    names,
+    ConnectionFault, names,
     tls::{self, Connector},
 };
 use actd_kit::{actor::jobs, go::Url, sim, web::AnySocket};
@@ -28,9 +28,6 @@ use tokio::{
     task::JoinSet,
     time::{Instant, Sleep, sleep, timeout},
 };
-
-/// The error if no socket was connected in time. The text is that of etcd.
-pub(super) const CONNECT_TIMED_OUT: &str = "dial: i/o timeout";
 
 /// TLS settings, source address and timeouts of a connection.
 #[derive(Clone, Debug)]
@@ -75,8 +72,8 @@ where
     start_http(open_boxed(url, options).await?).await
 }
 
-/// Boxes the future, so that it is compiled only once. An `async fn` is copied to each place that awaits it.
-fn open_boxed(url: &Url, options: DialOptions) -> BoxFuture<'_, io::Result<AnySocket>> {
+/// Connects without starting HTTP. Boxes the future, so that it is compiled only once. An `async fn` is copied to each place that awaits it.
+pub fn open_boxed(url: &Url, options: DialOptions) -> BoxFuture<'_, io::Result<AnySocket>> {
     Box::pin(open_with_tls(url, options))
 }
 
@@ -107,7 +104,8 @@ async fn open_socket(
     connect_timeout: Duration,
     write_timeout: Option<Duration>,
 ) -> io::Result<AnySocket> {
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, CONNECT_TIMED_OUT);
+    // The text is that of etcd.
+    let timed_out = |_| ConnectionFault::ConnectTimeout.error(io::ErrorKind::TimedOut, "dial: i/o timeout");
     if let Some(machine) = sim::machine() {
         return Ok(Box::new(timeout(connect_timeout, machine.connect(url.authority())).await.map_err(timed_out)??));
     }

@@ -133,33 +133,31 @@ pub(super) enum Failure {
     OwnCopy,
     /// The process at the URL belongs to another cluster with the same cluster id.
     OtherCluster(Identity),
+    /// The other member has no room for a snapshot.
+    NoRoom(String),
     Link(LinkFault),
 }
 
 impl Failure {
     pub(super) fn new(cause: LinkCause, reason: impl ToString) -> Self {
-        Self::Link(LinkFault { cause, reason: reason.to_string() })
+        Self::Link(LinkFault::new(cause, reason.to_string()))
     }
 
     pub(super) fn other(reason: impl ToString) -> Self {
         Self::new(LinkCause::Other, reason)
     }
 
-    /// Finds the cause in the text of the error, because the libraries for HTTP and TLS wrap the errors of the layers below them.
-    pub(super) fn of_connection(error: &dyn std::error::Error) -> Self {
-        let reason = dial::error_chain(error);
-        let text = reason.to_lowercase();
-        let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
-        let cause = if has(&["connection refused"]) {
-            LinkCause::Refused
-        } else if has(&["timeout", "timed out"]) {
-            LinkCause::TimedOut
-        } else if has(&["certificate", "unknownca"]) {
-            LinkCause::Certificate
-        } else {
-            LinkCause::Other
+    pub(super) fn of_connection(error: &(dyn std::error::Error + 'static)) -> Self {
+        use actd_client::ConnectionFault::{self, *};
+        let fault = ConnectionFault::of(error);
+        let cause = match fault {
+            Some(Refused) => LinkCause::Refused,
+            Some(ConnectTimeout | Timeout) => LinkCause::TimedOut,
+            Some(Certificate(_) | OwnCertificate) => LinkCause::Certificate,
+            Some(NeedsTls | NotTls | Alert | Tls) | None => LinkCause::Other,
         };
-        Self::new(cause, reason)
+        let is_remote = matches!(fault, Some(OwnCertificate | Alert));
+        Self::Link(LinkFault { cause, reason: dial::error_chain(error), is_remote })
     }
 
     pub(super) fn fault(&self) -> LinkFault {
@@ -169,9 +167,10 @@ impl Failure {
                 (LinkCause::OtherProcess, "the peer is connected to another process with this member's id")
             }
             Self::OtherCluster(_) => (LinkCause::OtherProcess, identity::MISMATCH),
+            Self::NoRoom(reason) => (LinkCause::Other, reason.as_str()),
             Self::Link(fault) => return fault.clone(),
         };
-        LinkFault { cause, reason: reason.to_owned() }
+        LinkFault::new(cause, reason.to_owned())
     }
 
     pub(super) fn is(&self, cause: LinkCause) -> bool {

@@ -119,8 +119,11 @@ impl Target {
                 (chunks.can_resume, chunks.end)
             };
             let Some(id) = transfer_id.filter(|_| can_resume && sent > 0) else { return Err(Failure::other(reason)) };
-            let Some(received) = self.ask_position(id).await.map_err(|e| failure(&e.to_string()))? else {
-                return Ok(sent);
+            let received = match self.ask_position(id).await {
+                Ok(Some(received)) => received,
+                Ok(None) => return Ok(sent),
+                Err(no_room @ Failure::NoRoom(_)) => return Err(no_room),
+                Err(e) => return Err(failure(&e.to_string())),
             };
             if !chunks().has(received) {
                 return Err(failure("too many bytes were lost to continue"));
@@ -185,7 +188,14 @@ async fn check_response(response: Response<body::Incoming>) -> Result<(), Failur
     match response.status() {
         StatusCode::NO_CONTENT => Ok(()),
         StatusCode::FORBIDDEN => Err(Failure::OwnRemoval),
-        status => Err(Failure::other(format!("{status}: {}", read_refusal_text(response.into_body()).await))),
+        status => {
+            let reason = format!("{status}: {}", read_refusal_text(response.into_body()).await);
+            Err(if reason.contains(crate::snapshot::transfer::NO_ROOM) {
+                Failure::NoRoom(reason)
+            } else {
+                Failure::other(reason)
+            })
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd_client::admin::links::LinkCause;
+use actd_client::ConnectionFault;
 use actd_kit::{actor::timers::unix_time, go::Url, logs::timestamp};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -137,17 +137,14 @@ impl Target {
         let options = DialOptions { read_timeout: Some(STALL_TIMEOUT), ..self.shared.post_options() };
         let request = self.shared.probe_request(url).header(PADDING_HEADER, "true").body(Empty::<Bytes>::new());
         let read = async {
-            let request = request.map_err(Failure::other)?;
-            let mut connection = dial::connect(url, options).await.map_err(|e| Failure::of_connection(&e))?;
-            let response = connection.send_request(request).await.map_err(|e| Failure::of_connection(&e))?;
+            let response = dial::connect(url, options).await?.send_request(request?).await?;
             let body = Limited::new(response.into_body(), PADDING_BYTES + RESPONSE_BYTES_MAX).collect().await;
-            body.map(|body| body.to_bytes().len()).map_err(|e| Failure::of_connection(&*e))
+            body.map(|body| body.to_bytes().len())
         };
-        match read.await {
+        match read.await.map_err(|e| ConnectionFault::of(&*e)) {
             Ok(PADDING_BYTES..) => LargeProbe::Passed,
-            Err(failure) if failure.to_string() == dial::CONNECT_TIMED_OUT => LargeProbe::Unknown,
             // With TLS, this happens in the handshake already, because certificates need packets of full size.
-            Err(failure) if failure.is(LinkCause::TimedOut) => LargeProbe::Stalled,
+            Err(Some(ConnectionFault::Timeout)) => LargeProbe::Stalled,
             _ => LargeProbe::Unknown,
         }
     }

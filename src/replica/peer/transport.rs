@@ -86,6 +86,11 @@ impl Transport {
         Arc::new(Self { shared, peers, large_posts, reception: Mutex::default() })
     }
 
+    /// Returns the statistics of each actor `peer`, with the id of its member.
+    pub fn peer_stats(&self) -> Vec<(u64, Arc<actd_kit::actor::Stats>)> {
+        self.shared.peers.load().peers.iter().map(|(id, peer)| (*id, peer.actor.stats.clone())).collect()
+    }
+
     /// Sends messages without waiting. Messages that do not fit into an inbox are dropped, and raft is told that their
     /// recipients are unreachable.
     pub fn send(&self, messages: Vec<Message>) {

@@ -11,7 +11,7 @@ use std::{
 use actd_client::pb::raftpb;
 use actd_kit::{
     actor::{
-        Actor, Knob, NoEffect, Sender, Turn,
+        Actor, Knob, NoEffect, Sender, Stats, Turn,
         placement::{ActorThreads, StopSignal},
         shell::Flow,
         timers::QUIET_INTERVAL,
@@ -26,7 +26,7 @@ use actd_store::{
 
 use super::{
     Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, InboxRoom, Input, Output, RaftInbox, Status,
-    clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
+    backlogs::Backlogs, clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
 };
 use crate::wal;
 
@@ -36,6 +36,9 @@ pub trait Network: Send {
 
     /// Returns the number of other members that are connected to this one.
     fn count_connected(&self) -> usize;
+
+    /// Returns the id of each other member, with the statistics and the knob of its actor `peer`.
+    fn peers(&self) -> Vec<(u64, Arc<Stats>)>;
 }
 
 /// The other actors to which raft sends messages, and the state that raft shares with them.
@@ -80,8 +83,7 @@ pub struct RaftActor {
     collect_until: Option<Instant>,
     clock: Clock,
     unsynced_bytes: Knob,
-    /// The time of the last turn, if the log writer's queue had reached its limit then.
-    log_full_at: Option<Instant>,
+    backlogs: Backlogs,
 }
 
 impl RaftActor {
@@ -90,7 +92,7 @@ impl RaftActor {
             core,
             clock: Clock::new(wiring.clock),
             unsynced_bytes: wiring.wal.stats.knob("unsynced_bytes"),
-            log_full_at: None,
+            backlogs: Backlogs::default(),
             wiring,
             output: Output::default(),
             write_times: WriteTimes::default(),
@@ -209,10 +211,15 @@ impl RaftActor {
 
     fn report_unsynced_bytes(&mut self, now: Instant) {
         self.unsynced_bytes.set_used(self.core.unsynced_bytes() as f64);
-        if let Some(full_at) = self.log_full_at {
-            self.unsynced_bytes.add_wait(now - full_at);
-        }
-        self.log_full_at = (!self.core.has_log_room()).then_some(now);
+        self.unsynced_bytes.set_waiting(!self.core.has_log_room(), now);
+    }
+
+    /// Reads the knobs of the peers, and reports their backlogs.
+    fn update_peers(&mut self, last_index: u64, now: Instant) {
+        let peers = self.wiring.network.peers();
+        self.core.windows.set_limits(peers.iter().map(|(id, stats)| (*id, stats.knob("unacknowledged_bytes").value())));
+        self.backlogs.update(&peers, |id| self.core.flow_of(id), last_index, now);
+        self.wiring.status.backlogs.store(Arc::new(self.backlogs.by_member.clone()));
     }
 
     /// Begins to remove the entries up to `synced` from the log, unless other members may need them.
@@ -325,6 +332,9 @@ impl Actor for RaftActor {
         self.wiring.status.set_leads_until(self.core.leads_until());
         self.carry_out_effects(turn.now);
         self.report_unsynced_bytes(turn.now);
+        if has_ticked {
+            self.update_peers(state.last_index, turn.now);
+        }
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
         self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);
         // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.

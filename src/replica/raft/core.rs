@@ -15,7 +15,9 @@ use raft::{
 
 use self::slow_disk::{SlowDisk, UNSYNCED_BYTES_DEFAULT};
 use super::{
-    Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Options, Proposal, Recovered, convert,
+    Answer, Append, CommittedEntry, CurrentState, Inspection, InstallSnapshot, Options, Proposal, Recovered,
+    backlogs::Flow,
+    convert,
     dispatch::{DispatchQueue, UNSENT_MESSAGES_MAX},
     election::{self, Election, Suspicion},
     group_commit::GroupCommit,
@@ -74,7 +76,7 @@ pub struct Core {
     reads: PendingReads,
     writes: LogWrites,
     slow_disk: SlowDisk,
-    windows: Windows,
+    pub(super) windows: Windows,
     probes: Probes,
     dispatch: DispatchQueue,
     membership: Membership,
@@ -552,7 +554,7 @@ impl Core {
         if has_log_room {
             let term = self.node.raft.term;
             let is_responsive = |id| self.silence.ticks_of(id, term).silent < self.options.election_ticks as u64;
-            self.windows.adjust(&mut self.node.raft, self.unsynced_bytes_max, is_responsive);
+            self.windows.adjust(&mut self.node.raft, self.unsynced_bytes_max, self.ticks, is_responsive);
             if self.index_awaited_by_others > self.sent_commit {
                 self.send_commit();
             }
@@ -974,6 +976,11 @@ impl Core {
     /// Approximate size of the log entries in memory.
     pub fn log_bytes(&self) -> usize {
         self.node.store().bytes()
+    }
+
+    pub(super) fn flow_of(&self, id: u64) -> Option<Flow> {
+        let is_responsive = self.silence.ticks_of(id, self.node.raft.term).silent < self.options.election_ticks as u64;
+        self.windows.flow_of(id, &self.node.raft, is_responsive)
     }
 
     pub fn inspect(&self) -> Inspection {

@@ -14,6 +14,7 @@
 //! | `core` | the logic without I/O: drives the raft-rs node and the parts below |
 //! | `core::slow_disk` | serves clients while this member's disk is slow, and says why that is safe |
 //! | `windows` | limits the appends in flight to each follower |
+//! | `backlogs` | measures how far each follower is behind |
 //! | `probes` | limits how often an unanswered append is repeated |
 //! | `options` | what the core starts with |
 //! | `proposals` | proposals that are not committed yet; repeats those that were lost with a leader or a connection |
@@ -76,6 +77,7 @@
 //! | `candidacy::repeat_vote_requests` | adds requests for votes | `a_repeated_request_for_a_vote_equals_the_first` |
 //! | `election::set_random_timeout` | replaces the random timeout | `the_seed_decides_the_election_timeout` |
 //! | `windows::adjust` | resizes a follower's window, and sends an append | `a_full_window_that_grows_sends_the_waiting_entries` |
+//! | `windows::Window::limit` | empties a window, sends shorter appends, and takes entries back | `a_limited_window_bounds_the_bytes_and_survives_a_loss` |
 //! | `probes::step` | keeps a probe paused over the answer to a heartbeat | `an_unanswered_probe_is_repeated_at_most_once_per_election_timeout` |
 //! | `core::step` | forgets a leader that has lost entries | `member_does_not_follow_a_leader_that_has_replaced_committed_entries` |
 //! | `core::poll` | drops outgoing messages | `messages_do_not_pile_up_while_the_log_writer_is_full` |
@@ -98,6 +100,7 @@
 //!   proposal is committed twice (`proposals`).
 
 mod actor;
+mod backlogs;
 mod candidacy;
 mod clock;
 #[cfg(test)]
@@ -139,6 +142,7 @@ use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
 pub use actd_store::request::{Answer, CommittedEntry, ConfChanged, InstallSnapshot};
 use actd_store::{apply, request::Ticket, writer::StoreNotice};
 pub use actor::{Network, RaftActor, Wiring, start};
+pub use backlogs::Backlog;
 use bytes::Bytes;
 pub use clock::ClockSettings;
 pub use convert::{ENTRY_TYPE_CONF_CHANGE, ENTRY_TYPE_NORMAL};

@@ -2,6 +2,7 @@
 //! The transport also changes some counters.
 
 use std::{
+    collections::BTreeMap,
     pin::pin,
     sync::{
         Arc,
@@ -18,7 +19,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_util::future::select;
 use tokio::sync::Notify;
 
-use super::LeaderChange;
+use super::{Backlog, LeaderChange};
 
 /// The monitor reads the changes of the leader once a second.
 const RECENT_CHANGES_MAX: usize = 16;
@@ -33,6 +34,8 @@ pub struct Status {
     durable_index: AtomicU64,
     durable_term: AtomicU64,
     durable_commit: AtomicU64,
+    /// By the id of the other member.
+    pub backlogs: ArcSwap<BTreeMap<u64, Backlog>>,
     pub leader_changes: AtomicU64,
     pub proposals_pending: AtomicU64,
     pub proposals_failed: AtomicU64,

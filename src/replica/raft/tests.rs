@@ -410,6 +410,10 @@ impl super::Network for NoOtherMembers {
     fn count_connected(&self) -> usize {
         0
     }
+
+    fn peers(&self) -> Vec<(u64, std::sync::Arc<actd_kit::actor::Stats>)> {
+        Vec::new()
+    }
 }
 
 /// Creates the raft actor of a cluster with one member. `messages_max` and `bytes_max` are the limits of the inboxes of

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Instant};
 
 use actd_kit::{
-    actor::{Environment, Knob, jobs, placement::ActorThreads, threads},
+    actor::{Environment, Knob, Stats, jobs, placement::ActorThreads, threads},
     metrics::InProgress,
 };
 use actd_store::storage::Storage;
@@ -24,13 +24,15 @@ pub fn start(
     storage: Arc<dyn Storage>,
     metrics: Metrics,
 ) {
-    let environment = Threads { storage, metrics, rate: inbox.stats.knob("bytes_per_second") };
+    let environment =
+        Threads { storage, metrics, stats: inbox.stats.clone(), rate: inbox.stats.knob("bytes_per_second") };
     actor_threads.start(inbox, environment, move || SnapshotterActor::new(snapshotter));
 }
 
 struct Threads {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
+    stats: Arc<Stats>,
     /// Limits all transfers and downloads together.
     rate: Knob,
 }
@@ -51,7 +53,7 @@ impl Environment<SnapshotterActor> for Threads {
                 send_download(&*storage, &mut *client, &rate, &metrics);
             }
         };
-        if let Err(e) = jobs::run_on_thread(kind.name(), run).await {
+        if let Err(e) = self.stats.run_job(jobs::run_on_thread(kind.name(), run)).await {
             tracing::warn!(job = kind.name(), "cannot transfer the store: {e}");
         }
         Message::JobEnded(kind)

@@ -96,7 +96,8 @@ pub struct StoreTransfers {
     pub incoming_file: PathBuf,
 }
 
-/// Part of the error text of a member that has no room for a snapshot. The leader then waits before it tries again.
+/// The refusal of a member that has no room for a snapshot. The leader then waits before it tries again. This text is a part of the
+/// peer protocol, so it must not change.
 pub(crate) const NO_ROOM: &str = "not enough disk space for the database";
 
 /// How long to wait until this member has applied all entries that the database must contain.
@@ -156,11 +157,11 @@ impl ReceiveJob {
     pub(super) fn run(self) {
         // The other member may have disconnected while this job was waiting.
         if !self.result_sender.is_closed() {
+            let last_refusal = &self.transfers.snapshotter.last_refusal;
+            let earlier_refusal = last_refusal.load_full();
             let result = self.transfers.receive_database(self.message, self.database);
-            let error = result.as_ref().err().map(|e| format!("{e:#}")).unwrap_or_default();
-            let reason = error.find(NO_ROOM).map(|start| error[start..].trim_end_matches(')').to_owned());
-            let refusal = reason.map(|reason| RefusedSnapshot { at: Instant::now(), reason });
-            self.transfers.snapshotter.last_refusal.store(refusal.map(Arc::new));
+            // Only the refusal of the newest snapshot counts.
+            last_refusal.compare_and_swap(&earlier_refusal, None);
             let _ = self.result_sender.send(result);
         }
     }
@@ -246,7 +247,7 @@ impl StoreTransfers {
             checksum: message.context.as_deref().and_then(Checksum::from_context),
         };
         // The new store needs space beside the current one.
-        ensure!(!(self.is_disk_full)(), "{NO_ROOM}: the disk is almost full");
+        ensure!(!(self.is_disk_full)(), self.refuse_for_lack_of_room("the disk is almost full"));
         let index = expected.index;
         let is_newer = index > self.view.load().applied_index;
         let began = Instant::now();
@@ -325,8 +326,17 @@ impl StoreTransfers {
     fn check_free_space(&self, bytes: u64) -> anyhow::Result<()> {
         let free = disk::space(&self.incoming_file.with_file_name("."))?.usable_bytes();
         let needed = bytes.saturating_add(FREE_SPACE_MIN);
-        ensure!(free >= needed, "{NO_ROOM}: {needed} bytes needed, {free} free");
+        ensure!(free >= needed, self.refuse_for_lack_of_room(&format!("{needed} bytes needed, {free} free")));
         Ok(())
+    }
+
+    /// Notes the refusal for the monitor, and returns its text.
+    fn refuse_for_lack_of_room(&self, details: &str) -> String {
+        let reason = format!("{NO_ROOM}: {details}");
+        self.snapshotter
+            .last_refusal
+            .store(Some(Arc::new(RefusedSnapshot { at: Instant::now(), reason: reason.clone() })));
+        reason
     }
 }
 

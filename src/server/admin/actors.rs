@@ -7,6 +7,7 @@
 
 use std::{
     net::IpAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -107,9 +108,8 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             Ok(overview)
         }
         ["", "actors", name] => {
-            let actors = node.registry.actors();
-            let actor = actors.iter().find(|actor| actor.name == name).ok_or_else(|| not_found("actor", name))?;
-            Ok(json!(report.actor_load(actor)))
+            let load = report.combined_load(name, &node.find_actors(name));
+            Ok(json!(load.ok_or_else(|| not_found("actor", name))?))
         }
         ["", name @ ("budgets" | "limits" | "causes")] => {
             // These responses contain prefixes, which reveal names of keys.
@@ -257,8 +257,7 @@ struct StatusReport<'a> {
 impl StatusReport<'_> {
     fn overview(&self, is_root: bool) -> Value {
         let node = self.node;
-        let mut actors = node.registry.actors();
-        actors.sort_by_key(|actor| (placement::table_index(actor.name), actor.name));
+        let actors = node.actors_by_name();
         let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
         let load = &self.health.load;
         let members = view.members.iter().map(|member| {
@@ -298,7 +297,7 @@ impl StatusReport<'_> {
             },
             members: members.collect(),
             problems: self.health.problems.clone(),
-            actors: actors.iter().map(|actor| self.actor_load(actor)).collect(),
+            actors: actors.iter().filter_map(|(name, actors)| self.combined_load(name, actors)).collect(),
             knobs: node.knob_loads(),
             owners,
             prefixes: node.prefix_reports(is_root).into_iter().map(|report| report.load).collect(),
@@ -336,9 +335,23 @@ impl StatusReport<'_> {
         json!({ "name": &*thread.name, "busy": busy })
     }
 
+    /// Adds up the counts of the actors that share a name. The times are those of the busiest one.
+    fn combined_load(&self, name: &str, actors: &[Arc<Stats>]) -> Option<ActorLoad> {
+        let loads = Vec::from_iter(actors.iter().map(|actor| self.actor_load(actor)));
+        Some(ActorLoad {
+            name: name.to_owned(),
+            messages: loads.iter().map(|load| load.messages).sum(),
+            bytes: loads.iter().map(|load| load.bytes).sum(),
+            per_second: loads.iter().map(|load| load.per_second).sum(),
+            refused: loads.iter().map(|load| load.refused).sum(),
+            is_paused: loads.iter().any(|load| load.is_paused),
+            ..loads.iter().max_by(|a, b| a.busy.total_cmp(&b.busy))?.clone()
+        })
+    }
+
     fn actor_load(&self, actor: &Stats) -> ActorLoad {
         let snapshot = actor.snapshot(self.now);
-        let work = Work::of(&snapshot, &self.node.registry);
+        let work = Work::of(actor, &self.node.registry, self.now);
         let before = self.earlier.and_then(|earlier| earlier.actors.get(actor.name)).cloned().unwrap_or_default();
         let period_start = self.earlier.map_or(self.now, |earlier| earlier.copied_at);
         let seconds = (self.now - period_start).as_secs_f64().max(0.001);

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd_client::admin::{ClusterStatus, MemberStatus};
+use actd_client::admin::{ClusterStatus, DataFault, MemberStatus};
 use actd_control::accounts::owners;
 use actd_kit::{
     logs::secrets::hide_in_urls,
@@ -88,19 +88,26 @@ pub(crate) async fn respond(node: &Node) -> Response {
     let mut last = node.cluster_status.lock().await;
     // A member that has just stopped must not seem healthy.
     let reached = node.replica.reached_by(node.replica.settings().member_id).unwrap_or_default();
-    let body = match &*last {
-        Some(cached) if cached.time.elapsed() < RESPONSE_AGE_MAX && cached.reached == reached => cached.body.clone(),
+    let mut members = match &*last {
+        Some(cached) if cached.time.elapsed() < RESPONSE_AGE_MAX && cached.reached == reached => cached.members.clone(),
         _ => {
-            let body = ask_all_members(node).await;
-            *last = Some(CachedClusterStatus { time: Instant::now(), reached, body: body.clone() });
-            body
+            let members = ask_all_members(node).await;
+            *last = Some(CachedClusterStatus { time: Instant::now(), reached, members: members.clone() });
+            members
         }
     };
-    web::ok("application/json", body)
+    // An answer can be older than the start of authentication, or come from a member that has not learned of it yet.
+    for member in &mut members {
+        member.prefixes.retain(|load| node.is_public_prefix(&load.prefix));
+        member.problems.iter_mut().for_each(|problem| problem.hide_prefixes(|prefix| node.is_public_prefix(prefix)));
+    }
+    web::ok(
+        "application/json",
+        serde_json::to_string(&ClusterStatus { members }).expect("the status is valid JSON") + "\n",
+    )
 }
 
-/// Returns a [`ClusterStatus`] as JSON.
-async fn ask_all_members(node: &Node) -> String {
+async fn ask_all_members(node: &Node) -> Vec<MemberStatus> {
     let view = node.replica.view().load_full();
     let members = view.members.iter().map(|member| async {
         if member.id == node.replica.settings().member_id {
@@ -115,7 +122,7 @@ async fn ask_all_members(node: &Node) -> String {
     for member in members.iter_mut().filter(|member| member.answers && !member.release.is_empty()) {
         member.lag_entries = last_index.map(|last| last.saturating_sub(member.last_index));
     }
-    serde_json::to_string(&ClusterStatus { members }).expect("the status is valid JSON") + "\n"
+    members
 }
 
 async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
@@ -132,6 +139,13 @@ async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
         // The other member may see another leader, for example if it is cut off.
         Ok(status) => status,
         Err(client::Error::Unsupported { .. }) => MemberStatus { answers: true, version: "etcd".to_owned(), ..listed },
-        Err(e) => MemberStatus { error: Some(e.to_string()), ..listed },
+        Err(e) => {
+            let data_fault = match e {
+                client::Error::NoData { .. } => Some(DataFault::Missing),
+                client::Error::OtherCluster { .. } => Some(DataFault::OfOtherCluster),
+                _ => None,
+            };
+            MemberStatus { error: Some(e.to_string()), data_fault, ..listed }
+        }
     }
 }

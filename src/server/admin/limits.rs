@@ -25,7 +25,7 @@ use http::StatusCode;
 use serde::Deserialize;
 
 use super::actors::{Author, Refusal};
-use crate::node::{Caller, Error, Node};
+use crate::node::{Caller, Error, Node, actors::find_peer};
 
 /// Timeout for a change. `actdctl` waits 5 s for the answer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,6 +47,11 @@ pub(super) struct StateChange {
 
 fn invalid(text: String) -> Refusal {
     (StatusCode::BAD_REQUEST, text)
+}
+
+fn unknown_actor(node: &Node, name: &str) -> Refusal {
+    let actors = node.actors_by_name();
+    invalid(actd_kit::actor::tuning::unknown(Kind::Actor, name, actors.iter().map(|(known, _)| known.as_str())))
 }
 
 fn current(node: &Node) -> Limits {
@@ -124,6 +129,10 @@ pub(super) async fn change(
         return Err(invalid(format!("this member is {}; send a change for {name:?} to that member", before.member)));
     }
     let records = before.records_for(&change, &author.text, unix_time()).map_err(invalid)?;
+    let sets_peer = records.iter().any(|record| record.setting.is_of_one_peer() && record.value.is_some());
+    if sets_peer && find_peer(&change.name, &replica.view().load().members).is_none() {
+        return Err(unknown_actor(node, &change.name));
+    }
     if change.member.is_some() {
         let login = Login::new(&author.user, &replica.view().load().auth);
         let saved = tokio::time::timeout(CHANGE_TIMEOUT, replica.accounts().change_own_limits(login, records.clone()));
@@ -182,10 +191,21 @@ pub(super) async fn change_state(
         }
     }
     let text = |state: ActorState| format!("{state:?}").to_lowercase();
-    let (old, new) = (text(node.registry.set_state(name, state).map_err(invalid)?), text(state));
+    let actors = node.find_actors(name);
+    if actors.is_empty() {
+        return Err(unknown_actor(node, name));
+    }
+    let old_states: Result<Vec<_>, _> = actors.iter().map(|actor| node.registry.set_state(actor.name, state)).collect();
+    let old = text(old_states.map_err(invalid)?.into_iter().find(|old| *old != state).unwrap_or(state));
+    let new = text(state);
     if old != new {
-        let public_text = format!("The actor {name} of {} is {new} (was {old})", current(node).member);
-        node.replica.report_event(Event::Setting { text: format!("{public_text}, by {author}"), public_text });
+        let old_value = format!(" (was {old})");
+        let public_text = format!("The actor {name} of {} is {new}{old_value}", current(node).member);
+        node.replica.report_event(Event::Setting {
+            text: format!("{public_text}, by {author}"),
+            public_text,
+            old_value,
+        });
         tracing::info!(name, setting = "state", old, new, author, "changed a setting at runtime");
     }
     Ok(ChangedValue { old, new })

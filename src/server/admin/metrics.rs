@@ -1,32 +1,22 @@
 //! `/metrics`: renders metrics that the member updates all the time, and metrics that are computed for each scrape.
 
 use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
     io::Write as _,
-    sync::{LazyLock, atomic::Ordering::Relaxed},
+    sync::{Arc, LazyLock, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use actd_client::{admin::problems::Problem, pb::etcdserverpb::AlarmType};
 use actd_config::{ACTD_BUILD, ACTD_COMMIT};
-use actd_control::{
-    accounts::{
-        owners::{self, Totals},
-        prefixes::{Count, Report},
-    },
-    monitor::counters,
-};
 use actd_kit::{
     actor::{
-        Worker,
+        Stats, Worker,
         placement::{self, InboxLimit},
         stats::Snapshot,
         threads,
         timers::unix_time,
         tuning::{AUTO, ActorState, UNLIMITED},
     },
-    metrics::{Counter, Labeled},
     web::{self, Response, refusals},
 };
 use actd_store::{
@@ -47,11 +37,6 @@ use crate::{
     telemetry::{Metrics, Readings},
 };
 
-/// Number of owners in each metric.
-const OWNERS_MAX: usize = 20;
-/// Number of prefixes without a budget in each metric.
-const PREFIXES_MAX: usize = 12;
-
 /// Renders on a thread of its own, because that takes milliseconds, in which an RPC thread would serve no request.
 pub(crate) async fn respond(handler: Handler, gzip: bool) -> Response {
     static RENDERER: LazyLock<Worker> = LazyLock::new(|| Worker::with_thread("metrics").unwrap_or_default());
@@ -66,8 +51,8 @@ fn render(handler: &Handler, gzip: bool) -> Response {
     update_tls_metrics(&readings, &handler.node);
     update_actor_metrics(&readings, &handler.node);
     update_watcher_metrics(&readings, &handler.node);
-    update_owner_metrics(&readings, &handler.node);
-    update_prefix_metrics(&readings, &handler.node);
+    update_peer_metrics(&readings, &handler.node);
+    handler.node.load_series.lock().unwrap_or_else(PoisonError::into_inner).update(&readings, &handler.node);
     update_memory_metrics(&readings, &handler.node);
     update_process_metrics(&readings);
     let metrics = handler.node.replica.metrics();
@@ -149,6 +134,10 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
             readings.clock_offset.with(&[("peer", &hex(member.id))]).set(offset);
         }
     }
+    readings.connections.set(node.traffic.connections() as f64);
+    if let Some(bytes) = node.replica.guard_state().disk_free_bytes() {
+        readings.disk_free_bytes.with(&[]).set(bytes as f64);
+    }
     readings.auth_revision.set(view.auth.revision() as f64);
     update_v2_metrics(readings, node);
     readings.scrapes_running.set(1);
@@ -216,32 +205,30 @@ pub(crate) fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStat
     metrics.hinted_notifications.increment(new_stats.hinted_notifications - old_stats.hinted_notifications);
 }
 
-/// Returns the label of an actor or a thread. A peer has the name of its member instead of the id. There is an RPC thread with a
-/// watch hub for each core, so by default they share their labels.
-fn actor_label(node: &Node, name: &str) -> String {
-    let (view, id) = (node.replica.view().load(), name.strip_prefix("peer-"));
-    if let Some(member) = view.members.iter().find(|member| member.is_started() && id == Some(&hex(member.id))) {
-        return format!("peer-{}", member.name);
-    }
-    let kind = ["rpc", "watch_hub"].into_iter().find(|kind| name.starts_with(kind));
-    kind.filter(|_| !node.replica.metrics().is_extensive).unwrap_or(name).to_owned()
+/// Adds the label `thread`, for an actor that exists once for each RPC thread. A sum or an average would hide the busiest one.
+fn with_thread<'a>(labels: &[(&'static str, &'a str)], thread: &'a Option<String>) -> Vec<(&'static str, &'a str)> {
+    labels.iter().copied().chain(thread.as_deref().map(|thread| ("thread", thread))).collect()
 }
 
-/// Updates the metrics of the actors that have the label `name`.
-fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Snapshot]) {
+/// Updates the metrics of the actors that have the public name `name`.
+fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Arc<Stats>]) {
+    let now = Instant::now();
+    for actor in actors {
+        let thread = placement::rpc_thread_of(actor.name);
+        readings.actor_busy.with(&with_thread(&[("actor", name)], &thread)).add(0, node.registry.busy_time(actor, now));
+    }
+    let actors = Vec::from_iter(actors.iter().map(|actor| actor.snapshot(now)));
     let (info, is_extensive) = (placement::actor_info(actors[0].name), node.replica.metrics().is_extensive);
     let sum = |value: fn(&Snapshot) -> u64| actors.iter().map(value).sum::<u64>();
     let max = |value: fn(&Snapshot) -> f64| actors.iter().map(value).fold(0.0, f64::max);
-    let busy: Duration = actors.iter().map(|actor| counters::busy_time(actor, &node.registry)).sum();
     let labels = [("actor", &*label(name))];
     readings.actor_paused.with(&labels).set(max(|actor| f64::from(actor.state == ActorState::Paused)));
-    readings.actor_busy.with(&[("actor", name)]).add(0, busy / actors.len() as u32);
     readings.actor_handled.with(&labels).absolute(sum(|actor| actor.messages));
     if !info.is_vital {
         readings.actor_restarts.with(&labels).absolute(sum(|actor| actor.restarts));
     }
     // The store writer waits for the disk on a thread of its own.
-    let write_time = (name == "store_writer").then(|| node.maintenance.store_writer.write_time(Instant::now()));
+    let write_time = (name == "store_writer").then(|| node.maintenance.store_writer.write_time(now));
     let sync_time = write_time.unwrap_or_default().as_secs_f64();
     readings.actor_turn_time.with(&labels).set(max(|actor| actor.current_turn_time.as_secs_f64()).max(sync_time));
     if (info.is_housekeeping || name == "snapshotter") && !is_extensive {
@@ -273,15 +260,13 @@ fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Snapsho
 
 /// Updates the metrics of all actors, gates and threads.
 fn update_actor_metrics(readings: &Readings, node: &Node) {
-    let (now, registry, mut by_label) = (Instant::now(), &node.registry, BTreeMap::<_, Vec<_>>::new());
-    for actor in registry.actors() {
-        by_label.entry(actor_label(node, actor.name)).or_default().push(actor.snapshot(now));
-    }
-    by_label.iter().for_each(|(name, actors)| update_actors(readings, node, name, actors));
+    let registry = &node.registry;
+    node.actors_by_name().iter().for_each(|(name, actors)| update_actors(readings, node, name, actors));
     for gate in registry.gates() {
         let slots = gate.slot_usage();
         let bytes = gate.byte_usage();
         let labels = [("gate", gate.name())];
+        readings.gate_busy.with(&labels).add(0, gate.busy_time(Instant::now()));
         readings.gate_slots_used.with(&labels).set(slots.used as f64);
         readings.gate_bytes_used.with(&labels).set(bytes.used as f64);
         readings.gate_waits.with(&labels).absolute(gate.total_waits());
@@ -296,7 +281,9 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         }
     }
     for KnobUse { reading, used, .. } in node.knob_uses() {
-        let labels = [("name", reading.setting.name.as_str()), ("limit", &reading.setting.key)];
+        let name = node.public_name(&reading.setting.name);
+        let thread = placement::rpc_thread_of(&reading.setting.name);
+        let labels = with_thread(&[("name", &name), ("limit", &reading.setting.key)], &thread);
         let unit = if reading.setting.is_time() { 1e-6 } else { 1.0 };
         if ![UNLIMITED, AUTO].contains(&reading.value) {
             readings.limit.with(&labels).set(reading.value as f64 * unit);
@@ -306,7 +293,9 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
     }
     for thread in registry.threads() {
         readings.thread_busy.with(&[("thread", &thread.name)]).add(0, thread.busy_time());
-        readings.thread_stalls.with(&[("thread", &actor_label(node, &thread.name))]).add_all(&thread.delays);
+        // A histogram has many series, so by default the RPC threads share one.
+        let name = if node.replica.metrics().is_extensive { &thread.name } else { placement::kind_of(&thread.name) };
+        readings.thread_stalls.with(&[("thread", name)]).add_all(&thread.delays);
     }
     for (name, time) in threads::cpu_times() {
         readings.thread_cpu.with(&[("thread", &name)]).add(0, time);
@@ -321,65 +310,21 @@ fn update_watcher_metrics(readings: &Readings, node: &Node) {
     }
 }
 
-/// Updates the metrics of the owners that cause most of the load. The others have no metrics, because there can be many.
-fn update_owner_metrics(readings: &Readings, node: &Node) {
-    let reports = node.replica.accounts().owners.reports(Instant::now());
-    let highest = |rank: fn(&Totals) -> f64| owners::highest(&reports, move |owner| rank(&owner.totals), OWNERS_MAX);
-    let count = |counter: &Labeled<Counter>, value: fn(&Totals) -> f64, rank: Option<fn(&Totals) -> f64>| {
-        for owner in highest(rank.unwrap_or(value)) {
-            counter.with(&[("owner", &label(&owner.name))]).absolute(value(&owner.totals) as u64);
-        }
-    };
-    count(&readings.owner_requests, |totals| totals.requests, None);
-    count(&readings.owner_rows, |totals| totals.rows_read, None);
-    count(&readings.owner_sent_bytes, |totals| totals.sent_bytes, None);
-    count(&readings.owner_written_bytes, |totals| totals.written_bytes, None);
-    // The busiest owners get the free places, because `rate` misses the first increase of a counter that does not exist before.
-    count(&readings.owner_refusals, |totals| totals.refused, Some(|totals| totals.refused + totals.requests / 1e15));
-    for owner in highest(|totals| totals.apply_seconds) {
-        let time = Duration::from_secs_f64(owner.totals.apply_seconds);
-        readings.owner_apply_time.with(&[("owner", &owner.name)]).add(0, time);
-    }
-    for owner in highest(|totals| totals.watchers) {
-        readings.owner_watchers.with(&[("owner", &label(&owner.name))]).set(owner.totals.watchers);
+fn update_peer_metrics(readings: &Readings, node: &Node) {
+    for (id, backlog) in node.replica.raft_status().backlogs.load().iter() {
+        let name = node.public_name(&format!("peer-{}", hex(*id)));
+        let labels = [("actor", &*label(&name))];
+        readings.peer_unacknowledged_bytes.with(&labels).set(backlog.unacknowledged_bytes as f64);
+        readings.peer_lag_entries.with(&labels).set(backlog.lag_entries as f64);
+        readings.peer_lag.with(&labels).set(backlog.lag);
+        readings.peer_window_full.with(&[("actor", &name)]).add(0, backlog.window_full_time);
     }
 }
 
 /// Doubles the backslashes in a label value that a client has chosen. The exporter treats some backslashes as escapes, so
 /// two different values could otherwise become the same series.
-fn label(text: &str) -> String {
+pub(super) fn label(text: &str) -> String {
     text.replace('\\', r"\\")
-}
-
-fn update_prefix_metrics(readings: &Readings, node: &Node) {
-    let (reports, budgets) = (node.prefix_reports(false), node.replica.accounts().budgets.current());
-    let count = if node.replica.metrics().is_extensive { usize::MAX } else { PREFIXES_MAX };
-    // Calls `set` for the prefixes with the highest values, and for those with a budget.
-    let for_highest = |value: &dyn Fn(&Report) -> u64, set: &dyn Fn((&'static str, &str), u64)| {
-        let mut ranked = Vec::from_iter(reports.iter().map(|report| (Reverse(value(report)), &report.load.prefix)));
-        ranked.sort_unstable();
-        for (rank, (Reverse(value), prefix)) in ranked.into_iter().enumerate() {
-            if rank < count || budgets.prefixes.contains_key(prefix) {
-                set(("prefix", &label(prefix)), value);
-            }
-        }
-    };
-    let kinds = [("read", Count::Reads), ("list", Count::Lists), ("write", Count::Writes), ("delete", Count::Deletes)];
-    for (kind, count) in kinds {
-        let counter = &readings.prefix_requests;
-        for_highest(&|report| report.total(count), &|prefix, n| counter.with(&[prefix, ("kind", kind)]).absolute(n));
-    }
-    for (counter, count) in [
-        (&readings.prefix_refusals, Count::Refusals),
-        (&readings.prefix_written_bytes, Count::WrittenBytes),
-        (&readings.prefix_sent_bytes, Count::SentBytes),
-        (&readings.prefix_events, Count::Events),
-    ] {
-        for_highest(&|report| report.total(count), &|prefix, n| counter.with(&[prefix]).absolute(n));
-    }
-    for_highest(&|report| report.load.watchers, &|prefix, n| readings.prefix_watchers.with(&[prefix]).set(n as f64));
-    for_highest(&|report| report.load.keys, &|prefix, n| readings.prefix_keys.with(&[prefix]).set(n as f64));
-    for_highest(&|report| report.load.bytes, &|prefix, n| readings.prefix_size.with(&[prefix]).set(n as f64));
 }
 
 fn update_memory_metrics(readings: &Readings, node: &Node) {

@@ -26,6 +26,7 @@ pub(crate) mod history;
 pub(crate) mod incidents;
 pub(crate) mod leave;
 mod limits;
+pub(crate) mod load_metrics;
 pub(crate) mod metrics;
 pub(crate) mod pprof;
 pub(crate) mod revision;

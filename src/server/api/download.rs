@@ -88,7 +88,7 @@ impl download::Client for Client {
     fn end(&mut self, result: Result<(), snapshot::Error>) {
         match result {
             Ok(()) => self.finish(),
-            Err(e) => self.send_error(Status::internal(e.to_string())),
+            Err(e) => self.send_error(super::status::internal(e)),
         }
     }
 }

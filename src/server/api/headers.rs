@@ -13,3 +13,5 @@ pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarde
 pub(crate) const TOKEN: HeaderName = HeaderName::from_static("token");
 /// Marks a call that a JSON gateway forwards for its client.
 pub(crate) const FROM_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+/// Carries the kind of an error through tonic. It is removed before the status is sent.
+pub(crate) const ERROR_KIND: &str = "actd-error-kind";

@@ -1,11 +1,10 @@
 //! The stream on which clients renew leases.
 
 use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
-use actd_store::request;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Handler, incoming::ResponseStream, status};
-use crate::node::{Caller, Error};
+use crate::node::Caller;
 
 impl Handler {
     pub(super) async fn lease_keep_alive(
@@ -52,10 +51,6 @@ impl KeepAliveStream {
         // Like etcd, create the header before the renewal (L-13).
         let header = Some(node.replica.header_of(&node.replica.view().load()));
         let renewed = node.leases.renew_lease(&self.caller, id).await;
-        // The check of other calls sees only the headers of a response, and not the error that ends a stream.
-        if let Err(Error::Request(request::Error::Auth(denial))) = &renewed {
-            node.replica.audit_denial(&self.caller, "LeaseKeepAlive", status::to_status(*denial).message());
-        }
         Some(renewed.map(|ttl| LeaseKeepAliveResponse { header, id, ttl }).map_err(Status::from))
     }
 }

@@ -24,7 +24,10 @@ use actd_client::pb::{
     etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader},
     record::RawKeyValue,
 };
-use actd_kit::{actor::Permit, web::clients::Client};
+use actd_kit::{
+    actor::{CallError, Permit},
+    web::clients::Client,
+};
 use actd_store::{
     apply::View,
     mvcc::{
@@ -41,7 +44,7 @@ use tonic::{Response, Status};
 
 use super::{
     body::{self, Encoded},
-    status::to_status,
+    status::{self, to_status},
 };
 use crate::node::{Caller, Replica};
 
@@ -62,7 +65,7 @@ const FIRST_PART_KEYS_MAX: usize = 10;
 pub(super) async fn run_on_reader_thread<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
-    tokio::task::spawn_blocking(read).await.map_err(|e| Status::internal(e.to_string()))
+    tokio::task::spawn_blocking(read).await.map_err(status::internal)
 }
 
 /// Runs a read that may visit `rows` rows, but whose response is short.
@@ -112,9 +115,10 @@ pub(super) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usi
     // Twice the estimated size: small rows and their encoded form are in memory at the same time.
     let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes.saturating_mul(2)));
     let permit = tokio::time::timeout(timeout, memory).await.map_err(|_| {
-        Status::resource_exhausted(format!(
+        let text = format!(
             "etcdserver: too many long responses at once; the limit for their memory was reached for {timeout:?}"
-        ))
+        );
+        status::with_kind(CallError::Overload, Status::resource_exhausted(text))
     })?;
     permit.map_err(request::Error::from).map_err(to_status)
 }
@@ -369,7 +373,7 @@ impl SplitMessage {
             Some(left) if (left == 0) == is_last => self.unsent_row_bytes = left,
             // The length of the message was computed from the row sizes in the index. A row with another size would
             // make the message invalid.
-            _ => return Err(Status::internal("damaged key row: its size differs from the index")),
+            _ => return Err(status::internal("damaged key row: its size differs from the index")),
         }
         rows.encode_raw(&mut chunk);
         if is_last {

@@ -18,7 +18,7 @@ use std::{
 };
 
 use actd_kit::{
-    actor::Owner,
+    actor::CallError,
     web::clients::{Client, HeldMemory},
 };
 use bytes::Bytes;
@@ -28,8 +28,10 @@ use tonic::{Code, Status, body::Body};
 
 use super::{
     body::{self, CountedBody, FRAME_BYTES_MAX},
-    headers, outcome, overload,
+    headers,
+    outcome::Origin,
     prefixes::LongRead,
+    status,
 };
 use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
 
@@ -119,9 +121,11 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Counts a call as started. `method_index` is the position of its method in `metrics.rpcs`.
-    pub(crate) fn start(metrics: &Metrics, method_index: usize, began: Instant, span: Span) -> Self {
+    /// Counts a call as started. `method_index` is the position of its method in the metrics of RPCs.
+    pub(crate) fn start(origin: &Origin, method_index: usize, began: Instant, span: Span) -> Self {
+        let metrics = origin.replica.metrics();
         metrics.rpcs.method_metrics(method_index).started.increment(1);
+        origin.owner.usage.requests.fetch_add(1, Relaxed);
         Self { metrics: metrics.clone(), method_index, began, span }
     }
 
@@ -129,29 +133,46 @@ impl Call {
         self.metrics.rpcs.method_metrics(self.method_index)
     }
 
-    fn record_end(&self, code: Code, message: &str) {
-        self.metrics.rpcs.record_completion(self.method_index, code, self.began.elapsed());
-        self.span.end_call(code, message);
-    }
-
-    fn count_outcome(&self, code: Code, message: &str, waited: Duration) {
-        if let Some(outcome) = outcome::of(code, message, waited) {
-            self.metrics.rpcs.outcomes.add(outcome);
+    /// `error` is `None` if the call has succeeded. `waited` is the time for which the member has kept the client waiting.
+    fn record_end(&self, origin: &Origin, error: Option<&Status>, waited: Duration) {
+        let code = error.map_or(Code::Ok, Status::code);
+        let duration = self.began.elapsed();
+        self.metrics.rpcs.record_completion(self.method_index, code, duration);
+        self.span.end_call(code, error.map_or("", Status::message));
+        if !self.method().may_wait {
+            origin.owner.usage.call_nanos.fetch_add(duration.as_nanos() as u64, Relaxed);
+        }
+        match error {
+            Some(status) => origin.count_error(self.method(), status, waited),
+            None => origin.count_success(waited),
         }
     }
+
+    /// Records an error that comes without any response message.
+    pub(crate) fn record_refusal(&self, origin: &Origin, status: &Status, waited: Duration) {
+        // Like etcd, count the error of a unary call as a message.
+        self.method().sent.add(u64::from(!self.method().is_stream()), 0);
+        self.record_end(origin, Some(status), waited);
+    }
+}
+
+/// Returns a status as its client gets it.
+pub(super) fn without_kind(mut status: Status) -> Status {
+    status.metadata_mut().remove(headers::ERROR_KIND);
+    status
 }
 
 /// A call without a response yet. If it is dropped before [`Self::meter`] runs, the client has canceled the call.
 pub(crate) struct PendingCall<'a> {
-    call: Option<Call>,
+    call: Option<(Call, Origin)>,
     request: &'a RequestProgress,
     /// The longest time for which a budget can delay this call.
     budget_wait: Duration,
 }
 
 impl<'a> PendingCall<'a> {
-    pub(crate) fn new(call: Call, request: &'a RequestProgress, budget_wait: Duration) -> Self {
-        Self { call: Some(call), request, budget_wait }
+    pub(crate) fn new(call: Call, origin: Origin, request: &'a RequestProgress, budget_wait: Duration) -> Self {
+        Self { call: Some((call, origin)), request, budget_wait }
     }
 
     /// Returns the part of `took` that this member has caused: without the upload of the request and the delay by a budget.
@@ -165,22 +186,17 @@ impl<'a> PendingCall<'a> {
     /// Wraps the response so that its messages and its final status are counted, and `interrupt` can end it early.
     pub(crate) fn meter(
         mut self,
-        response: http::Response<Body>,
+        mut response: http::Response<Body>,
         took: Duration,
         interrupt: Option<Interrupt>,
         client: Client,
-        owner: Owner,
     ) -> http::Response<Body> {
-        let Some(call) = self.call.take() else { return response };
+        let Some((call, origin)) = self.call.take() else { return response };
         let waited = self.waited(&call, took);
         // An error without any response message has its status in the headers.
         if let Some(status) = Status::from_header_map(response.headers()) {
-            // Like etcd, count the error of a unary call as a message.
-            call.method().sent.add(u64::from(!call.method().is_stream()), 0);
-            call.record_end(status.code(), status.message());
-            if !overload::is_refusal_by_budget(&status) {
-                call.count_outcome(status.code(), status.message(), waited);
-            }
+            call.record_refusal(&origin, &status, waited);
+            response.headers_mut().remove(headers::ERROR_KIND);
             return response;
         }
         let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
@@ -196,7 +212,7 @@ impl<'a> PendingCall<'a> {
                 message_counter: MessageCounter::default(),
                 call,
                 client,
-                owner,
+                origin,
                 long_read,
                 sent_away,
                 waited,
@@ -212,9 +228,8 @@ impl<'a> PendingCall<'a> {
 
 impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        if let Some(call) = self.call.take() {
-            call.count_outcome(Code::Cancelled, "", self.waited(&call, call.began.elapsed()));
-            call.record_end(Code::Cancelled, "");
+        if let Some((call, origin)) = self.call.take() {
+            call.record_end(&origin, Some(&Status::cancelled("")), self.waited(&call, call.began.elapsed()));
         }
     }
 }
@@ -298,7 +313,7 @@ impl<B> RequestBody<B> {
         let is_new_large_message = bytes > LARGE_MESSAGE_BYTES && memory.bytes() == 0;
         if is_new_large_message && memory.client().must_refuse() {
             let text = "etcdserver: too many requests: this client already uses more than its share of the memory";
-            return Err(Status::resource_exhausted(text));
+            return Err(status::with_kind(CallError::AboveShare, Status::resource_exhausted(text)));
         }
         memory.resize(bytes);
         Ok(())
@@ -387,8 +402,7 @@ struct ResponseBody {
     call: Call,
     /// Counts the memory of the frames. `None` if `body` does that.
     client: Option<Client>,
-    /// The owner of the call.
-    owner: Owner,
+    origin: Origin,
     long_read: Option<Arc<LongRead>>,
     /// Ends a stream when it has nothing to send. All streams have this, so it must not cost a task.
     sent_away: Option<Interrupt>,
@@ -399,10 +413,9 @@ struct ResponseBody {
 
 impl ResponseBody {
     /// Records the final status of the call. Has no effect if it is already recorded.
-    fn record_end(&mut self, code: Code, message: &str) {
+    fn record_end(&mut self, error: Option<&Status>) {
         if !std::mem::replace(&mut self.is_end_recorded, true) {
-            self.call.record_end(code, message);
-            self.call.count_outcome(code, message, self.waited);
+            self.call.record_end(&self.origin, error, self.waited);
         }
     }
 
@@ -426,7 +439,7 @@ impl http_body::Body for ResponseBody {
             Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
                     this.message_counter.add(&data, &this.call.method().sent);
-                    this.owner.take_sent(data.len());
+                    this.origin.owner.take_sent(data.len());
                     this.long_read.iter().for_each(|read| read.count_sent(data.len()));
                     this.unsent_data = match &this.client {
                         Some(client) => client.hold_data(data),
@@ -434,32 +447,33 @@ impl http_body::Body for ResponseBody {
                     };
                     Poll::Ready(Some(Ok(this.next_frame())))
                 }
-                Err(frame) => {
-                    if let Some(trailers) = frame.trailers_ref() {
+                Err(mut frame) => {
+                    if let Some(trailers) = frame.trailers_mut() {
                         // Almost all calls succeed, and creating a `Status` takes much longer than this comparison.
                         if trailers.get(headers::STATUS).is_some_and(|status| status == "0") {
-                            this.record_end(Code::Ok, "");
-                        } else if let Some(status) = Status::from_header_map(trailers) {
-                            this.record_end(status.code(), status.message());
+                            this.record_end(None);
                         } else {
-                            this.record_end(Code::Unknown, "");
+                            this.record_end(Some(
+                                &Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown("")),
+                            ));
+                            trailers.remove(headers::ERROR_KIND);
                         }
                     }
                     Poll::Ready(Some(Ok(frame)))
                 }
             },
             Poll::Ready(Some(Err(status))) => {
-                this.record_end(status.code(), status.message());
+                this.record_end(Some(&status));
                 Poll::Ready(Some(Err(status)))
             }
             Poll::Ready(None) => {
-                this.record_end(Code::Ok, "");
+                this.record_end(None);
                 Poll::Ready(None)
             }
             Poll::Pending => {
                 let Some(sent_away) = &mut this.sent_away else { return Poll::Pending };
                 let status = std::task::ready!(sent_away.as_mut().poll(cx));
-                this.record_end(status.code(), status.message());
+                this.record_end(Some(&status));
                 this.body = Body::empty();
                 Poll::Ready(Some(Ok(body::trailers(&status))))
             }
@@ -479,7 +493,7 @@ impl Drop for ResponseBody {
     fn drop(&mut self) {
         // If the end is not recorded yet, the client has disconnected. A unary call still counts as successful, because
         // its response was complete.
-        self.record_end(if self.call.method().is_stream() { Code::Cancelled } else { Code::Ok }, "");
+        self.record_end(self.call.method().is_stream().then(|| Status::cancelled("")).as_ref());
     }
 }
 
@@ -517,8 +531,8 @@ impl InterruptibleBody {
             let (body, waker) = {
                 let stream = &mut *lock(&interrupted);
                 let Some(mut body) = stream.body.take_if(|body| !body.is_end_recorded) else { return };
-                body.record_end(status.code(), status.message());
-                stream.status = Some(status);
+                body.record_end(Some(&status));
+                stream.status = Some(without_kind(status));
                 (body, stream.waker.take())
             };
             drop(body);
@@ -576,10 +590,27 @@ mod tests {
         }
     }
 
+    /// The directory has the files of the origin's member.
+    fn origin() -> (Origin, tempfile::TempDir) {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _inbox) = crate::node::test_support::test_node(dir.path());
+        (Origin { replica: node.replica, owner: actd_kit::actor::Owner::new(1, "a"), address: None }, dir)
+    }
+
     fn start_call(path: &str) -> Call {
         let metrics = Metrics::default();
         let method_index = metrics.rpcs.method_index(path).expect("the method exists");
-        Call::start(&metrics, method_index, Instant::now(), Span::NONE)
+        Call { metrics, method_index, began: Instant::now(), span: Span::NONE }
+    }
+
+    #[test]
+    fn the_member_must_answer_within_five_seconds() {
+        let (origin, _dir) = origin();
+        let failures = [4_900, 5_100].map(|millis| {
+            origin.count_success(Duration::from_millis(millis));
+            origin.replica.metrics().rpcs.failures()
+        });
+        assert_eq!(failures, [0, 1]);
     }
 
     /// Begins a request with `data` and sends nothing more. Returns the status if the call is refused, or `None` if the
@@ -623,7 +654,11 @@ mod tests {
         }));
         let body = http_body_util::StreamBody::new(late_message);
         RequestBody::new(body, Some(call.clone()), progress.clone(), took).frame().await.unwrap().unwrap();
-        assert_eq!(PendingCall::new(call.clone(), &progress, Duration::ZERO).waited(&call, took), Duration::ZERO);
+        let (origin, _dir) = origin();
+        assert_eq!(
+            PendingCall::new(call.clone(), origin, &progress, Duration::ZERO).waited(&call, took),
+            Duration::ZERO
+        );
     }
 
     #[tokio::test]
@@ -650,9 +685,9 @@ mod tests {
         let interrupt: Interrupt = Box::pin(async { Status::deadline_exceeded("late") });
         let response = http::Response::new(Body::new(SilentBody(held)));
         let request = RequestProgress::new(&Client::unlimited());
-        let call = PendingCall::new(call, &request, Duration::ZERO);
-        let mut response =
-            call.meter(response, Duration::ZERO, Some(interrupt), Client::unlimited(), Owner::new(1, "a"));
+        let (origin, _dir) = origin();
+        let call = PendingCall::new(call, origin, &request, Duration::ZERO);
+        let mut response = call.meter(response, Duration::ZERO, Some(interrupt), Client::unlimited());
         timeout(Duration::from_secs(10), released).await.expect("in time").expect_err("the body is dropped");
         let trailers = response.body_mut().frame().await.expect("a frame").expect("no error").into_trailers();
         assert_eq!(trailers.expect("trailers")["grpc-status"], "4");

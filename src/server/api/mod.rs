@@ -21,10 +21,7 @@ mod unary;
 pub(crate) mod watch;
 mod write_response;
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use actd_control::accounts::owners::ConnectionOwner;
 use actd_kit::{actor::Owner, web::clients::Client};
@@ -67,6 +64,14 @@ impl Handler {
         replica.owner(&self.owner, token, forwarded_for)
     }
 
+    fn origin_of(&self, headers: &HeaderMap) -> outcome::Origin {
+        outcome::Origin {
+            replica: self.node.replica.clone(),
+            owner: self.owner_of(headers),
+            address: self.caller.address,
+        }
+    }
+
     /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.
     pub(crate) fn http_caller(&self, headers: &HeaderMap) -> Caller {
         let mut caller = self.caller.clone();
@@ -89,9 +94,7 @@ impl Handler {
         caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
         caller.deadline = routes::timeout_of(metadata).ok().flatten().map(|t| Instant::now() + t);
         caller.span = request.extensions().get::<Span>().cloned().unwrap_or_default();
-        let owner = self.owner_of(metadata);
-        owner.usage.requests.fetch_add(1, Relaxed);
-        caller.owner = Some(owner);
+        caller.owner = Some(self.owner_of(metadata));
         caller.memory = Some(self.client.clone());
         caller
     }

@@ -1,10 +1,26 @@
-//! Decides whether a call was served, has failed by the member's fault, or by its client's. The monitor reports a member whose
-//! calls fail, so no mistake of a client may count here.
+//! The one place where the end of a call is counted and audited, for unary calls, streams and single watchers.
+//!
+//! It decides whether a call was served, has failed by the member's fault, or by its client's. The monitor reports a member whose
+//! calls fail, so no mistake of a client may count against the member. [`super::status`] gives each error its kind.
 
-use std::time::Duration;
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use actd_control::monitor::problems::failures::Outcome;
-use tonic::Code;
+use actd_kit::{
+    actor::{CallError, Owner},
+    web::refusals,
+};
+use tonic::Status;
+
+use super::status;
+use crate::{
+    node::{Caller, Replica},
+    telemetry::MethodMetrics,
+};
 
 /// A later answer counts as a failure.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
@@ -12,62 +28,115 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 /// starts before the call arrives here.
 const PATIENCE_MIN: Duration = Duration::from_millis(950);
 
-/// The outcome of an error, by a part of its text. The first match counts. The status code is not enough: etcd also uses
-/// `Unknown` for a lost election, and `ResourceExhausted` for a request that is too large.
-const ERRORS: [(&str, Option<Outcome>); 11] = [
-    ("more than its share of the memory", None),
-    ("etcdserver: too many requests", Some(Outcome::Overload)),
-    ("etcdserver: too many long responses", Some(Outcome::Overload)),
-    ("etcdserver: request timed out", Some(Outcome::TimedOut)),
-    ("etcdserver: no leader", Some(Outcome::NoLeader)),
-    ("etcdserver: leader changed", Some(Outcome::NoLeader)),
-    ("raft proposal dropped", Some(Outcome::NoLeader)),
-    ("database space exceeded", Some(Outcome::NoSpace)),
-    ("its disk is almost full", Some(Outcome::NoSpace)),
-    ("etcdserver: corrupt cluster", Some(Outcome::InternalError)),
-    ("etcdserver: server stopped", Some(Outcome::InternalError)),
-];
+/// Who has made a call.
+#[derive(Clone)]
+pub(crate) struct Origin {
+    pub replica: Arc<Replica>,
+    pub owner: Owner,
+    pub address: Option<SocketAddr>,
+}
 
-/// gRPC also uses the code `Internal` for malformed requests.
-const MALFORMED: [&str; 4] = ["grpc: ", "cardinality violation", "protocol error", "Unexpected EOF"];
+impl Origin {
+    /// `waited` is the time for which the member has kept the client waiting.
+    pub(super) fn count_success(&self, waited: Duration) {
+        let outcome = if waited > ANSWER_TIME_MAX { Outcome::ServedLate } else { Outcome::Served };
+        self.replica.metrics().rpcs.outcomes.add(outcome);
+    }
 
-/// `waited` is the time for which the member has kept the client waiting. Returns `None` for an error of the client.
-pub(super) fn of(code: Code, message: &str, waited: Duration) -> Option<Outcome> {
-    match code {
-        Code::Ok if waited > ANSWER_TIME_MAX => Some(Outcome::ServedLate),
-        Code::Ok => Some(Outcome::Served),
-        // At its deadline, a client cancels the call, often just before the member's own timer fires.
-        Code::Cancelled | Code::DeadlineExceeded => (waited >= PATIENCE_MIN).then_some(Outcome::TimedOut),
-        Code::Internal if MALFORMED.iter().any(|text| message.contains(text)) => None,
-        Code::Internal => Some(Outcome::InternalError),
-        _ => ERRORS.into_iter().find(|(text, _)| message.contains(text)).and_then(|(_, outcome)| outcome),
+    pub(super) fn count_error(&self, method: &MethodMetrics, status: &Status, waited: Duration) {
+        let error = kind_after(status, waited);
+        // This is how clients end a stream, or their wait for a lock.
+        if error == CallError::Deadline && method.may_wait {
+            return;
+        }
+        let metrics = self.replica.metrics();
+        self.owner.usage.add_error(error, status.code() as u8, self.address);
+        if let Some(outcome) = outcome_of(error) {
+            metrics.rpcs.outcomes.add(outcome);
+        }
+        if matches!(error, CallError::Overload | CallError::AboveShare | CallError::RateLimit) {
+            self.owner.usage.refused.fetch_add(1, Relaxed);
+        }
+        match error {
+            CallError::Overload | CallError::AboveShare => refusals::count(refusals::Kind::Overload, status.message()),
+            CallError::RateLimit | CallError::PrefixFull => {
+                metrics
+                    .budget_refusals
+                    .with(&[("grpc_service", &method.service), ("grpc_method", &method.name)])
+                    .increment(1);
+            }
+            CallError::Denied => {
+                refusals::count(refusals::Kind::Denial, status.message());
+                // All logins are audited where the name of their user is known.
+                if method.name != "Authenticate" {
+                    self.audit_denial(&method.name, status);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn audit_denial(&self, method: &str, status: &Status) {
+        let mut caller = Caller::MEMBER;
+        caller.owner = Some(self.owner.clone());
+        caller.address = self.address;
+        self.replica.audit_denial(&caller, method, status.message());
+    }
+}
+
+/// At its deadline, a client cancels the call, often just before the member's own timer fires. If it has waited long enough, the
+/// member was too slow.
+fn kind_after(status: &Status, waited: Duration) -> CallError {
+    match status::kind_of(status) {
+        CallError::Deadline if waited >= PATIENCE_MIN => CallError::Timeout,
+        error => error,
+    }
+}
+
+/// Returns `None` for an error that does not count against the member.
+fn outcome_of(error: CallError) -> Option<Outcome> {
+    use CallError::*;
+    match error {
+        Overload => Some(Outcome::Overload),
+        Timeout => Some(Outcome::TimedOut),
+        NoLeader => Some(Outcome::NoLeader),
+        NoSpace => Some(Outcome::NoSpace),
+        Internal => Some(Outcome::InternalError),
+        AboveShare | RateLimit | PrefixFull | Unavailable | Denied => None,
+        Deadline | Learner | TooLarge | Compacted | FutureRevision | LeaseNotFound | Invalid | Other => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use actd_store::{auth, request::Error::*};
-    use tonic::Status;
 
     use super::*;
-    use crate::{
-        api::status::{self, to_status},
-        node,
-    };
+    use crate::{api::status::to_status, node};
 
+    /// Also scrambles the text, which must not matter.
     fn after(millis: u64, status: &Status) -> Option<Outcome> {
-        of(status.code(), status.message(), Duration::from_millis(millis))
+        let scrambled = String::from_iter(status.message().chars().rev());
+        let status = Status::with_metadata(status.code(), scrambled, status.metadata().clone());
+        outcome_of(kind_after(&status, Duration::from_millis(millis)))
     }
 
     #[test]
     fn only_errors_of_the_member_count() {
         let of_member = [TooManyRequests, Timeout, LeaderChanged, ProposalDropped, NoSpace, Corrupt, Stopped];
         let of_node = [node::Error::NoLeader, node::Error::TimeoutConnectionLost, node::Error::Storage("EIO".into())];
-        for error in of_member.map(to_status).iter().chain(&of_node.map(to_status)) {
-            assert!(after(0, error).is_some_and(|outcome| outcome != Outcome::Served), "{error}");
+        let of_lock = Status::from(node::recipes::Error::Node(node::Error::NoLeader));
+        for error in of_member.map(to_status).iter().chain(&of_node.map(to_status)).chain([&of_lock]) {
+            assert!(after(0, error).is_some(), "{error}");
         }
         let of_client = [Compacted, FutureRev, LeaseNotFound, ResponseTooLong, Auth(auth::Error::PermissionDenied)];
-        let of_node = [node::Error::RequestTooLarge, node::Error::TooManyKeys { limit: 1 }, node::Error::Unhealthy];
+        let of_node = [
+            node::Error::RequestTooLarge,
+            node::Error::TooManyKeys { limit: 1 },
+            node::Error::Unhealthy,
+            node::Error::PrefixFull { prefix: "/a/".into() },
+            node::Error::RateLimit { budget: String::new() },
+        ];
         for error in
             of_client.map(to_status).iter().chain(&of_node.map(to_status)).chain([&status::extra_message_error()])
         {
@@ -76,11 +145,9 @@ mod tests {
     }
 
     #[test]
-    fn a_client_must_wait_for_a_second_and_the_member_must_answer_within_five() {
+    fn a_client_must_wait_for_a_second() {
         for error in [status::deadline_exceeded(), Status::cancelled("")] {
             assert_eq!([900, 998].map(|millis| after(millis, &error)), [None, Some(Outcome::TimedOut)]);
         }
-        let served = [4_900, 5_100].map(|millis| after(millis, &Status::ok("")));
-        assert_eq!(served, [Some(Outcome::Served), Some(Outcome::ServedLate)]);
     }
 }

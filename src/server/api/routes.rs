@@ -7,8 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_control::monitor::problems::failures::Outcome;
-use actd_kit::{actor::Owner, web::clients::Client};
+use actd_kit::web::clients::Client;
 use actd_store::request::stages;
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -18,10 +17,10 @@ use tonic::{Code, Status, body::Body};
 use super::{
     Handler, body, headers,
     incoming::{IncomingCall, MISSING_MESSAGE, ResponseFuture},
-    metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress},
+    metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress, without_kind},
     overload, reflection, services, status, unary,
 };
-use crate::telemetry::Span;
+use crate::{node, telemetry::Span};
 
 /// All services of one RPC runtime. Each connection gets a copy, see [`Self::for_client`].
 #[derive(Clone)]
@@ -96,20 +95,20 @@ impl Routes {
         {
             timeout = self.require_leader(limit).await;
         }
+        let began = Instant::now();
+        self.handler.node.traffic.count_call();
+        let origin = self.handler.origin_of(request.headers());
+        let call = method_index.map(|index| Call::start(&origin, index, began, span.clone()));
         let timeout = match timeout {
             Ok(timeout) => timeout,
             Err(status) => {
-                span.end_call(status.code(), status.message());
-                return status.into_http();
+                call.inspect(|call| call.record_refusal(&origin, &status, Duration::ZERO));
+                return without_kind(status).into_http();
             }
         };
         if !span.is_empty() {
             request.extensions_mut().insert(span.clone());
         }
-        let began = Instant::now();
-        self.handler.node.traffic.count_call();
-        let owner = self.handler.owner_of(request.headers());
-        let call = method_index.map(|index| Call::start(metrics, index, began, span));
         let is_stream = call.as_ref().is_some_and(|call| call.method().is_stream());
         // Register for the notification about a lost leader before the handler runs, so that no notification is missed.
         let interrupt = || self.new_interrupt(timeout.map(|timeout| began + timeout), needs_leader(request.headers()));
@@ -117,8 +116,8 @@ impl Routes {
         let is_server_stream = call.as_ref().is_some_and(|call| call.method().kind == "server_stream");
         let client = &self.handler.client;
         let progress = Arc::new(RequestProgress::new(client));
-        let budget_wait = self.handler.node.replica.budget_wait_max(&owner);
-        let pending_call = call.clone().map(|call| PendingCall::new(call, &progress, budget_wait));
+        let budget_wait = self.handler.node.replica.budget_wait_max(&origin.owner);
+        let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
         let request = request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT));
         let is_compressed = request.headers().contains_key(headers::ENCODING);
         let response = match (service, method) {
@@ -130,13 +129,16 @@ impl Routes {
         let (response, stages) = stages::run_with_stages(with_deadline(timeout, client, response)).await;
         let response = match progress.messages.load(Ordering::Relaxed) {
             2.. if is_server_stream => status::extra_message_error().into_http(),
-            _ => body::replace_body(self.translate_errors(response, &owner, service, method, is_server_stream)),
+            _ => body::replace_body(self.translate_errors(response, service, method, is_server_stream)),
         };
         let Some(pending_call) = pending_call else { return response };
         let takes_one_request = !is_stream || is_server_stream;
         // If the client has disconnected, `pending_call` is dropped here, so that the call counts as canceled.
         if takes_one_request && progress.is_broken.load(Ordering::Relaxed) {
             return response;
+        }
+        if let Some(stages) = stages.as_ref().filter(|stages| stages.is_write) {
+            span.add_stages(stages);
         }
         let took = began.elapsed();
         let expected = self.handler.node.replica.settings().slow_request_threshold;
@@ -148,7 +150,7 @@ impl Routes {
             let stages = stages.map(|stages| stages.to_string());
             tracing::warn!("response type" = uri.path(), "time spent" = ?took, expected = ?expected, remote, stages, "request stats");
         }
-        pending_call.meter(response, took, interrupt, client.clone(), owner)
+        pending_call.meter(response, took, interrupt, client.clone())
     }
 
     fn dispatch(&self, service: &str, method: &str, request: Request<Body>) -> ResponseFuture<'_> {
@@ -197,7 +199,7 @@ impl Routes {
         Some(Box::pin(async move {
             tokio::select! {
                 Some(()) = deadline => status::deadline_exceeded(),
-                Some(()) = no_leader => status::no_leader(),
+                Some(()) = no_leader => node::Error::NoLeader.into(),
             }
         }))
     }
@@ -212,7 +214,7 @@ impl Routes {
         let is_login_at_standby = || replica.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
         let is_served_by_learner = || LEARNER_METHODS.contains(&path) || is_login_at_standby();
         if replica.raft_status().read().is_learner && !is_served_by_learner() {
-            return Err(status::learner_unsupported());
+            return Err(node::Error::Learner.into());
         }
         let version =
             headers.get(headers::CLIENT_API_VERSION).map_or(Ok("unknown"), |v| std::str::from_utf8(v.as_bytes()));
@@ -230,18 +232,14 @@ impl Routes {
         let began = Instant::now();
         match self.handler.node.replica.has_leader(timeout).await {
             true => Ok(timeout.map(|timeout| timeout.saturating_sub(began.elapsed()))),
-            false => {
-                self.handler.node.replica.metrics().rpcs.outcomes.add(Outcome::NoLeader);
-                Err(status::no_leader())
-            }
+            false => Err(node::Error::NoLeader.into()),
         }
     }
 
     /// Replaces errors of tonic with those of etcd's gRPC library, and adds an explanation to overload errors.
     fn translate_errors(
         &self,
-        mut response: Response<Body>,
-        owner: &Owner,
+        response: Response<Body>,
         service: &str,
         method: &str,
         is_server_stream: bool,
@@ -261,10 +259,7 @@ impl Routes {
             }
             _ => status::from_tonic_error(&found, "grpc: error unmarshalling request", self.receive_bytes_max),
         };
-        if let Some(status) = replaced {
-            response = status.into_http();
-        }
-        overload::explain(&self.handler, owner, service, method, response)
+        replaced.or_else(|| overload::explain(&self.handler.node, &found)).map_or(response, Status::into_http)
     }
 }
 

@@ -1,14 +1,65 @@
 //! Converts the errors of all modules to gRPC statuses with etcd's exact codes and texts.
+//!
+//! A code says too little: etcd also uses `Unknown` for a lost election, and `ResourceExhausted` for a request that is too large. So
+//! a status also carries its [`CallError`]. That is in its metadata, because tonic keeps nothing else of the error of a stream.
 
+use actd_kit::actor::CallError;
 use actd_store::{auth, cluster::Refusal, request};
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataValue};
 
-use super::overload;
+use super::{headers::ERROR_KIND, overload};
 use crate::node::{self, recipes};
 
 /// Creates a status whose text begins with `etcdserver: `, like those of etcd.
 fn etcd_status(code: Code, text: &str) -> Status {
     Status::new(code, format!("etcdserver: {text}"))
+}
+
+pub(super) fn with_kind(kind: CallError, mut status: Status) -> Status {
+    status.metadata_mut().insert(ERROR_KIND, MetadataValue::from_static(kind.id()));
+    status
+}
+
+pub(super) fn kind_of(status: &Status) -> CallError {
+    let known = status.metadata().get(ERROR_KIND).and_then(|id| CallError::ALL.iter().find(|kind| id == kind.id()));
+    known.copied().unwrap_or(match status.code() {
+        Code::Cancelled | Code::DeadlineExceeded => CallError::Deadline,
+        // gRPC uses `Internal` for malformed requests. For faults of the member, see `internal`.
+        Code::InvalidArgument | Code::Unimplemented | Code::Internal => CallError::Invalid,
+        Code::ResourceExhausted => CallError::TooLarge,
+        Code::Unavailable => CallError::Unavailable,
+        _ => CallError::Other,
+    })
+}
+
+/// Returns `None` if the code of the error tells its kind.
+fn kind_of_error(error: &node::Error) -> Option<CallError> {
+    use auth::Error::{InvalidToken, LoginFailed, PermissionDenied, UserEmpty};
+    use node::Error::*;
+    use request::Error::*;
+    Some(match error {
+        Request(TooManyRequests) => CallError::Overload,
+        Request(Timeout) | TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost => CallError::Timeout,
+        Request(LeaderChanged | ProposalDropped) | NoLeader => CallError::NoLeader,
+        Request(NoSpace) | NotCaughtUp => CallError::NoSpace,
+        Request(Corrupt | Stopped) | Storage(_) => CallError::Internal,
+        Request(Auth(InvalidToken | LoginFailed | PermissionDenied | UserEmpty)) => CallError::Denied,
+        Request(Compacted) => CallError::Compacted,
+        Request(FutureRev) => CallError::FutureRevision,
+        Request(LeaseNotFound) => CallError::LeaseNotFound,
+        // Clients repeat these until the cluster is ready.
+        Request(LearnerNotReady) | NotPrimaryLessor | NotEnoughStarted => CallError::Unavailable,
+        RequestTooLarge => CallError::TooLarge,
+        PrefixFull { .. } => CallError::PrefixFull,
+        RateLimit { .. } => CallError::RateLimit,
+        Learner => CallError::Learner,
+        _ => return None,
+    })
+}
+
+/// An error for which the member is to blame.
+pub(super) fn internal(reason: impl ToString) -> Status {
+    with_kind(CallError::Internal, Status::internal(reason.to_string()))
 }
 
 /// Converts an error of the store or of a request.
@@ -43,30 +94,35 @@ fn request_status(e: request::Error) -> Status {
 
 impl From<node::Error> for Status {
     fn from(e: node::Error) -> Status {
-        use node::Error::*;
-        let code = match e {
-            Request(e) => return request_status(e),
-            Invalid(e) => return e.into(),
-            Storage(_) => return Status::internal(e.to_string()),
-            PrefixFull { prefix } => {
-                return overload::explain_full_prefix(&request_status(request::Error::NoSpace), &prefix);
-            }
-            RateLimit { budget } => {
-                return overload::explain_rate_limit(&request_status(request::Error::TooManyRequests), &budget);
-            }
-            RequestTooLarge => Code::InvalidArgument,
-            TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost | NoLeader | Unhealthy => {
-                Code::Unavailable
-            }
-            Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
-            // etcd does not assign a code to this error (G-2).
-            NotEnoughStarted => Code::Unknown,
-            NotCaughtUp => return Status::unavailable(e.to_string()),
-            NotPrimaryLessor => return Status::unknown(e.to_string()),
-            TooManyKeys { .. } | NoRoomForDeletion { .. } => return Status::resource_exhausted(e.to_string()),
-        };
-        etcd_status(code, &e.to_string())
+        match kind_of_error(&e) {
+            Some(kind) => with_kind(kind, node_status(e)),
+            None => node_status(e),
+        }
     }
+}
+
+fn node_status(e: node::Error) -> Status {
+    use node::Error::*;
+    let code = match e {
+        Request(e) => return request_status(e),
+        Invalid(e) => return e.into(),
+        Storage(_) => return Status::internal(e.to_string()),
+        PrefixFull { prefix } => {
+            return overload::explain_full_prefix(&request_status(request::Error::NoSpace), &prefix);
+        }
+        RateLimit { budget } => {
+            return overload::explain_rate_limit(&request_status(request::Error::TooManyRequests), &budget);
+        }
+        RequestTooLarge => Code::InvalidArgument,
+        TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost | NoLeader | Unhealthy => Code::Unavailable,
+        Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
+        // etcd does not assign a code to this error (G-2).
+        NotEnoughStarted => Code::Unknown,
+        NotCaughtUp => return Status::unavailable(e.to_string()),
+        NotPrimaryLessor => return Status::unknown(e.to_string()),
+        TooManyKeys { .. } | NoRoomForDeletion { .. } => return Status::resource_exhausted(e.to_string()),
+    };
+    etcd_status(code, &e.to_string())
 }
 
 impl From<node::Invalid> for Status {
@@ -93,7 +149,7 @@ impl From<recipes::Error> for Status {
         let status = Status::from(inner);
         match status.code() {
             Code::DeadlineExceeded | Code::Unknown => status,
-            _ => Status::unknown(status.message()),
+            _ => with_kind(kind_of(&status), Status::unknown(status.message())),
         }
     }
 }
@@ -146,6 +202,10 @@ pub(crate) fn from_tonic_error(error: &Status, decode_error: &str, limit: usize)
 /// Converts the error of a failed request stream to the corresponding error of etcd's gRPC library. Errors that have no
 /// such counterpart stay unchanged.
 pub(crate) fn from_stream_error(error: Status, max_request_bytes: usize) -> Status {
+    // The source is the error of the connection, so the client is gone.
+    if std::error::Error::source(&error).is_some() {
+        return with_kind(CallError::Deadline, error);
+    }
     from_tonic_error(&error, STREAM_DECODE_ERROR, receive_bytes_max(max_request_bytes)).unwrap_or(error)
 }
 
@@ -185,8 +245,6 @@ macro_rules! statuses {
 statuses! {
     bad_api_version = InvalidArgument "invalid client api version";
     watch_canceled = Cancelled "watch canceled";
-    no_leader = Unavailable "no leader";
-    learner_unsupported = FailedPrecondition "rpc not supported for learner";
 }
 
 /// Formats a status like etcd's gRPC library. Responses for rejected watches contain this text, and clients parse it.

@@ -6,6 +6,7 @@ use std::{
     future::poll_fn,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::Poll,
+    time::Duration,
 };
 
 use actd_client::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
@@ -22,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     Handler, body,
     incoming::ResponseStream,
+    outcome::Origin,
     prefixes,
     status::{self, to_status},
 };
@@ -39,14 +41,23 @@ impl Handler {
         let caller = self.caller(&request);
         let (to_hub, mut responses) =
             node.watches.open(&caller).await.ok_or(request::Error::Stopped).map_err(to_status)?;
-        let accounts = node.replica.accounts().clone();
+        let origin = Arc::new(self.origin_of(request.metadata().as_ref()));
         let runtime_number = caller.runtime_number();
         let compress = body::is_compressed(&request);
         let mut requests = request.into_inner();
         let (create_requests, mut spans) = WatcherSpans::for_stream(&caller.span).unzip();
         let memory = self.client.hold(0);
         let watchers = WatcherCount::default();
-        let mut reader = RequestReader { node, caller, to_hub, create_requests, memory, watchers };
+        let mut reader = RequestReader {
+            node,
+            caller,
+            origin: origin.clone(),
+            has_created: false,
+            to_hub,
+            create_requests,
+            memory,
+            watchers,
+        };
         tokio::spawn(async move {
             loop {
                 let next = poll_fn(|cx| match reader.to_hub.poll_closed(cx) {
@@ -63,7 +74,10 @@ impl Handler {
         });
         let responses = stream::poll_fn(move |cx| responses.poll_response(cx));
         Ok(body::stream_response(responses, self.client.clone(), move |response, out| {
-            prefixes::count_events(&accounts, runtime_number, &response);
+            prefixes::count_events(origin.replica.accounts(), runtime_number, &response);
+            if response.message.compact_revision > 0 {
+                count_failed_watcher(&origin, &to_status(request::Error::Compacted));
+            }
             spans.iter_mut().for_each(|spans| spans.on_response(&response.message));
             out.push_watch_response(response, compress)
         }))
@@ -114,6 +128,9 @@ impl WatcherSpans {
 struct RequestReader {
     node: Arc<Node>,
     caller: Caller,
+    origin: Arc<Origin>,
+    /// The stream counts as one request of its owner, and so does each watcher after the first.
+    has_created: bool,
     to_hub: watch::Requests,
     /// Passes a copy of each create request to [`WatcherSpans`]. `None` if the stream is not traced.
     create_requests: Option<mpsc::UnboundedSender<WatchCreateRequest>>,
@@ -174,43 +191,52 @@ impl RequestReader {
                 return false;
             }
         };
-        if let Some(create_requests) = &self.create_requests
-            && let Some(RequestUnion::CreateRequest(create)) = &request.request_union
-        {
-            let _ = create_requests.send(create.clone());
-        }
-        let permission_error = permission_error(&self.node, &self.caller, &request).await;
+        let permission_error = match &request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.on_create(create).await,
+            _ => None,
+        };
         let watchers = self.to_hub.send(request, permission_error).await;
         let watch::StreamUsage { watchers: count, bytes } = watchers.unwrap_or_default();
         self.memory.resize(bytes);
         self.watchers.set(self.caller.owner.as_ref(), count);
         watchers.is_some()
     }
+
+    /// Returns etcd's error text if the watcher is refused.
+    async fn on_create(&mut self, create: &WatchCreateRequest) -> Option<String> {
+        if let Some(create_requests) = &self.create_requests {
+            let _ = create_requests.send(create.clone());
+        }
+        if std::mem::replace(&mut self.has_created, true) {
+            self.origin.owner.usage.requests.fetch_add(1, Relaxed);
+        }
+        let refusal = admit(&self.node, &self.caller, create).await.err()?;
+        count_failed_watcher(&self.origin, &refusal);
+        Some(status::to_text(&refusal))
+    }
 }
 
-/// Returns etcd's error text if the caller has no permission or no budget to create this watch.
-async fn permission_error(node: &Node, caller: &Caller, request: &WatchRequest) -> Option<String> {
-    let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return None };
+/// The stream of such a watcher goes on, so it has no status that would be counted.
+fn count_failed_watcher(origin: &Origin, status: &Status) {
+    let rpcs = &origin.replica.metrics().rpcs;
+    let method = rpcs.method_index("/etcdserverpb.Watch/Watch").expect("the method exists");
+    origin.count_error(rpcs.method_metrics(method), status, Duration::ZERO);
+}
+
+/// Fails if the caller has no permission or no budget to create this watcher.
+async fn admit(node: &Node, caller: &Caller, create: &WatchCreateRequest) -> Result<(), Status> {
     let range = watched_range(create);
-    match node.replica.take_budget(caller, 0) {
-        Ok(None) => {}
-        Ok(Some(delay)) => delay.await,
-        Err(e) => return Some(status::to_text(&to_status(e))),
+    if let Some(delay) = node.replica.take_budget(caller, 0).map_err(to_status)? {
+        delay.await;
     }
     // The events of a watch can be large. Only owners have a budget for them.
-    if let Err(e) = node.replica.admit_large_response(caller, &[]).await {
-        return Some(status::to_text(&to_status(e)));
-    }
-    let Err(error) = node.replica.check_watch(caller, range.key, range.end).await else {
-        caller.owner.iter().for_each(|owner| owner.usage.watched_prefix.add(range.key, range.end));
-        return None;
-    };
-    node.replica.audit_denial(caller, "Watch", &error.to_string());
-    let status = match error {
+    node.replica.admit_large_response(caller, &[]).await.map_err(to_status)?;
+    node.replica.check_watch(caller, range.key, range.end).await.map_err(|error| match error {
         node::Error::Request(request::Error::Auth(
             auth::Error::InvalidToken | auth::Error::OldRevision | auth::Error::UserEmpty,
         )) => Status::from(error),
         _ => to_status(auth::Error::PermissionDenied),
-    };
-    Some(status::to_text(&status))
+    })?;
+    caller.owner.iter().for_each(|owner| owner.usage.watched_prefix.add(range.key, range.end));
+    Ok(())
 }

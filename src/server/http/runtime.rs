@@ -20,6 +20,7 @@ use actd_kit::{
         shell::{exit_on_panic, exit_on_thread_panic},
         threads,
     },
+    metrics::{Gauge, InProgress},
     sim,
     web::{
         AnySocket, HEAD_BYTES_MAX, HEADERS_MAX,
@@ -106,6 +107,8 @@ pub(crate) enum ServedEndpoints {
 #[derive(Clone, Debug)]
 pub(crate) struct Http2Limits {
     pub max_concurrent_streams: u32,
+    /// Counts the connections that have so many streams.
+    pub at_stream_limit: Gauge,
     /// Interval and timeout of the pings that the server sends. `None`: the server sends no pings.
     pub pings: Option<(Duration, Duration)>,
     /// Minimum interval between two pings that a client sends.
@@ -251,6 +254,7 @@ async fn run(
     let metrics = node.replica.metrics().clone();
     let reported_stats = Cell::new(watch::HubStats::default());
     let watches = node.watches.clone();
+    let hub_stats = parts.hub.stats.clone();
     let hub = watch::run(
         parts.hub_config,
         index as u64,
@@ -266,6 +270,7 @@ async fn run(
             }
         },
     );
+    let hub = async move { hub_stats.run_turns(hub).await };
     // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
     tokio::task::spawn_local(exit_on_panic("rpc", join(parts.answer_receiver.deliver(), hub)));
     let routes = Routes::new(Handler::new(node, Caller::client(index + 1), Client::unlimited()));
@@ -461,12 +466,18 @@ where
             _ => Box::pin(builder.serve_connection_with_upgrades(socket, service).into_owned()),
         };
     let mut is_ending = false;
+    let mut at_stream_limit = None;
     poll_fn(|cx| {
         if client.must_end(cx.waker()) && !is_ending {
             is_ending = true;
             served.as_mut().graceful_shutdown();
         }
-        match (served.as_mut().poll(cx), buffered_socket.poll_send(cx)) {
+        let polled = (served.as_mut().poll(cx), buffered_socket.poll_send(cx));
+        let is_at_limit = streams_max.is_some_and(|max| client.calls() >= max as usize);
+        if is_at_limit != at_stream_limit.is_some() {
+            at_stream_limit = is_at_limit.then(|| InProgress::start(&limits.at_stream_limit));
+        }
+        match polled {
             (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Err(e.into())),
             (served, _) => served,
         }
@@ -622,8 +633,12 @@ mod tests {
         runtime.block_on(async {
             // This buffer takes everything that the server writes, like the socket of a fast client.
             let (socket, server) = tokio::io::duplex(256 << 20);
-            let limits =
-                Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
+            let limits = Http2Limits {
+                max_concurrent_streams: u32::MAX,
+                at_stream_limit: Gauge::noop(),
+                pings: None,
+                min_ping_interval: Duration::ZERO,
+            };
             tokio::spawn(async move {
                 let handle = async |request: Request<Incoming>| match request.uri().path() {
                     LONG_RESPONSE_PATH => {
@@ -679,7 +694,12 @@ mod tests {
         const PING: u8 = 6;
         const RST_STREAM: u8 = 3;
         let (socket, server) = tokio::io::duplex(1 << 20);
-        let limits = Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
+        let limits = Http2Limits {
+            max_concurrent_streams: u32::MAX,
+            at_stream_limit: Gauge::noop(),
+            pings: None,
+            min_ping_interval: Duration::ZERO,
+        };
         tokio::spawn(async move {
             let handle = async |request: Request<Incoming>| {
                 let version = request.version();
@@ -710,7 +730,12 @@ mod tests {
         let writes = Arc::new(AtomicUsize::new(0));
         let (reader, writer) = tokio::io::split(server);
         let server = tokio::io::join(reader, CountingWriter(writer, writes.clone()));
-        let limits = Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
+        let limits = Http2Limits {
+            max_concurrent_streams: u32::MAX,
+            at_stream_limit: Gauge::noop(),
+            pings: None,
+            min_ping_interval: Duration::ZERO,
+        };
         tokio::spawn(async move {
             let handle = async |_| Response::new(Body::new(Full::from(vec![0; 3000])));
             let connection = Connection::new(Client::unlimited(), ());

@@ -172,7 +172,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join.
-    let limits = wiring::http_limits(config);
+    let limits = wiring::http_limits(config, node.replica.metrics());
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, AllowLists::new(config)));
     drop(waiting);
     let (client_urls, listeners) = serve_clients(client_ports, &runtimes, &security, &prepared);

@@ -8,11 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::problems::{POSSIBLE_LEAK, STORE_FILLS, STORE_FULL};
+use actd_client::admin::problems::{
+    ACCESS_DENIED, CALLS_FAIL, Details, POSSIBLE_LEAK, Problem, STORE_FILLS, STORE_FULL, WATCHERS,
+};
 use actd_control::{
     accounts::{budgets::FullPrefix, owners, prefixes},
     guard::disks::LogSyncs,
-    monitor::{Health, counters::EarlierCounters},
+    monitor::{Health, counters::EarlierCounters, problems::failing_owners},
 };
 use actd_kit::metrics::{AtomicHistogram, BucketCounts};
 use actd_store::mvcc::prefix_sizes;
@@ -48,9 +50,19 @@ impl Traffic {
 }
 
 impl Node {
-    /// Returns what the monitor has published last.
+    /// Returns what the monitor has published last, without the prefixes that have been hidden since.
     pub fn health(&self) -> Arc<Health> {
-        Guard::into_inner(self.replica.monitor.health())
+        let mut health = Guard::into_inner(self.replica.monitor.health());
+        let is_public = |prefix: &str| self.is_public_prefix(prefix);
+        if !health.problems.iter().flat_map(Problem::prefixes).all(is_public) {
+            Arc::make_mut(&mut health).problems.iter_mut().for_each(|problem| problem.hide_prefixes(is_public));
+        }
+        health
+    }
+
+    /// Returns whether callers without a login may see the name of this prefix now.
+    pub(crate) fn is_public_prefix(&self, prefix: &str) -> bool {
+        !self.replica.view.load().auth.is_enabled() || self.replica.accounts.prefixes.is_public(prefix)
     }
 
     pub(crate) fn log_syncs(&self) -> LogSyncs {
@@ -100,36 +112,43 @@ impl Node {
     }
 
     /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
-    pub(crate) fn full_prefixes(&self, shows_keys: bool) -> Vec<String> {
-        let describe = |FullPrefix { prefix, owner }| match shows_keys {
-            true => format!("writes of {owner} below {prefix} are refused"),
-            false => format!("writes of {owner} are refused"),
+    pub(crate) fn full_prefixes(&self, shows_keys: bool) -> Vec<Details> {
+        let describe = |FullPrefix { prefix, owner }| {
+            let below = if shows_keys { format!(" below {prefix}") } else { String::new() };
+            let details = Details::new(format!("writes of {owner}{below} are refused"));
+            details.owner(Some(&owner)).prefix(shows_keys.then_some(&prefix))
         };
         self.replica.accounts.budgets.full_prefixes().into_iter().map(describe).collect()
     }
 
-    /// Names the keys behind the current problems. While authentication is enabled, the texts of problems do not contain
+    /// Names the keys and addresses behind the current problems. While authentication is enabled, the texts of problems do not contain
     /// them, because everyone can read these texts.
     pub(crate) fn keys_behind_problems(&self) -> Vec<String> {
         let now = Instant::now();
         let owners = self.replica.accounts.owners.reports(now);
-        let mut found = owners::heavy_reads(&owners, true);
-        let may_leak_watchers = self
-            .health()
-            .problems
-            .iter()
-            .any(|problem| problem.is(&POSSIBLE_LEAK) && problem.details().contains(" watchers"));
+        let health = self.health();
+        let problems = |kind| health.problems.iter().filter(move |problem| problem.is(kind));
+        let details = [
+            owners::heavy_reads(&owners, true),
+            self.full_prefixes(true),
+            self.watches.describe_slowest(true),
+            self.replica.accounts.prefixes.reached_limits(now, true),
+        ];
+        let mut found = Vec::from_iter(details.into_iter().flatten().map(|details| details.text));
+        let may_leak_watchers = problems(&POSSIBLE_LEAK).any(|leak| leak.about_subject(WATCHERS).is_some());
         if may_leak_watchers
             && let Some(owner) = owners::highest(&owners, |owner| owner.totals.watchers, 1).next()
             && let Some(prefix) = &owner.watched_prefix
         {
             found.push(format!("the new watchers of {} are mostly below {prefix}", owner.name));
         }
-        found.extend(self.full_prefixes(true));
-        found.extend(self.watches.describe_slowest(true));
-        found.extend(self.replica.accounts.prefixes.reached_limits(now, true));
-        let is_store_filling =
-            self.health().problems.iter().any(|problem| [STORE_FULL.id, STORE_FILLS.id].contains(&problem.id.as_str()));
+        // Without authentication, everybody can read this.
+        if self.replica.view.load().auth.is_enabled() {
+            let about = || problems(&ACCESS_DENIED).chain(problems(&CALLS_FAIL)).flat_map(Problem::all_about);
+            let failing = owners.iter().filter(|owner| about().any(|about| about.owner.as_ref() == Some(&owner.name)));
+            found.extend(failing.flat_map(failing_owners::describe_origin));
+        }
+        let is_store_filling = problems(&STORE_FULL).chain(problems(&STORE_FILLS)).next().is_some();
         if is_store_filling && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
         {
             found.push(format!("most of the data is below {}", String::from_utf8_lossy(&prefix)));

@@ -10,6 +10,7 @@
 //! The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
 //! `lifecycle`.
 
+pub(crate) mod actors;
 mod admission;
 mod audit;
 pub(crate) mod blame;
@@ -98,6 +99,8 @@ pub struct Node {
     pub traffic: Traffic,
     /// The last response about all members, and its time. Clients that ask at the same time get the same response.
     pub cluster_status: tokio::sync::Mutex<Option<CachedClusterStatus>>,
+    /// Only scrapes use it, one after another.
+    pub(crate) load_series: std::sync::Mutex<crate::admin::load_metrics::LoadSeries>,
     /// Limits the requests for `/incidents` that ask other members.
     pub(crate) incident_requests: tokio::sync::Semaphore,
     pub snapshotter: Snapshotter,
@@ -115,7 +118,7 @@ pub struct CachedClusterStatus {
     pub time: Instant,
     /// The members to which this one had a link when it asked them.
     pub reached: Vec<u64>,
-    pub body: String,
+    pub members: Vec<actd_client::admin::MemberStatus>,
 }
 
 /// The senders and published values of a member. They are created before its actors, so that these can start in any order.
@@ -187,6 +190,7 @@ impl Node {
         let watches = Arc::new(Watches::new(replica.clone(), hubs));
         Self {
             cluster_status: tokio::sync::Mutex::default(),
+            load_series: Default::default(),
             incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),
             users: Users { replica: replica.clone() },
             maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, store_writer },

@@ -47,6 +47,8 @@ pub struct ProposalWindow {
     gate_timeout: Knob,
     /// The longest wait at the gate since the last sample.
     longest_wait_nanos: AtomicU64,
+    /// [`Gate::window_wait`] at the last sample.
+    window_wait_nanos: AtomicU64,
     /// The owner of the last request, and how often it has changed since the last sample.
     last_owner: AtomicU64,
     owner_changes: AtomicU64,
@@ -65,6 +67,7 @@ impl ProposalWindow {
             queue_delay: raft.knob("queue_delay"),
             gate_timeout: raft.knob("gate_timeout"),
             longest_wait_nanos: 0.into(),
+            window_wait_nanos: 0.into(),
             last_owner: 0.into(),
             owner_changes: 0.into(),
             answered: 0.into(),
@@ -98,7 +101,7 @@ impl ProposalWindow {
         match entered {
             Ok(permit) => Ok(permit?),
             Err(_) if is_limited => {
-                self.gate_timeout.add_wait(timeout);
+                self.gate_timeout.add_wait(began, end);
                 Err(Error::TooManyRequests)
             }
             Err(_) => Err(Error::DeadlineExceeded),
@@ -141,8 +144,18 @@ impl ProposalWindow {
         window.apply_to(&self.gate);
         let delay = sample.average_time.unwrap_or_default().saturating_sub(window.usual_time);
         self.queue_delay.set_used(delay.as_micros() as f64);
-        self.queue_delay.add_wait(self.gate.take_window_wait());
+        self.report_wait(&sample);
         self.gate_timeout.set_used((self.longest_wait_nanos.swap(0, Relaxed) / 1000) as f64);
+    }
+
+    fn report_wait(&self, sample: &Sample) {
+        let now = Instant::now();
+        let total = self.gate.window_wait(now);
+        let waited =
+            total.saturating_sub(Duration::from_nanos(self.window_wait_nanos.swap(total.as_nanos() as u64, Relaxed)));
+        self.queue_delay.add_wait(now - waited, now);
+        // With `auto`, a full window only shows that a later actor is slow.
+        self.queue_delay.set_actor_held(sample.delay_max.is_some() && sample.is_full && !waited.is_zero(), now);
     }
 }
 

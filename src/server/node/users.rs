@@ -92,8 +92,11 @@ impl Users {
             return Err(auth::Error::NotEnabled.into());
         }
         self.compare_password(caller, auth, name, password).await.inspect_err(|e| {
+            let user: String = name.chars().take(LOGGED_NAME_CHARS_MAX).collect();
+            if let Some(owner) = &caller.owner {
+                owner.usage.failures().last.login_name = Some(user.clone());
+            }
             if let Some(suppressed) = LOGIN_LOG_LIMITER.admit(&e.to_string()) {
-                let user: String = name.chars().take(LOGGED_NAME_CHARS_MAX).collect();
                 let address = caller.address.map(tracing::field::display);
                 tracing::warn!(user, address, suppressed, "a login was refused: {e}");
             }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use actd_client::admin::load::OTHER_KEYS;
+use actd_client::admin::{load::OTHER_KEYS, problems::Details};
 use actd_store::watch::{
     self,
     hints::{Hint, PrefixId},
@@ -56,12 +56,14 @@ impl Watches {
     }
 
     /// Describes those of the slowest watchers that have been behind for some seconds.
-    pub(crate) fn describe_slowest(&self, shows_keys: bool) -> Vec<String> {
+    pub(crate) fn describe_slowest(&self, shows_keys: bool) -> Vec<Details> {
         let describe = |(watcher, prefix): (watch::SlowWatcher, String)| {
-            let below = if prefix == OTHER_KEYS { String::new() } else { format!(" below {prefix}") };
+            let prefix = Some(&prefix).filter(|prefix| *prefix != OTHER_KEYS);
+            let below = prefix.map_or_else(String::new, |prefix| format!(" below {prefix}"));
             let reason = if watcher.is_blocked { ", because it reads too slowly" } else { "" };
             let seconds = Some(watcher.since.elapsed().as_secs()).filter(|seconds| *seconds >= BEHIND_SECONDS_MIN)?;
-            Some(format!("a watcher of {}{below} has been behind for {seconds} s{reason}", watcher.owner))
+            let text = format!("a watcher of {}{below} has been behind for {seconds} s{reason}", watcher.owner);
+            Some(Details::new(text).owner(Some(&watcher.owner)).prefix(prefix))
         };
         self.slowest(shows_keys).into_iter().filter_map(describe).collect()
     }

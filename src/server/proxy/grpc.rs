@@ -418,6 +418,7 @@ async fn start(_: Arguments, flags: Flags) -> Result<(), Exit> {
     };
     let limits = Http2Limits {
         max_concurrent_streams: u32::try_from(flags.max_concurrent_streams).unwrap_or(u32::MAX),
+        at_stream_limit: actd_kit::metrics::Gauge::noop(),
         pings: flags
             .grpc_keepalive_interval
             .if_positive()

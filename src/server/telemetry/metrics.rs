@@ -84,6 +84,8 @@ actd_kit::metrics_table! {
             "Number of bytes received from gRPC clients.";
         client_sent_bytes: Counter, "etcd_network_client_grpc_sent_bytes_total",
             "Number of bytes sent to gRPC clients.";
+        connections_at_stream_limit: Gauge, "actd_client_connections_at_stream_limit",
+            "Number of connections that have as many calls as --max-concurrent-streams allows. If this stays above 0, further calls wait in the client.";
         streams_broken: Labeled<Counter>, "etcd_network_server_stream_failures_total",
             "Number of client streams that failed, by API.";
         rpcs_started: Labeled<Counter>, "grpc_server_started_total", "Number of RPCs started.";
@@ -148,6 +150,8 @@ actd_kit::metrics_table! {
 
         problems: Labeled<Gauge>, "actd_problem",
             "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests and disk_slow also have the label cause.";
+        connections: Gauge, "actd_client_connections", "Number of open connections to the client and metrics ports.";
+        disk_free_bytes: Labeled<Gauge>, "actd_disk_free_bytes", "Free space on the disk of the store or of the log, whichever has less.";
         leases: Gauge, "actd_leases", "Number of leases. The same on all members.";
         certificate_expiry: Labeled<Gauge>, "actd_certificate_expiry_timestamp_seconds",
             "When the certificate in this `file` expires, in seconds since 1970. Of several authorities, the last one counts. Read once a minute.";
@@ -169,7 +173,8 @@ actd_kit::metrics_table! {
             "1 while the actor is paused and handles control messages only, else 0.";
         actor_turns: Labeled<Counter>, "actd_actor_turns_total",
             "Number of batches of messages that the actor has handled.";
-        actor_busy: MetricFamily, "actd_actor_busy_seconds_total", "Time the actor has spent handling messages.";
+        actor_busy: MetricFamily, "actd_actor_busy_seconds_total",
+            "Time in which the actor has worked, or was held by its limit or a pause. Its rate is between 0 and 1. rpc and watch_hub have a series for each thread.";
         actor_handled: Labeled<Counter>, "actd_actor_messages_total", "Number of messages that the actor has handled.";
         actor_restarts: Labeled<Counter>, "actd_actor_restarts_total",
             "Number of times the actor was started again after a panic. Missing if its panic ends the process.";
@@ -183,6 +188,13 @@ actd_kit::metrics_table! {
             "Time that the actor spent on messages. With --metrics=extensive, the label message has their type.", COARSE_TIME_BUCKETS;
         actor_refusals: Labeled<Counter>, "actd_actor_refusals_total",
             "Number of messages refused by the actor's inbox or dropped by the actor, by reason.";
+        peer_unacknowledged_bytes: Labeled<Gauge>, "actd_peer_unacknowledged_bytes",
+            "Size of the entries that this leader has sent to the member, and that it has not acknowledged. 0 on other members.";
+        peer_lag_entries: Labeled<Gauge>, "actd_peer_lag_entries", "Number of this leader's entries that the member has not acknowledged.";
+        peer_lag: Labeled<Gauge>, "actd_peer_lag_seconds", "Age of the oldest of these entries, at most since this member became the leader.";
+        peer_window_full: MetricFamily, "actd_peer_window_full_seconds_total",
+            "Time in which entries have waited because the member had too many unacknowledged ones. Checked at each heartbeat.";
+        gate_busy: MetricFamily, "actd_gate_busy_seconds_total", "Time in which at least one request has waited at the gate. Its rate is between 0 and 1.";
         gate_slots_used: Labeled<Gauge>, "actd_gate_slots_used",
             "Number of requests in progress that count towards the gate's limit.";
         gate_slots: Labeled<Gauge>, "actd_gate_slots", "Maximum number of requests in progress that the gate (a limit for one kind of work) admits. Absent for no limit.";
@@ -198,9 +210,13 @@ actd_kit::metrics_table! {
             "Value of a limit of an actor or gate that operators can change. Times are in seconds. Absent for no limit and for auto.";
         limit_used: Labeled<Gauge>, "actd_limit_used", "Use of the limit, in its unit. For rates, the average of the last seconds.";
         limit_wait: MetricFamily, "actd_limit_wait_seconds_total",
-            "Time for which work has waited for the limit. The limit that binds is the one for which this grows.";
+            "Time in which any work has waited for the limit. Its rate is between 0 and 1.";
         owner_requests: Labeled<Counter>, "actd_owner_requests_total",
-            "Number of calls by owner: the user, else the name in the certificate, else the address. Only the 20 owners with the highest values are shown, here and in the other metrics of owners.";
+            "Number of calls by owner: the user, else the name in the certificate, else the address. Each further watcher of a stream counts as a call. The 30 owners with the highest recent load are shown, and (other) for the rest.";
+        owner_errors: Labeled<Counter>, "actd_owner_errors_total",
+            "Number of the owner's calls and watchers that have failed, by status code. The 40 pairs with the most recent errors are shown, and (other) for the rest.";
+        owner_call_time: MetricFamily, "actd_owner_request_seconds_total", "Total duration of the owner's calls, without streams and waits for locks or elections.";
+        owner_connections: Labeled<Gauge>, "actd_owner_connections", "Number of open connections. They belong to a certificate or an address, not to a user.";
         owner_refusals: Labeled<Counter>, "actd_owner_refusals_total",
             "Number of calls refused because their owner has exceeded its share or its limits.";
         owner_apply_time: MetricFamily, "actd_owner_apply_seconds_total", "Time to apply the owner's writes on this member.";
@@ -210,7 +226,7 @@ actd_kit::metrics_table! {
         owner_watchers: Labeled<Gauge>, "actd_owner_watchers", "Number of the owner's watchers now.";
 
         prefix_requests: Labeled<Counter>, "actd_prefix_requests_total",
-            "Number of reads, lists, writes and deletes through this member, by the prefix of their first key. Each metric of prefixes has the 12 highest values and all prefixes with a budget; with --metrics=extensive, up to 128 more. While authentication is enabled, the metrics of prefixes have only those with show=true.";
+            "Number of reads, lists, writes and deletes through this member, by the prefix of their first key. The 20 prefixes with the highest recent load are shown (128 with --metrics=extensive), all with a budget, and (other) for the rest. While authentication is enabled, the metrics of prefixes have only those with show=true.";
         prefix_refusals: Labeled<Counter>, "actd_prefix_refused_total", "Number of requests below the prefix that the budget of a prefix has refused.";
         prefix_written_bytes: Labeled<Counter>, "actd_prefix_written_bytes_total", "Size of the keys and values written below the prefix through this member.";
         prefix_sent_bytes: Labeled<Counter>, "actd_prefix_sent_bytes_total", "Size of the rows and events below the prefix that this member has sent.";

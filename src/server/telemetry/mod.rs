@@ -5,5 +5,6 @@ mod rpcs;
 pub(crate) mod spans;
 
 pub use metrics::{Metrics, Readings};
+pub(crate) use rpcs::code_label;
 pub use rpcs::{MethodMetrics, Traffic};
 pub use spans::{Span, Tracing};

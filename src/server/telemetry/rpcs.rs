@@ -47,6 +47,8 @@ struct TrafficCounters {
 
 #[derive(Debug)]
 pub struct MethodMetrics {
+    pub service: String,
+    pub name: String,
     /// Type of the method in metrics: `unary`, `server_stream`, `client_stream` or `bidi_stream`.
     pub kind: &'static str,
     /// Whether a call may take any time: a stream, or one that waits for another client.
@@ -147,16 +149,13 @@ impl Rpcs {
                 bytes: all.bytes.clone(),
             };
             MethodMetrics {
+                service: method.service.clone(),
+                name: method.name.clone(),
                 kind: method.kind,
                 may_wait: method.kind != "unary" || ["Lock", "Campaign"].contains(&&*method.name),
                 started: self.started.with(&labels),
                 handled: std::array::from_fn(|code| {
-                    let code = match Code::from(code as i32) {
-                        // Go spells these two names differently than Rust.
-                        Code::Cancelled => "Canceled".to_owned(),
-                        Code::Ok => "OK".to_owned(),
-                        other => format!("{other:?}"),
-                    };
+                    let code = code_label(Code::from(code as i32));
                     self.handled.with(&[&labels[..], &[("grpc_code", &code)]].concat())
                 }),
                 received: traffic(&self.received),
@@ -164,6 +163,16 @@ impl Rpcs {
                 times: self.times.as_ref().map(|times| times.with(&labels)),
             }
         })
+    }
+}
+
+/// Returns the value of the label `grpc_code`.
+pub(crate) fn code_label(code: Code) -> String {
+    match code {
+        // Go spells these two names differently than Rust.
+        Code::Cancelled => "Canceled".to_owned(),
+        Code::Ok => "OK".to_owned(),
+        other => format!("{other:?}"),
     }
 }
 

@@ -14,9 +14,11 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
+use actd_kit::actor::timers::unix_time;
+use actd_store::request::stages::{STAGE_NAMES, Stages};
 use http::HeaderMap;
 use opentelemetry::{
     Context, InstrumentationScope, KeyValue,
@@ -37,6 +39,8 @@ use tonic::Code;
 const CALL_SCOPE: &str = "go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc";
 const CALL_SCOPE_VERSION: &str = "0.68.0";
 const STEP_SCOPE: &str = "go.etcd.io/etcd";
+/// etcd has no spans for the stages of a write.
+const STAGE_SCOPE: &str = "actd";
 
 /// Texts in spans are truncated to this length, because a key can be as long as a request.
 const TEXT_BYTES_MAX: usize = 1 << 10;
@@ -61,8 +65,14 @@ pub struct Settings<'a> {
 pub struct Tracing {
     provider: SdkTracerProvider,
     call_tracer: SdkTracer,
-    step_tracer: SdkTracer,
+    tracers: Arc<ChildTracers>,
     propagator: TraceContextPropagator,
+}
+
+#[derive(Debug)]
+struct ChildTracers {
+    steps: SdkTracer,
+    stages: SdkTracer,
 }
 
 impl Tracing {
@@ -86,7 +96,10 @@ impl Tracing {
         let call_scope = InstrumentationScope::builder(CALL_SCOPE).with_version(CALL_SCOPE_VERSION).build();
         Ok(Self {
             call_tracer: provider.tracer_with_scope(call_scope),
-            step_tracer: provider.tracer(STEP_SCOPE),
+            tracers: Arc::new(ChildTracers {
+                steps: provider.tracer(STEP_SCOPE),
+                stages: provider.tracer(STAGE_SCOPE),
+            }),
             provider,
             propagator: TraceContextPropagator::new(),
         })
@@ -108,7 +121,7 @@ impl Tracing {
             span.set_attribute(KeyValue::new("server.address", server.ip().to_string()));
             span.set_attribute(KeyValue::new("server.port", i64::from(server.port())));
         }
-        Span(Some(Arc::new(TracedSpan { context: parent.with_span(span), step_tracer: self.step_tracer.clone() })))
+        Span(Some(Arc::new(TracedSpan { context: parent.with_span(span), tracers: self.tracers.clone() })))
     }
 
     /// Sends the spans that have ended, and drops all later ones. Blocks for up to 3 seconds.
@@ -127,7 +140,7 @@ pub struct Span(Option<Arc<TracedSpan>>);
 #[derive(Debug)]
 struct TracedSpan {
     context: Context,
-    step_tracer: SdkTracer,
+    tracers: Arc<ChildTracers>,
 }
 
 impl Span {
@@ -139,10 +152,22 @@ impl Span {
 
     /// Begins a step within this span.
     pub fn step(&self, name: &'static str, attributes: impl FnOnce() -> Vec<KeyValue>) -> Span {
-        let Some(TracedSpan { context, step_tracer }) = self.0.as_deref() else { return Span::NONE };
+        let Some(TracedSpan { context, tracers }) = self.0.as_deref() else { return Span::NONE };
         let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Internal).with_attributes(attributes());
-        let span = step_tracer.build_with_context(builder, context);
-        Span(Some(Arc::new(TracedSpan { context: context.with_span(span), step_tracer: step_tracer.clone() })))
+        let span = tracers.steps.build_with_context(builder, context);
+        Span(Some(Arc::new(TracedSpan { context: context.with_span(span), tracers: tracers.clone() })))
+    }
+
+    /// Adds a span for each stage of a write that has ended.
+    pub(crate) fn add_stages(&self, stages: &Stages) {
+        let Some(TracedSpan { context, tracers }) = self.0.as_deref() else { return };
+        let age = stages.start.elapsed();
+        let mut time = SystemTime::UNIX_EPOCH + unix_time() - age;
+        for (name, duration) in STAGE_NAMES.into_iter().zip(stages.times()) {
+            let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Internal).with_start_time(time);
+            time += duration;
+            tracers.stages.build_with_context(builder, context).end_with_timestamp(time);
+        }
     }
 
     /// Adds an event to the span. Does nothing if the call is not traced.

@@ -39,7 +39,9 @@ pub const STAGE_NAMES: [&str; 6] = ["gate", "raft", "wal", "replicate", "apply",
 /// stage when its work is done.
 #[derive(Debug)]
 pub struct Stages {
-    start: Instant,
+    pub start: Instant,
+    /// Whether the request goes into the log.
+    pub is_write: bool,
     /// Nanoseconds from `start` until the end of the stage that ended last.
     last_end_nanos: AtomicU64,
     stage_nanos: [AtomicU64; STAGE_NAMES.len()],
@@ -53,6 +55,7 @@ impl Stages {
     pub fn new(start: Instant) -> Self {
         Self {
             start,
+            is_write: true,
             last_end_nanos: 0.into(),
             stage_nanos: Default::default(),
             last_stage: 0.into(),
@@ -128,7 +131,8 @@ impl StageMetrics {
             RequestKind::Put | RequestKind::Txn | RequestKind::DeleteRange => Class::Write,
             _ => Class::Other,
         };
-        RequestTimer { times: &self.0[class as usize], stages: Arc::new(Stages::new(now)) }
+        let stages = Stages { is_write: kind != RequestKind::Range, ..Stages::new(now) };
+        RequestTimer { times: &self.0[class as usize], stages: Arc::new(stages) }
     }
 
     /// Returns for each stage the number of these requests, and the total time that they have spent in this stage.

@@ -14,7 +14,7 @@ use std::{
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
 use actd_kit::{
-    actor::Source,
+    actor::{Source, stopwatch::Reason},
     sim::{self, Bug},
     web::clients::Clients,
 };
@@ -158,6 +158,9 @@ pub async fn run(
         // While an operator has paused the hub, its watchers receive no events and fall behind.
         let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up();
         let catch_up_at = if can_catch_up { share.wait(Instant::now()) } else { None };
+        // Other threads read for the hub, and the connections send its events while it yields.
+        let has_work = can_catch_up || !shell.loads.is_empty() || !shell.unsent_streams.is_empty();
+        shell.inbox.stats.set_busy(Reason::Job, has_work, Instant::now);
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
         tokio::select! {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{Environment, Worker, threads::Pacer};
+use actd_kit::actor::{Environment, Stats, Worker, threads::Pacer};
 
 use super::{
     Files, Status,
@@ -27,17 +27,19 @@ const DEAD_BYTES_MAX: u64 = 32 << 20;
 pub(super) struct Threads {
     files: Arc<Files>,
     status: Arc<Status>,
+    stats: Arc<Stats>,
     writer: Worker,
     rewrite_reader: Worker,
     index_writer: Worker,
 }
 
 impl Threads {
-    pub(super) fn start(files: Files, status: Arc<Status>) -> io::Result<Self> {
+    pub(super) fn start(files: Files, status: Arc<Status>, stats: Arc<Stats>) -> io::Result<Self> {
         files.metrics.store_disk_bytes.set(files.store.load().disk_bytes() as f64);
         Ok(Self {
             files: Arc::new(files),
             status,
+            stats,
             writer: Worker::with_thread("store-writer")?,
             rewrite_reader: Worker::with_thread("store-rewrite")?,
             index_writer: Worker::default(),
@@ -55,7 +57,7 @@ impl Threads {
             files.metrics.store_disk_bytes.set(store.disk_bytes() as f64);
             result
         };
-        self.writer.run(job).await
+        self.stats.run_job(self.writer.run(job)).await
     }
 }
 

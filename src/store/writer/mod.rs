@@ -135,7 +135,8 @@ impl StoreWriter {
         let store = files.store.clone();
         let current_store = Box::new(move || store.load() as Arc<dyn Storage>);
         let core = Core::new(wiring, current_store, self.status.clone(), inbox.stats.knob("cache_bytes"));
-        actor_threads.start(inbox, environment::Threads::start(files, self.status.clone())?, || core);
+        let environment = environment::Threads::start(files, self.status.clone(), inbox.stats.clone())?;
+        actor_threads.start(inbox, environment, || core);
         Ok(())
     }
 

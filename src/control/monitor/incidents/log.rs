@@ -33,6 +33,9 @@ pub struct Record {
     pub(super) text: String,
     /// Set if `text` may contain names of keys or users.
     pub(super) public_text: Option<String>,
+    /// For a change of a setting, the part of the texts that tells its old value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) old_value: Option<String>,
     #[serde(skip)]
     pub(super) is_of_this_process: bool,
     /// How bad the problem was when `text` described it. The worst text stays.
@@ -56,6 +59,7 @@ impl Record {
             count: 1,
             text: printable(text),
             public_text: None,
+            old_value: None,
             is_of_this_process: true,
             strength: 0,
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use actd_client::admin::{
     incidents::Kind,
-    problems::{self as kinds, PROBLEM_KINDS, Problem, ProblemKind, Severity},
+    problems::{self as kinds, Names, PROBLEM_KINDS, Problem, ProblemKind, Scope, Severity},
 };
 use actd_kit::go::GoDuration;
 use actd_replica::raft::{ChangeCause, LeaderChange};
@@ -30,69 +30,6 @@ const INTERRUPTION_MS: u64 = 3_000;
 const FROZEN_TIME: Duration = Duration::from_secs(3);
 /// The clock has jumped if it differs by this much from the time that has passed.
 const CLOCK_JUMP_MS: u64 = 2_000;
-
-/// The problems that are the same for all members that see them. All others belong to the member that has found them.
-static OF_CLUSTER: &[&ProblemKind] = &[
-    &kinds::CLUSTER_SPLIT,
-    &kinds::NO_QUORUM,
-    &kinds::NO_LEADER,
-    &kinds::DIFFERENT_REVISIONS,
-    &kinds::WRONG_ADDRESS,
-    &kinds::URL_UNREACHABLE,
-    &kinds::CORRUPT,
-    &kinds::STORE_FULL,
-    &kinds::SPACE_ALARM_LEFT,
-    &kinds::DISKS_FULL,
-    &kinds::VOTER_MISSING,
-    &kinds::MEMBER_BEHIND,
-    &kinds::STORE_FILLS,
-    &kinds::BACKUP_SETTINGS_DIFFER,
-    &kinds::DIFFERENT_RELEASES,
-    &kinds::SETTINGS_DIFFER,
-    &kinds::SETTINGS_STAY_DIFFERENT,
-    &kinds::CLIENT_URL_SHARED,
-];
-
-/// The problems whose details never name keys or users. Of all others, only the title is public.
-static WITHOUT_NAMES: &[&ProblemKind] = &[
-    &kinds::ENTRIES_LOST,
-    &kinds::NO_QUORUM,
-    &kinds::DIFFERENT_REVISIONS,
-    &kinds::DISK_FULL,
-    &kinds::DISKS_FULL,
-    &kinds::DISK_HANGS,
-    &kinds::STEPPED_ASIDE,
-    &kinds::WRITES_PAUSED,
-    &kinds::CERTIFICATE_EXPIRED,
-    &kinds::DISK_SLOW,
-    &kinds::STORE_SLOW,
-    &kinds::MASS_EXPIRY,
-    &kinds::VOTER_MISSING,
-    &kinds::MEMBER_BEHIND,
-    &kinds::DISK_FILLS,
-    &kinds::BACKUP_SETTINGS_DIFFER,
-    &kinds::CERTIFICATE_EXPIRES,
-    &kinds::ACTOR_PAUSED,
-    &kinds::REQUESTS_FAIL,
-    &kinds::LINK_BROKEN,
-    &kinds::APPLIER_BEHIND,
-    &kinds::SETTINGS_DIFFER,
-    &kinds::SETTINGS_STAY_DIFFERENT,
-    &kinds::DIFFERENT_RELEASES,
-];
-
-/// The problems that only sum up what has records of its own.
-static SUMMARIES: &[&ProblemKind] = &[
-    &kinds::MEMBER_AWAY,
-    &kinds::MEMBER_TROUBLE,
-    &kinds::MEMBER_DISK_FULL,
-    &kinds::LEADER_UNSTABLE,
-    &kinds::LEADER_CHANGED,
-    &kinds::LEADER_WAS_SLOW,
-    &kinds::MEMBER_REPLACED,
-    &kinds::MEMBER_JOINS,
-    &kinds::MEMBER_CRASHES,
-];
 
 pub(crate) struct Recorder {
     own_id: u64,
@@ -225,15 +162,14 @@ impl Recorder {
     /// `problems` are those that exist now, with the time for which they have existed, and their [`Record::strength`].
     pub(crate) fn on_problems(&mut self, problems: &[(&Problem, (Duration, u64))], now: &Observation) {
         let now_ms = now.unix_time.as_millis() as u64;
-        let is_in = |list: &[&ProblemKind], problem: &Problem| list.iter().any(|kind| kind.id == problem.id);
         let mut current = self.problems_of_others(problems, now);
-        for (problem, (age, strength)) in problems.iter().filter(|(problem, _)| !is_in(SUMMARIES, problem)) {
-            let (member, owner) = match is_in(OF_CLUSTER, problem) {
+        for (problem, (age, strength)) in problems {
+            let Some(kind) = problem.kind().filter(|kind| kind.scope != Scope::Summary) else { continue };
+            let (member, owner) = match kind.scope == Scope::Cluster {
                 true => (0, String::new()),
                 false => (self.own_id, format!("{}: ", self.own_name)),
             };
-            let title = PROBLEM_KINDS.iter().find(|kind| kind.id == problem.id).map_or("", |kind| kind.title);
-            let public_text = (!is_in(WITHOUT_NAMES, problem)).then(|| format!("{owner}{title}"));
+            let public_text = (kind.names != Names::Nothing).then(|| format!("{owner}{}", kind.title));
             let start_ms = now_ms.saturating_sub(age.as_millis() as u64);
             let is_named = problem.text.split([' ', ',']).any(|word| word == self.own_name);
             let text = if is_named { problem.text.clone() } else { format!("{owner}{}", problem.text) };
@@ -303,9 +239,9 @@ impl Recorder {
     }
 
     pub(crate) fn on_event(&mut self, event: Event, now_ms: u64) {
-        let Event::Setting { text, public_text } = event;
+        let Event::Setting { text, public_text, old_value } = event;
         let record = Record::new(Kind::Setting, "limit", Severity::Note, now_ms, &text);
-        self.add(Record { public_text: Some(printable(&public_text)), ..record });
+        self.add(Record { public_text: Some(printable(&public_text)), old_value: Some(old_value), ..record });
     }
 
     /// Records a change of the leader, unless it is known.

@@ -13,6 +13,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use actd_client::admin::{
+    fallback,
     incidents::{Incident, Kind, Story, Witness},
     problems::{MEMBER_AWAY, STORE_FILLS, STORE_FULL, Severity},
 };
@@ -120,15 +121,17 @@ pub fn tell(accounts: Vec<Account>, since_ms: u64, now_ms: u64, shows_names: boo
 fn group_of(record: &Record) -> (Kind, u64, String) {
     match record.kind {
         Kind::Leader => (record.kind, record.range.0, String::new()),
-        Kind::Setting => (record.kind, 0, without_old_value(record.public_text.as_ref().unwrap_or(&record.text))),
+        Kind::Setting => {
+            (record.kind, 0, without_old_value(record, record.public_text.as_ref().unwrap_or(&record.text)))
+        }
         _ => (record.kind, record.member, record.id.clone()),
     }
 }
 
 /// A member that has missed a change of a setting knows another old value than the others.
-fn without_old_value(text: &str) -> String {
-    let parts = text.split_once(" (was ").and_then(|(start, rest)| Some([start, rest.split_once(')')?.1]));
-    parts.map_or_else(|| text.to_owned(), |parts| parts.concat())
+fn without_old_value(record: &Record, text: &str) -> String {
+    let old_value = record.old_value.as_deref().or_else(|| fallback::old_value_in(text));
+    text.replacen(old_value.unwrap_or_default(), "", 1)
 }
 
 fn end_of(record: &Record) -> u64 {
@@ -166,7 +169,7 @@ fn is_same_occurrence(earlier: &Record, later: &Record) -> bool {
 /// Compares the full texts, if both members have sent them. Settings of different prefixes have the same public text.
 fn has_same_names(a: &Record, b: &Record) -> bool {
     a.kind != Kind::Setting
-        || without_old_value(&a.text) == without_old_value(&b.text)
+        || without_old_value(a, &a.text) == without_old_value(b, &b.text)
         || a.public_text.is_none()
         || b.public_text.is_none()
 }

@@ -289,7 +289,11 @@ fn the_member_that_knows_best_names_the_cause_of_a_new_leader() {
 fn changes_of_members_and_settings_are_told_once_although_a_member_learns_late() {
     let mut cluster = Cluster::new([0; 3]);
     let set = |cluster: &mut Cluster, id: u64| {
-        let event = Event::Setting { text: "limit of /secret/".to_owned(), public_text: "a limit".to_owned() };
+        let event = Event::Setting {
+            text: "limit of /secret/".to_owned(),
+            public_text: "a limit".to_owned(),
+            old_value: String::new(),
+        };
         let now_ms = cluster.time_of(id);
         cluster.recorders[id as usize - 1].on_event(event, now_ms);
     };

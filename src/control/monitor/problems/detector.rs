@@ -11,7 +11,7 @@ use actd_client::admin::{
     limits::format_bytes,
     links::{Link, LinkFault},
     problems as kinds,
-    problems::{Cause, PROBLEM_KINDS, Problem, ProblemKind, Severity},
+    problems::{About, Cause, Delay, Details, Names, PROBLEM_KINDS, Problem, ProblemKind, Scope, Severity},
 };
 use actd_kit::{actor::placement::NEEDED_FOR_WRITES, web::refusals};
 use actd_replica::peer::{AddressFault, Speed};
@@ -90,12 +90,7 @@ pub struct Observation {
     pub lost_by_cluster: Option<u64>,
     pub has_corrupt_alarm: bool,
     pub has_space_alarm: bool,
-    /// The error of a read that has found damaged data.
-    pub store_damage: Option<String>,
-    /// Why the space of deleted rows cannot be freed.
-    pub rewrite_failure: Option<String>,
-    /// Why this member has no room for a snapshot from the leader.
-    pub snapshot_refusal: Option<String>,
+    pub is_auth_enabled: bool,
     pub store_bytes: u64,
     /// The part of `store_bytes` that a compaction of all revisions would free.
     pub old_revision_bytes: u64,
@@ -117,16 +112,8 @@ pub struct Observation {
     pub greedy_reader: Option<Greedy>,
     /// The owner that sends most passwords.
     pub main_login: Option<String>,
-    /// How slow the reads from the disk are.
-    pub slow_reads: Option<String>,
-    pub slow_watchers: Vec<String>,
-    /// Texts that name the owners behind many lists or watchers, and behind full prefixes.
-    pub heavy_reads: Vec<String>,
-    pub full_prefixes: Vec<String>,
-    /// Texts that name the rate limits that refuse requests.
-    pub reached_limits: Vec<String>,
-    /// Texts that name the knobs behind which work piles up.
-    pub exhausted_knobs: Vec<String>,
+    /// The owner that was recently denied access most often.
+    pub most_denied: Option<String>,
     pub disks: Vec<DiskObservation>,
     /// Whether this member accepts no writes, because one of the disks is almost full.
     pub is_disk_full: bool,
@@ -151,9 +138,8 @@ pub struct Observation {
     pub refusals: Refusals,
     /// The files with certificates, and when they expire: time since 1970.
     pub certificates: Vec<(String, Duration)>,
-    /// The problems that the actors `backup` and `membership` have found themselves.
-    pub backup_problems: Found,
-    pub membership_problems: Found,
+    /// The problems that other parts of the member have found, and those whose rules need no memory.
+    pub found: Found,
 }
 
 type Refusals = BTreeMap<(refusals::Kind, String), u64>;
@@ -220,7 +206,7 @@ impl DiskObservation {
 
 /// A problem that was observed, perhaps for too short a time to be reported.
 struct Observed {
-    details: String,
+    details: Details,
     /// Uptime at the first and at the last observation.
     first: Duration,
     last: Duration,
@@ -251,6 +237,8 @@ pub struct Detector {
     commits: IndexHistory,
     /// Uptime and refusals of each observation in the last [`REFUSAL_PERIOD`].
     refusals: VecDeque<(Duration, Refusals)>,
+    /// The last known [`Observation::most_denied`], until the denials end.
+    most_denied: Option<String>,
     /// Uptime and size of the store in the last [`GROWTH_PERIOD`].
     store_sizes: VecDeque<(Duration, u64)>,
     sync_times: SyncTimes,
@@ -260,22 +248,24 @@ pub struct Detector {
     revision_differences: BTreeMap<u64, i32>,
 }
 
-/// Returns how long a problem must exist before it is reported. Short disturbances are normal. `first` is the uptime at
-/// which the problem was first observed.
-fn delay(kind: &ProblemKind, first: Duration) -> Duration {
-    Duration::from_millis(match kind.id {
-        // The members of a cluster do not start at the same moment.
-        "no_quorum" | "no_leader" | "member_away" if first < START_TIME => 5_000,
-        "no_quorum" | "no_leader" => 1_000,
-        "member_away" | "cannot_accept" => 2_000,
-        // After a partition, connections in the two directions do not open at the same moment.
-        "wrong_address" | "url_unreachable" => 3_000,
-        // A replacement takes a moment, and so does the first report of a leader.
-        "voter_missing" | "leader_runs_etcd" => 5_000,
-        // Rates are there to spread a burst over some time.
-        "limit_too_low" => 60_000,
-        _ => 0,
-    })
+impl Observed {
+    fn has_lasted(&self, kind: &ProblemKind) -> bool {
+        let delay = match kind.delay {
+            Delay::AfterStart(_) if self.first < START_TIME => START_TIME,
+            Delay::AfterStart(seconds) | Delay::Seconds(seconds) => Duration::from_secs(seconds),
+        };
+        self.last - self.first >= delay
+    }
+
+    fn to_problem(&self, kind: &ProblemKind, now: &Observation) -> Problem {
+        let Details { text, about } = &self.details;
+        let mut problem = Problem::new(kind, format_time(self.first_unix_time), text);
+        let own = matches!(kind.scope, Scope::Member | Scope::ToldToOthers).then(|| now.name_of(now.own_id).to_owned());
+        problem.set_about(about.iter().cloned().map(|about| About { member: about.member.or(own.clone()), ..about }));
+        let lacks_prefix = about.iter().any(|about| about.prefix.is_none());
+        problem.has_more_for_root = Some(now.is_auth_enabled && kind.names == Names::MoreForRoot && lacks_prefix);
+        problem
+    }
 }
 
 impl Detector {
@@ -293,13 +283,12 @@ impl Detector {
         self.last_indexes.add(now.uptime, now.last_index);
         self.commits.add(now.uptime, now.commit);
         self.leader_changes.update(now);
-        let mut found = Vec::new();
+        let mut found = now.found.clone();
         let broken_links = self.links.update(now);
         self.describe_links(now, &broken_links, &mut found);
         find_member_problems(now, &broken_links, &mut found);
         self.settings.update(now, &mut found);
-        let leaks = self.leaks.update(now);
-        found.extend((!leaks.is_empty()).then(|| (&kinds::POSSIBLE_LEAK, leaks.join("; "))));
+        found.add_all(&kinds::POSSIBLE_LEAK, self.leaks.update(now));
         find_replacement_problems(now, &mut found);
         self.find_different_revisions(now, &mut found);
         self.find_lag(now, &mut found);
@@ -308,16 +297,16 @@ impl Detector {
         self.find_refusals(now, &mut found);
         find_other_problems(now, &mut found);
         found.extend(self.leader_changes.problem());
-        found.extend(now.slow_hand_over.clone().map(|details| (&kinds::LEADER_WAS_SLOW, details)));
-        found.extend(now.membership_problems.iter().chain(&now.backup_problems).cloned());
+        let hand_over = now.slow_hand_over.clone().map(|text| Details::new(text).member(now.name_of(now.own_id)));
+        found.add_all(&kinds::LEADER_WAS_SLOW, hand_over);
         self.find_slowness(now, &mut found);
         // This comes after the search for slowness, because it explains nothing.
-        found.extend(self.failures.update(now).map(|details| (&kinds::REQUESTS_FAIL, details)));
-        for (kind, details) in found {
+        found.add_all(&kinds::REQUESTS_FAIL, self.failures.update(now));
+        for (kind, details) in found.0 {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
             let age = silence::age_of(kind, now);
             let new = Observed {
-                details: String::new(),
+                details: Details::default(),
                 first: now.uptime.saturating_sub(age),
                 last: now.uptime,
                 first_unix_time: now.unix_time.saturating_sub(age),
@@ -328,10 +317,9 @@ impl Detector {
         }
         self.observed.retain(|_, observed| now.uptime - observed.last <= END_DELAY);
         let reported = self.observed.iter().map(|(position, observed)| (PROBLEM_KINDS[*position], observed));
-        let reported =
-            reported.filter(|(kind, observed)| observed.last - observed.first >= delay(kind, observed.first));
+        let reported = reported.filter(|(kind, observed)| observed.has_lasted(kind));
         let problem = |(kind, observed): (&ProblemKind, &Observed)| {
-            let mut problem = Problem::new(kind, format_time(observed.first_unix_time), &observed.details);
+            let mut problem = observed.to_problem(kind, now);
             if let Some(advice) = self.advice.get(kind.id) {
                 problem.advice.clone_from(advice);
             }
@@ -352,11 +340,12 @@ impl Detector {
             || self.sync_times.average > SYNC_TIME_MAX
     }
 
-    fn describe_links(&mut self, now: &Observation, broken: &[Broken<'_>], found: &mut Findings) {
+    fn describe_links(&mut self, now: &Observation, broken: &[Broken<'_>], found: &mut Found) {
         let Some(clearest) = LinkFault::clearest(broken.iter().map(|link| link.fault)) else { return };
         self.advice.insert(kinds::LINK_BROKEN.id, clearest.cause.advice().to_owned());
-        let texts = Vec::from_iter(broken.iter().map(|link| link.describe(now.name_of(now.own_id))));
-        found.push((&kinds::LINK_BROKEN, texts.join("; ")));
+        let describe =
+            |link: &Broken<'_>| Details::new(link.describe(now.name_of(now.own_id))).member(&link.member.name);
+        found.add_all(&kinds::LINK_BROKEN, broken.iter().map(describe));
     }
 
     /// Returns for how long the oldest committed entry has waited for the applier, if that is too long.
@@ -366,34 +355,39 @@ impl Detector {
     }
 
     /// If another problem in `found` explains slow requests, they are not reported separately.
-    fn find_slowness(&mut self, now: &Observation, found: &mut Findings) {
+    fn find_slowness(&mut self, now: &Observation, found: &mut Found) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
+        if is_outage {
+            // Deadlines that are usually long enough are exceeded now.
+            found.remove(&kinds::CALLS_FAIL);
+        }
         let mut finding = self.slowness.update(now, is_outage);
         if let Some(lag) = self.applier_lag(now) {
             match self.slowness.explain_lag(now, lag) {
                 Some(explained) => finding = Some(explained),
                 None => {
                     self.strengths.insert(kinds::APPLIER_BEHIND.id, lag.as_secs());
-                    found.push((&kinds::APPLIER_BEHIND, format!("{} by {} s", now.name_of(now.own_id), lag.as_secs())));
+                    found.add(&kinds::APPLIER_BEHIND, format!("{} by {} s", now.name_of(now.own_id), lag.as_secs()));
                 }
             }
         }
         // Without CPU time, syncs and checkpoints take long on any disk. So the disk is not blamed then.
         if self.slowness.may_be_throttled() {
-            found.retain(|(kind, _)| ![kinds::DISK_SLOW.id, kinds::STORE_SLOW.id].contains(&kind.id));
+            found.remove(&kinds::DISK_SLOW);
+            found.remove(&kinds::STORE_SLOW);
         } else if self.slowness.lacks_cores() {
-            found.retain(|(kind, _)| kind.id != kinds::STORE_SLOW.id);
+            found.remove(&kinds::STORE_SLOW);
         }
         let expired = self.slowness.expired_leases();
         if expired > MANY_LEASES && finding.as_ref().is_none_or(|finding| finding.cause != Cause::Expiry) {
             self.strengths.insert(kinds::MASS_EXPIRY.id, expired as u64);
-            found.push((&kinds::MASS_EXPIRY, format!("{expired:.0} in a second")));
+            found.add(&kinds::MASS_EXPIRY, format!("{expired:.0} in a second"));
         }
-        let Some(Finding { cause, text, symptom, average_ms, .. }) = &finding else { return };
+        let Some(Finding { cause, text, about, symptom, average_ms, .. }) = &finding else { return };
         let had_slow_disk = self.observed.keys().any(|position| PROBLEM_KINDS[*position].id == kinds::DISK_SLOW.id);
-        let details = match found.iter_mut().find(|(kind, _)| kind.id == kinds::DISK_SLOW.id) {
-            Some((_, details)) if *cause == Cause::Log => {
-                *details += &format!(", so {symptom}");
+        let text = match found.details_mut(&kinds::DISK_SLOW) {
+            Some(details) if *cause == Cause::Log => {
+                details.text += &format!(", so {symptom}");
                 return;
             }
             // The last slow requests end when the disk is fast again.
@@ -401,7 +395,7 @@ impl Detector {
             _ if *cause == Cause::Unknown => format!("on {}, {symptom}", now.name_of(now.own_id)),
             _ => format!("{text}; {symptom}"),
         };
-        found.push((&kinds::SLOW_REQUESTS, details));
+        found.add(&kinds::SLOW_REQUESTS, Details { text, about: vec![about.clone()] });
         // A clear cause says more than a longer time.
         self.strengths.insert(kinds::SLOW_REQUESTS.id, u64::from(*cause < Cause::Cores) << 32 | average_ms);
         self.finding = finding;
@@ -415,25 +409,24 @@ impl Detector {
     }
 
     /// Finds members that have come to another revision with the same log entries. It is unknown which side is right.
-    fn find_different_revisions(&mut self, now: &Observation, found: &mut Findings) {
+    fn find_different_revisions(&mut self, now: &Observation, found: &mut Found) {
         let known = std::mem::take(&mut self.revision_differences);
-        let mut texts = Vec::new();
+        let mut different = Vec::new();
         for member in &now.members {
             let Some(difference) = member.revision_difference.or(known.get(&member.id).copied()) else { continue };
             self.revision_differences.insert(member.id, difference);
             if difference != 0 {
                 let direction = if difference > 0 { "ahead of" } else { "behind" };
                 let own = now.name_of(now.own_id);
-                texts.push(format!("{} is {} {direction} {own}", member.name, difference.unsigned_abs()));
+                let text = format!("{} is {} {direction} {own}", member.name, difference.unsigned_abs());
+                different.push(Details::new(text).member(&member.name));
             }
         }
-        if !texts.is_empty() {
-            found.push((&kinds::DIFFERENT_REVISIONS, texts.join(", ")));
-        }
+        found.add_all(&kinds::DIFFERENT_REVISIONS, Details::join(different, ", "));
     }
 
     /// Finds members that lack log entries of some seconds ago.
-    fn find_lag(&mut self, now: &Observation, found: &mut Findings) {
+    fn find_lag(&mut self, now: &Observation, found: &mut Found) {
         let lag = |history: &IndexHistory, index| history.age_after(now.uptime, index).filter(|age| *age >= LAG_MAX);
         let mut late = Vec::new();
         if self.leader != now.leader {
@@ -455,34 +448,34 @@ impl Detector {
         }
         if let Some(longest) = late.iter().map(|(.., seconds)| *seconds).max() {
             self.strengths.insert(kinds::MEMBER_BEHIND.id, longest);
-            let text = |(name, seconds)| format!("{name} by {seconds} s");
-            found.push((&kinds::MEMBER_BEHIND, Vec::from_iter(late.into_iter().map(text)).join(", ")));
+            let describe = |(name, seconds)| Details::new(format!("{name} by {seconds} s")).member(name);
+            found.add_all(&kinds::MEMBER_BEHIND, Details::join(late.into_iter().map(describe), ", "));
         }
     }
 
-    fn find_disk_problems(&mut self, now: &Observation, found: &mut Findings) {
+    fn find_disk_problems(&mut self, now: &Observation, found: &mut Found) {
         let store_sync_time_max =
             if self.slowness.may_be_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
         let is_log_slow = self.sync_times.update(now.log_syncs, now.uptime);
         let name = now.name_of(now.own_id);
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
-            found.push((&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s")));
+            found.add(&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s"));
         } else if now.store_sync_time > store_sync_time_max {
             let seconds = now.store_sync_time.as_secs();
-            found.push((&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s")));
+            found.add(&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s"));
         } else if is_log_slow {
             self.strengths.insert(kinds::DISK_SLOW.id, self.sync_times.average.as_millis() as u64);
             let details = format!("on {name}, a sync of the log takes {} ms", self.sync_times.average.as_millis());
-            found.push((&kinds::DISK_SLOW, details));
+            found.add(&kinds::DISK_SLOW, details);
         } else if now.store_sync_time >= STORE_SYNC_TIME_SLOW {
             let seconds = now.store_sync_time.as_secs();
             self.strengths.insert(kinds::STORE_SLOW.id, seconds);
-            found.push((&kinds::STORE_SLOW, format!("on {name}, a sync of the store takes over {seconds} s")));
+            found.add(&kinds::STORE_SLOW, format!("on {name}, a sync of the store takes over {seconds} s"));
         }
         if let Some(fault) = now.aside_for {
             let state = if fault == DiskFault::Full { "full" } else { "stalled" };
-            found.push((&kinds::STEPPED_ASIDE, format!("{name}, because of a {state} disk")));
+            found.add(&kinds::STEPPED_ASIDE, format!("{name}, because of a {state} disk"));
         }
         // Nothing is known about the disks if they do not respond.
         let above_reserve = |disk: &&DiskObservation| disk.space.usable_bytes().saturating_sub(disk.reserve_bytes);
@@ -498,18 +491,15 @@ impl Detector {
             details += "; to free the space of the last deletion, put one small key and compact again";
         }
         if now.is_disk_full {
-            found.push((&kinds::DISK_FULL, details));
+            found.add(&kinds::DISK_FULL, details);
         } else if above_reserve(&fullest) < fullest.reserve_bytes {
-            found.push((&kinds::DISK_FILLS, details));
+            found.add(&kinds::DISK_FILLS, details);
         }
     }
 
-    fn find_store_problems(&mut self, now: &Observation, found: &mut Findings) {
-        found.extend(now.store_damage.clone().map(|details| (&kinds::STORE_DAMAGED, details)));
-        found.extend(now.rewrite_failure.clone().map(|details| (&kinds::SPACE_NOT_FREED, details)));
-        found.extend(now.snapshot_refusal.clone().map(|details| (&kinds::NO_ROOM_FOR_SNAPSHOT, details)));
+    fn find_store_problems(&mut self, now: &Observation, found: &mut Found) {
         if now.has_corrupt_alarm {
-            found.push((&kinds::CORRUPT, String::new()));
+            found.add(&kinds::CORRUPT, String::new());
         }
         if self.store_sizes.back().is_none_or(|(time, _)| now.uptime - *time >= GROWTH_SAMPLE_INTERVAL) {
             self.store_sizes.push_back((now.uptime, now.store_bytes));
@@ -524,7 +514,7 @@ impl Detector {
         let Some(quota) = now.quota_bytes else {
             // Another member has a quota.
             if now.has_space_alarm {
-                found.push((&kinds::STORE_FULL, String::new()));
+                found.add(&kinds::STORE_FULL, String::new());
             }
             return;
         };
@@ -550,12 +540,16 @@ impl Detector {
             if let Some(old) = &old_revisions {
                 details += &format!("; {}", old.details);
             }
+            let mut details = Details::new(details).owner(now.main_writer.as_ref()).prefix(now.largest_prefix.as_ref());
+            if now.growing_prefix.is_some() && now.growing_prefix != now.largest_prefix {
+                details.about.push(About { prefix: now.growing_prefix.clone(), ..About::default() });
+            }
             details
         };
         match now.has_space_alarm {
-            true if is_almost_full => found.push((&kinds::STORE_FULL, details())),
-            true => found.push((&kinds::SPACE_ALARM_LEFT, details())),
-            false if is_almost_full => found.push((&kinds::STORE_FILLS, details())),
+            true if is_almost_full => found.add(&kinds::STORE_FULL, details()),
+            true => found.add(&kinds::SPACE_ALARM_LEFT, details()),
+            false if is_almost_full => found.add(&kinds::STORE_FILLS, details()),
             false => {}
         }
     }
@@ -567,7 +561,7 @@ impl Detector {
         (period >= GROWTH_PERIOD_MIN).then(|| now.store_bytes.saturating_sub(*bytes) * 60 / period.as_secs())
     }
 
-    fn find_refusals(&mut self, now: &Observation, found: &mut Findings) {
+    fn find_refusals(&mut self, now: &Observation, found: &mut Found) {
         while self.refusals.front().is_some_and(|(time, _)| now.uptime - *time > REFUSAL_PERIOD) {
             self.refusals.pop_front();
         }
@@ -588,22 +582,27 @@ impl Detector {
             let texts =
                 Vec::from_iter(of_kind.map(|((_, reason), count)| format!("{reason} ({count} in the last minute)")));
             if matters && !texts.is_empty() {
-                found.push((kind, texts.join(", ")));
+                found.add(kind, texts.join(", "));
             }
+        }
+        self.most_denied = now.most_denied.clone().or(self.most_denied.take());
+        match (found.details_mut(&kinds::ACCESS_DENIED), &self.most_denied) {
+            (Some(details), Some(owner)) => {
+                *details =
+                    Details::new(format!("{}; most denied calls are of {owner}", details.text)).owner(Some(owner));
+            }
+            _ => self.most_denied = None,
         }
         // A listener tries again several times a second, so only the last observation counts.
         let previous = self.refusals.back().map(|(_, counts)| counts);
         for (key @ (kind, error), count) in &now.refusals {
             if *kind == refusals::Kind::Accept && previous.and_then(|counts| counts.get(key)) != Some(count) {
-                found.push((&kinds::CANNOT_ACCEPT, format!("on {}, {error}", now.name_of(now.own_id))));
+                found.add(&kinds::CANNOT_ACCEPT, format!("on {}, {error}", now.name_of(now.own_id)));
             }
         }
         self.refusals.push_back((now.uptime, now.refusals.clone()));
     }
 }
-
-/// The problems of one observation, with their details.
-type Findings = Vec<(&'static ProblemKind, String)>;
 
 impl Observation {
     /// Returns whether this member is connected to a quorum, which includes itself.
@@ -619,11 +618,12 @@ impl Observation {
 }
 
 /// Finds members that are not connected or report problems.
-fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &mut Findings) {
-    let names = |members: Vec<&MemberObservation>| {
+fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &mut Found) {
+    // The text begins with the names of the members.
+    let about = |members: Vec<&MemberObservation>, rest: &str| {
         let mut names = Vec::from_iter(members.iter().map(|member| &*member.name));
         names.sort_unstable();
-        names.join(" and ")
+        Details::of_members(names.join(" and ") + rest, names)
     };
     let has_broken_link = |member: &MemberObservation| broken_links.iter().any(|link| link.member.id == member.id);
     let voters = now.members.iter().filter(|member| !member.is_learner);
@@ -633,135 +633,115 @@ fn find_member_problems(now: &Observation, broken_links: &[Broken<'_>], found: &
     if connected.len() < quorum && is_voter {
         let needed = quorum - connected.len();
         let who = if missing.len() == 1 { String::new() } else { format!("{needed} of them ") };
-        found.push((&kinds::NO_QUORUM, format!("{} cannot be reached, and {who}must come back", names(missing))));
+        found.add(&kinds::NO_QUORUM, about(missing, &format!(" cannot be reached, and {who}must come back")));
     } else {
         if now.leader == 0 && !now.members.is_empty() && now.lost_by_cluster.is_none() {
-            found.push((&kinds::NO_LEADER, String::new()));
+            found.add(&kinds::NO_LEADER, String::new());
         }
         let is_known_to_run = |member: &MemberObservation| has_broken_link(member) || member.address_fault.is_some();
         let away = now.members.iter().filter(|member| member.is_away() && !is_known_to_run(member));
         let (joining, away): (Vec<_>, Vec<_>) = away.partition(|member| member.is_learner && !member.has_started);
         if !joining.is_empty() {
-            found.push((&kinds::MEMBER_JOINS, names(joining)));
+            found.add(&kinds::MEMBER_JOINS, about(joining, ""));
         }
         if !away.is_empty() {
             let details = match connected.len() - quorum.min(connected.len()) {
                 0 => "if another voter fails, all writes fail".to_owned(),
                 spare => format!("{spare} more may fail"),
             };
-            found.push((&kinds::MEMBER_AWAY, format!("{} cannot be reached; {details}", names(away))));
+            found.add(&kinds::MEMBER_AWAY, about(away, &format!(" cannot be reached; {details}")));
         }
     }
     if let Some(index) = now.lost_by_cluster {
         let details = format!("{} has entries {index} to {}", now.name_of(now.own_id), now.commit);
-        found.push((&kinds::ENTRIES_LOST, details));
+        found.add(&kinds::ENTRIES_LOST, details);
     }
     for (kind, fault) in
         [(&kinds::WRONG_ADDRESS, AddressFault::OtherProcess), (&kinds::URL_UNREACHABLE, AddressFault::NoAnswer)]
     {
         let describe = |member: &MemberObservation| {
             let urls = member.peer_urls.join(" and ");
-            match fault {
-                AddressFault::OtherProcess => Some(format!("{} is not at {urls}", member.name)),
+            let text = match fault {
+                AddressFault::OtherProcess => format!("{} is not at {urls}", member.name),
                 // A member also gets no answer from itself if its certificate is wrong.
-                AddressFault::NoAnswer if has_broken_link(member) => None,
-                AddressFault::NoAnswer => Some(format!("nobody reaches {} at {urls}", member.name)),
-            }
+                AddressFault::NoAnswer if has_broken_link(member) => return None,
+                AddressFault::NoAnswer => format!("nobody reaches {} at {urls}", member.name),
+            };
+            Some(Details::new(text).member(&member.name))
         };
-        let elsewhere: Vec<_> =
-            now.members.iter().filter(|member| member.address_fault == Some(fault)).filter_map(describe).collect();
-        if !elsewhere.is_empty() {
-            found.push((kind, elsewhere.join(", ")));
-        }
+        let elsewhere = now.members.iter().filter(|member| member.address_fault == Some(fault));
+        found.add_all(kind, Details::join(elsewhere.filter_map(describe), ", "));
     }
     let with_full_disk: Vec<_> =
         now.members.iter().filter(|member| member.is_disk_full && member.id != now.own_id).collect();
     if !with_full_disk.is_empty() {
         let kind = if now.lacks_space_quorum { &kinds::DISKS_FULL } else { &kinds::MEMBER_DISK_FULL };
-        found.push((kind, names(with_full_disk)));
+        found.add(kind, about(with_full_disk, ""));
     }
     let reported = now.members.iter().filter(|member| member.is_connected).filter_map(|member| {
         let worst = PROBLEM_KINDS.iter().find(|kind| member.reports(kind))?;
-        Some(format!("{}: {}", member.name, worst.title))
+        Some(Details::new(format!("{}: {}", member.name, worst.title)).member(&member.name).subject(worst.id))
     });
-    let reported: Vec<_> = reported.collect();
-    if !reported.is_empty() {
-        found.push((&kinds::MEMBER_TROUBLE, reported.join(", ")));
-    }
-    let describe = |member: &MemberObservation| Some(format!("{} {}", member.name, member.backup_difference?));
-    let differences: Vec<_> = now.members.iter().filter(|member| member.is_connected).filter_map(describe).collect();
-    if !differences.is_empty() {
-        found.push((&kinds::BACKUP_SETTINGS_DIFFER, differences.join(", ")));
-    }
+    found.add_all(&kinds::MEMBER_TROUBLE, Details::join(reported, ", "));
+    let differences = now.members.iter().filter(|member| member.is_connected).filter_map(|member| {
+        Some(Details::new(format!("{} {}", member.name, member.backup_difference?)).member(&member.name))
+    });
+    found.add_all(&kinds::BACKUP_SETTINGS_DIFFER, Details::join(differences, ", "));
     let releases: Vec<_> = now.members.iter().filter_map(|member| Some((member, member.release.as_ref()?))).collect();
     if releases.iter().any(|(_, release)| *release != releases[0].1) {
         let texts: Vec<_> =
             releases.iter().map(|(m, release)| format!("{} runs {release}", now.name_of(m.id))).collect();
-        found.push((&kinds::DIFFERENT_RELEASES, texts.join(", ")));
+        found.add(&kinds::DIFFERENT_RELEASES, texts.join(", "));
     }
 }
 
 /// Finds replacements that are recent, incomplete or impossible.
-fn find_replacement_problems(now: &Observation, found: &mut Findings) {
+fn find_replacement_problems(now: &Observation, found: &mut Found) {
     if now.missing_voters > 0 {
         let voters = now.members.iter().filter(|member| !member.is_learner).count();
-        found.push((&kinds::VOTER_MISSING, format!("{voters} of {} are left", voters + now.missing_voters)));
+        found.add(&kinds::VOTER_MISSING, format!("{voters} of {} are left", voters + now.missing_voters));
     }
     let is_recent =
         |replaced: &&Replacement| now.unix_time.as_secs().saturating_sub(replaced.unix_secs) < DAY.as_secs();
     let mut recent: Vec<_> = now.replacements.iter().filter(is_recent).collect();
     recent.sort_by_key(|replaced| (replaced.unix_secs, &replaced.name));
-    if !recent.is_empty() {
-        let text = |replaced: &Replacement| {
-            let is_back = now.members.iter().any(|member| member.name == replaced.name && !member.is_away());
-            format!("{} {}{}", replaced.name, replaced.reason, if is_back { " and is back" } else { "" })
-        };
-        let texts: Vec<_> = recent.into_iter().map(text).collect();
-        found.push((&kinds::MEMBER_REPLACED, texts.join(", ")));
-    }
+    let describe = |Replacement { name, reason, .. }: &Replacement| {
+        let is_back = now.members.iter().any(|member| member.name == *name && !member.is_away());
+        Details::new(format!("{name} {reason}{}", if is_back { " and is back" } else { "" })).member(name)
+    };
+    found.add_all(&kinds::MEMBER_REPLACED, Details::join(recent.into_iter().map(describe), ", "));
     let leader = now.members.iter().find(|member| member.id == now.leader && member.is_connected);
     if let Some(leader) = leader.filter(|leader| leader.release.is_none())
         && now.members.iter().any(|member| member.is_standby)
     {
-        found.push((&kinds::LEADER_RUNS_ETCD, leader.name.clone()));
+        found.add(&kinds::LEADER_RUNS_ETCD, Details::new(leader.name.clone()).member(&leader.name));
     }
 }
 
-/// Finds crashes, paused actors, greedy owners and certificates that expire soon.
-fn find_other_problems(now: &Observation, found: &mut Findings) {
+/// Finds crashes, paused actors, and certificates that expire soon.
+fn find_other_problems(now: &Observation, found: &mut Found) {
     if now.crashes >= CRASHES_MIN && now.uptime < STABLE_TIME {
         let details =
             format!("{} has ended {} times in a row without a clean stop", now.name_of(now.own_id), now.crashes);
-        found.push((&kinds::MEMBER_CRASHES, details));
+        found.add(&kinds::MEMBER_CRASHES, Details::new(details).member(now.name_of(now.own_id)));
     }
     let is_needed = |actor: &&String| NEEDED_FOR_WRITES.contains(&actor.as_str());
     let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
     for (kind, actors) in [(&kinds::WRITES_PAUSED, needed), (&kinds::ACTOR_PAUSED, other)] {
-        if !actors.is_empty() {
-            found.push((kind, actors.into_iter().cloned().collect::<Vec<_>>().join(", ")));
-        }
+        let describe = |actor: &String| Details::new(actor.clone()).subject(actor);
+        found.add_all(kind, Details::join(actors.into_iter().map(describe), ", "));
     }
-    found.extend(now.slow_reads.clone().map(|details| (&kinds::READS_SLOW, details)));
     // While reads are slow, do not report slow watchers: they probably wait for the disk.
-    let slow_watchers = if now.slow_reads.is_some() { &Vec::new() } else { &now.slow_watchers };
-    for (kind, texts) in [
-        (&kinds::PREFIX_FULL, &now.full_prefixes),
-        (&kinds::BUDGET_REACHED, &now.reached_limits),
-        (&kinds::LIMIT_TOO_LOW, &now.exhausted_knobs),
-        (&kinds::WATCHERS_BEHIND, slow_watchers),
-        (&kinds::HEAVY_READS, &now.heavy_reads),
-    ] {
-        if !texts.is_empty() {
-            found.push((kind, texts.join("; ")));
-        }
+    if found.details_mut(&kinds::READS_SLOW).is_some() {
+        found.remove(&kinds::WATCHERS_BEHIND);
     }
-    let with_day = |(file, end): &(String, Duration)| format!("{file} is valid until {}", &format_time(*end)[..10]);
+    let with_day = |(file, end): &(String, Duration)| {
+        Details::new(format!("{file} is valid until {}", &format_time(*end)[..10])).subject(file)
+    };
     let (expired, valid): (Vec<_>, Vec<_>) = now.certificates.iter().partition(|(_, end)| *end <= now.unix_time);
     let expires_soon = |(_, end): &&(String, Duration)| *end - now.unix_time < CERTIFICATE_DAYS_MIN as u32 * DAY;
     let soon: Vec<_> = valid.into_iter().filter(expires_soon).collect();
     for (kind, files) in [(&kinds::CERTIFICATE_EXPIRED, expired), (&kinds::CERTIFICATE_EXPIRES, soon)] {
-        if !files.is_empty() {
-            found.push((kind, files.into_iter().map(with_day).collect::<Vec<_>>().join(", ")));
-        }
+        found.add_all(kind, Details::join(files.into_iter().map(with_day), ", "));
     }
 }

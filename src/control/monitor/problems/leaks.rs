@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use actd_client::admin::problems::{Details, LEASES, WATCHERS};
+
 use super::Observation;
 use crate::accounts::owners::{Report, highest};
 
@@ -66,13 +68,13 @@ pub(super) struct Leaks {
 }
 
 impl Leaks {
-    /// Returns a text for each possible leak.
-    pub(super) fn update(&mut self, now: &Observation) -> Vec<String> {
+    /// Returns the possible leaks.
+    pub(super) fn update(&mut self, now: &Observation) -> Vec<Details> {
         let Holdings { leases, watchers, connections, watched_prefixes } = &now.holdings;
         let name = now.name_of(now.own_id);
         let mostly =
             |words, value: Option<&String>| value.map(|value| format!(", mostly {words} {value}")).unwrap_or_default();
-        let mut texts = Vec::new();
+        let mut found = Vec::new();
         if !now.has_joined {
             // The leases that a member gets while it catches up are not new.
             self.leases = Growth::default();
@@ -82,19 +84,23 @@ impl Leaks {
             let owner = self.leases.owner(leases, 1).or_else(|| self.leases.owner(leases, voters));
             let has_waited = now.uptime - self.leases.began_at >= GROWTH_TIME_MIN + UNKNOWN_OWNER_DELAY;
             if owner.is_some() || (now.leader == now.own_id && has_waited) {
-                texts.push(format!("the cluster has {} leases, {growth}{}", leases.total, mostly("of", owner)));
+                let text = format!("the cluster has {} leases, {growth}{}", leases.total, mostly("of", owner));
+                found.push(Details::new(text).owner(owner).subject(LEASES));
             }
         }
         if let Some(growth) = self.watchers.update(watchers, MANY_WATCHERS, now.uptime) {
             let owner = self.watchers.owner(watchers, 1);
-            let below = mostly("below", owner.and_then(|owner| watched_prefixes.get(owner)));
-            texts.push(format!("{name} has {} watchers, {growth}{}{below}", watchers.total, mostly("of", owner)));
+            let prefix = owner.and_then(|owner| watched_prefixes.get(owner));
+            let below = mostly("below", prefix);
+            let text = format!("{name} has {} watchers, {growth}{}{below}", watchers.total, mostly("of", owner));
+            found.push(Details::new(text).owner(owner).prefix(prefix).subject(WATCHERS));
         }
         if let Some(growth) = self.connections.update(connections, MANY_CONNECTIONS, now.uptime) {
             let owner = self.connections.owner(connections, 1);
-            texts.push(format!("{name} has {} connections, {growth}{}", connections.total, mostly("of", owner)));
+            let text = format!("{name} has {} connections, {growth}{}", connections.total, mostly("of", owner));
+            found.push(Details::new(text).owner(owner).subject("connections"));
         }
-        texts
+        found
     }
 }
 
@@ -155,7 +161,7 @@ mod tests {
             now.uptime = Duration::from_secs(second);
             let by_owner = grants.iter().map(|(owner, rate)| (owner.to_string(), (rate * second) as f64)).collect();
             now.holdings.leases = Holding { total: leases(second), by_owner };
-            leaks.update(&now).pop()
+            leaks.update(&now).pop().map(|found| found.text)
         })
     }
 

@@ -69,7 +69,7 @@ impl MemberObservation {
     pub(crate) fn shown_link(&self) -> Option<Link> {
         let mut link = self.link.clone()?;
         if self.is_silent() {
-            link.outgoing.get_or_insert(LinkFault { cause: LinkCause::TimedOut, reason: String::new() });
+            link.outgoing.get_or_insert(LinkFault::new(LinkCause::TimedOut, String::new()));
         }
         Some(link)
     }

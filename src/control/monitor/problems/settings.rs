@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use actd_client::admin::problems::{CLIENT_URL_SHARED, SETTINGS_DIFFER, SETTINGS_STAY_DIFFERENT};
+use actd_client::admin::problems::{CLIENT_URL_SHARED, Details, SETTINGS_DIFFER, SETTINGS_STAY_DIFFERENT};
 
 use super::{MemberObservation, Observation};
 use crate::monitor::Found;
@@ -74,8 +74,6 @@ pub(super) struct Settings {
 impl Settings {
     pub(super) fn update(&mut self, now: &Observation, found: &mut Found) {
         let known = std::mem::take(&mut self.different_since);
-        let mut notes = Vec::new();
-        let mut warnings = Vec::new();
         for flag in FLAGS {
             let values = names_by_value(now.members.iter().filter_map(|member| Some((member.flag(flag)?, member))));
             if values.len() < 2 {
@@ -86,14 +84,10 @@ impl Settings {
             let values =
                 Vec::from_iter(values.iter().map(|(value, names)| format!("{value} on {}", names.join(" and "))));
             let is_warning = flag != COMPACTION && now.uptime - since >= ROLLING_CHANGE_TIME;
-            let texts = if is_warning { &mut warnings } else { &mut notes };
-            texts.push(format!("{flag} is {}", values.join(", ")));
+            let kind = if is_warning { &SETTINGS_STAY_DIFFERENT } else { &SETTINGS_DIFFER };
+            found.add(kind, Details::new(format!("{flag} is {}", values.join(", "))).subject(flag));
         }
-        let all =
-            [(&SETTINGS_STAY_DIFFERENT, warnings), (&SETTINGS_DIFFER, notes), (&CLIENT_URL_SHARED, shared_urls(now))];
-        found.extend(
-            all.into_iter().filter(|(_, texts)| !texts.is_empty()).map(|(kind, texts)| (kind, texts.join("; "))),
-        );
+        found.add_all(&CLIENT_URL_SHARED, shared_urls(now));
     }
 }
 

@@ -19,7 +19,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use actd_client::admin::problems::{Cause, DISK_SLOW, SLOW_REQUESTS};
+use actd_client::admin::problems::{About, Cause, DISK_SLOW, SLOW_REQUESTS};
 use actd_kit::actor::{knobs::Reading, threads::CpuWaits};
 use actd_store::request::stages::{STAGE_NAMES, Stage};
 
@@ -136,6 +136,7 @@ impl Counters {
 /// An owner that causes most of one kind of load.
 #[derive(Clone, Debug, Default)]
 pub struct Greedy {
+    pub name: String,
     pub text: String,
     /// The arguments of `actdctl limit` that slow it down. `None` if no budget would help, or its name is not safe in a shell.
     pub budget: Option<String>,
@@ -148,6 +149,7 @@ pub(super) struct Finding {
     pub cause: Cause,
     /// What is wrong. Empty if the cause is unknown.
     pub text: String,
+    pub about: About,
     pub advice: String,
     /// How slow which requests are.
     pub symptom: String,
@@ -156,7 +158,17 @@ pub(super) struct Finding {
 
 impl Finding {
     fn new(cause: Cause, text: String, advice: impl Into<String>) -> Self {
-        Self { cause, text, advice: advice.into(), symptom: String::new(), average_ms: 0 }
+        Self { cause, text, about: About::default(), advice: advice.into(), symptom: String::new(), average_ms: 0 }
+    }
+
+    fn of_member(mut self, name: &str) -> Self {
+        self.about.member = Some(name.to_owned());
+        self
+    }
+
+    fn of_owner(mut self, name: Option<&String>) -> Self {
+        self.about.owner = name.cloned();
+        self
     }
 
     fn with_symptom(self, kind: Kind, slow: &Requests) -> Self {
@@ -325,7 +337,7 @@ impl Evidence<'_> {
         (of(self.new) - of(self.old)) / self.seconds
     }
 
-    /// Returns a knob, and for how many seconds work has waited for it in each second.
+    /// Returns a knob, and the share of the time in which work has waited for it.
     fn knob(&self, name: &str, key: &str) -> Option<(&Reading, f64)> {
         let is_it = |knob: &&Reading| knob.setting.name == name && knob.setting.key == key;
         let waited =
@@ -373,15 +385,14 @@ impl Evidence<'_> {
         let owner = self.now.main_login.as_ref().map(|owner| format!(", mostly from {owner}")).unwrap_or_default();
         let text = format!("{} gets more passwords than it can check{owner}", self.name());
         let advice = "Find out why clients log in so often, or with wrong passwords.";
-        let found = Finding::new(Cause::Logins, text, advice);
+        let found = Finding::new(Cause::Logins, text, advice).of_owner(self.now.main_login.as_ref());
         found.with_symptom(Kind::Logins, &self.average(Kind::Logins))
     }
 
     /// A limit of the gate is the cause if requests wait for it for most of their time, although the applier could do more.
     fn gate_limit(&self, slow: &Requests) -> Option<Finding> {
-        let request_time_per_second = slow.time * slow.count / self.seconds;
         let mut limits = ["slots", "bytes"].into_iter().filter_map(|key| self.knob("proposals", key));
-        let (knob, _) = limits.find(|(_, waited)| *waited > request_time_per_second / 2.0)?;
+        let (knob, _) = limits.find(|(_, waited)| waited * slow.time_in(Stage::Gate) > slow.time / 2.0)?;
         (!self.is_applier_busy()).then(|| too_low(self.name(), knob))
     }
 
@@ -461,13 +472,14 @@ impl Evidence<'_> {
             // Only that member knows whether its disk is slow, or whether it gets no CPU time.
             let is_disk_slow = explains_wait(sync) && needed.reports(&DISK_SLOW);
             let text = format!("{} waits for {name}, where a sync of the log takes {}", self.name(), millis(sync));
-            return is_disk_slow.then(|| Finding::new(Cause::Member, text, format!("Check the disk of {name}.")));
+            return is_disk_slow
+                .then(|| Finding::new(Cause::Member, text, format!("Check the disk of {name}.")).of_member(name));
         }
         let text = format!("a round trip between {} and {name} takes {}", self.name(), millis(round_trip));
         let advice = "Check the network between these members, and whether both get enough CPU time.";
         // While this member waits for a core, all round trips seem long.
         let has_free_core = self.cpu.for_core < WAIT_SHARE_MAX;
-        (explains_wait(round_trip) && has_free_core).then(|| Finding::new(Cause::Network, text, advice))
+        (explains_wait(round_trip) && has_free_core).then(|| Finding::new(Cause::Network, text, advice).of_member(name))
     }
 
     fn throttling(&self) -> Option<Finding> {
@@ -504,17 +516,15 @@ fn blame(cause: Cause, owner: &Greedy) -> Finding {
         }
         _ => SEND_LESS.to_owned(),
     };
-    Finding::new(cause, owner.text.clone(), advice)
+    Finding::new(cause, owner.text.clone(), advice).of_owner(Some(&owner.name))
 }
 
 fn too_low(member: &str, Reading { setting, value, .. }: &Reading) -> Finding {
     let higher = setting.format(value.saturating_mul(4)).replace(' ', "");
     let advice = try_limit(&format!("{} {} {}={higher}", setting.kind, setting.name, setting.key));
-    Finding::new(
-        Cause::Limit,
-        format!("on {member}, requests wait for the limit {setting}, which is {}", setting.format(*value)),
-        advice,
-    )
+    let text = format!("on {member}, requests wait for the limit {setting}, which is {}", setting.format(*value));
+    let about = About { subject: Some(setting.key.clone()), ..About::default() };
+    Finding { about, ..Finding::new(Cause::Limit, text, advice) }
 }
 
 fn try_limit(arguments: &str) -> String {

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use actd_client::admin::{
     links::{Link, LinkCause, LinkFault},
-    problems::{PROBLEM_KINDS, Problem, Severity},
+    problems::{self as kinds, PROBLEM_KINDS, Problem, Severity},
 };
 use actd_kit::web::refusals;
 use actd_store::cluster::repair::Replacement;
@@ -353,10 +353,12 @@ fn other_problems() {
         (ids(&slow_writes(false, false, 0.0)), ids(&slow_writes(false, true, 0.0))),
         (vec!["slow_requests"], vec!["writes_paused"])
     );
-    let text = check(&["heavy_reads"], |now| now.heavy_reads = vec!["bob has 10000 watchers".to_owned()]);
+    let text = check(&["heavy_reads"], |now| now.found.add(&kinds::HEAVY_READS, "bob has 10000 watchers".to_owned()));
     assert!(text.ends_with(": bob has 10000 watchers"), "{text}");
-    check(&["budget_reached"], |now| now.reached_limits = vec!["the owner bob has reached a limit".to_owned()]);
-    check(&["prefix_full"], |now| now.full_prefixes = vec!["writes of bob are refused".to_owned()]);
+    check(&["budget_reached"], |now| {
+        now.found.add(&kinds::BUDGET_REACHED, "the owner bob has reached a limit".to_owned())
+    });
+    check(&["prefix_full"], |now| now.found.add(&kinds::PREFIX_FULL, "writes of bob are refused".to_owned()));
     let file = |now: &mut Observation, days: u64| {
         now.certificates = vec![("server.crt".to_owned(), now.unix_time + Duration::from_secs(days * 24 * 3600))];
     };
@@ -446,7 +448,7 @@ fn entries_that_the_cluster_has_lost() {
 #[test]
 fn a_link_is_broken_only_if_the_other_member_runs() {
     let without_b = |now: &mut Observation, cause| {
-        let outgoing = Some(LinkFault { cause, reason: "tls: wrong name".to_owned() });
+        let outgoing = Some(LinkFault::new(cause, "tls: wrong name".to_owned()));
         now.members[1].link = Some(Link { outgoing, incoming: Some(LinkFault::NOT_CONNECTED), ..Link::default() });
         now.members[1].is_connected = false;
     };
@@ -534,7 +536,7 @@ fn a_long_checkpoint_on_a_busy_machine_is_not_blamed_on_the_disk() {
 #[test]
 fn a_frozen_member_has_no_broken_link_although_its_connections_stay_open() {
     let mut now = healthy();
-    let outgoing = Some(LinkFault { cause: LinkCause::TimedOut, reason: String::new() });
+    let outgoing = Some(LinkFault::new(LinkCause::TimedOut, String::new()));
     now.members[1].link = Some(Link { outgoing, ..Link::default() });
     now.members[1].is_connected = false;
     assert_eq!(ids(&Run::default().observe(30, &now)), ["member_away"]);

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use actd_cli::{Exit, exit::Cause};
 use actd_client::{
+    CertificateFault, ConnectionFault,
     admin::{
         MemberStatus,
-        problems::{CORRUPT, NO_LEADER, NOT_SERVING, ProblemKind, STORE_FILLS, STORE_FULL, Severity},
+        problems::{CORRUPT, NO_LEADER, ProblemKind, STORE_FILLS, STORE_FULL, Severity},
     },
     pb::etcdserverpb::StatusResponse,
 };
@@ -17,11 +19,10 @@ use super::{
         NO_TLS, NOT_REACHED_FROM_HERE, OLD_VERSION, TLS_FLAGS_WRONG,
     },
     name_of,
-    visits::{Answer, ClusterIds, NO_USER, Port, Visit},
+    visits::{Answer, ClusterIds, Port, Visit},
 };
 use crate::admin::is_same_endpoint;
 
-const OTHER_CLUSTER: &str = "another cluster answers there";
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// Keeps only the answers of the cluster that has answered first.
@@ -32,7 +33,8 @@ pub(super) fn remove_other_clusters(visits: &mut Vec<Visit>, found: &mut Finding
         let Ok(answered) = visit.answer.as_ref().map(Answer::cluster) else { continue };
         if cluster.differs_from(&answered) {
             // A member may advertise `localhost`, which is another machine here.
-            visit.answer = Err(format!("{}: {OTHER_CLUSTER}", visit.endpoint));
+            let error = Exit::failed(format!("{}: another cluster answers there", visit.endpoint));
+            visit.answer = Err(error.because(Cause::OtherCluster));
             strangers.extend(visit.is_listed.then(|| visit.endpoint.clone()));
         } else {
             cluster.complete_from(answered);
@@ -79,9 +81,9 @@ pub(super) fn add_problems(visits: &[Visit], members: &[MemberStatus], found: &m
     for visit @ Visit { endpoint, answer, port, uses_tls, .. } in visits {
         match answer {
             Ok(_) => port.iter().for_each(|port| add_port_problems(endpoint, port, *uses_tls, found)),
-            Err(error) => {
-                problem_of_error(visit, error, members).iter().for_each(|kind| found.add_own(endpoint, kind, error))
-            }
+            Err(error) => problem_of_error(visit, error, members)
+                .iter()
+                .for_each(|kind| found.add_own(endpoint, kind, &error.text)),
         }
     }
     if members.is_empty() {
@@ -90,18 +92,19 @@ pub(super) fn add_problems(visits: &[Visit], members: &[MemberStatus], found: &m
 }
 
 /// Returns what it means that an endpoint has not answered. `None` if that is no news.
-fn problem_of_error(visit: &Visit, error: &str, members: &[MemberStatus]) -> Option<&'static ProblemKind> {
+fn problem_of_error(visit: &Visit, error: &Exit, members: &[MemberStatus]) -> Option<&'static ProblemKind> {
     let member =
         members.iter().find(|member| member.client_urls.iter().any(|url| is_same_endpoint(url, &visit.endpoint)));
-    if let Some(kind) = problem_of_running_member(error) {
+    if let Some(kind) = error.cause.and_then(problem_of_running_member) {
         let is_checked = kind.id == LOGIN_NEEDED.id && member.is_some() && visit.readiness.is_ok();
         return (!is_checked).then_some(kind);
     }
+    let has_tls_failed = matches!(error.cause, Some(Cause::Connection(fault)) if fault.is_of_tls());
     // Clients elsewhere would get the same error.
-    let is_reached = visit.port.is_some() && !error.contains(OTHER_CLUSTER) || error.contains("tls: ");
+    let is_reached = visit.port.is_some() && !error.is(Cause::OtherCluster) || has_tls_failed;
     match member {
         _ if members.is_empty() => Some(&NO_ANSWER),
-        Some(member) if !member.answers && error.contains(OTHER_CLUSTER) => Some(&DIFFERENT_CLUSTERS),
+        Some(member) if !member.answers && error.is(Cause::OtherCluster) => Some(&DIFFERENT_CLUSTERS),
         Some(member) if !member.answers && !visit.is_listed => None,
         Some(member) if is_reported_healthy(member) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
         None if members.iter().all(is_reported_healthy) && !is_reached => Some(&NOT_REACHED_FROM_HERE),
@@ -120,16 +123,16 @@ fn is_reported_healthy(member: &MemberStatus) -> bool {
 }
 
 /// Returns the kind of problem if an error shows that a member runs: it waits, or the flags of this command do not fit it.
-fn problem_of_running_member(error: &str) -> Option<&'static ProblemKind> {
-    let mismatches = ["signed by unknown authority", "requires TLS", "does not look like a TLS handshake"];
-    if error.contains(NOT_SERVING) {
-        Some(&MEMBER_WAITS)
-    } else if error.contains(NO_USER) || error.contains("etcdserver: authentication failed") {
-        Some(&LOGIN_NEEDED)
-    } else if error.split_once("remote error: tls: ").is_some_and(|(_, alert)| alert.contains("certificate")) {
-        Some(&CERTIFICATE_NEEDED)
-    } else {
-        mismatches.iter().any(|text| error.contains(text)).then_some(&TLS_FLAGS_WRONG)
+fn problem_of_running_member(cause: Cause) -> Option<&'static ProblemKind> {
+    use ConnectionFault::{Certificate, NeedsTls, NotTls, OwnCertificate};
+    match cause {
+        Cause::NotServing => Some(&MEMBER_WAITS),
+        Cause::LoginNeeded => Some(&LOGIN_NEEDED),
+        Cause::Connection(OwnCertificate) => Some(&CERTIFICATE_NEEDED),
+        Cause::Connection(NeedsTls | NotTls | Certificate(CertificateFault::UnknownAuthority)) => {
+            Some(&TLS_FLAGS_WRONG)
+        }
+        _ => None,
     }
 }
 

@@ -3,13 +3,9 @@
 use std::collections::BTreeSet;
 
 use actd_client::admin::problems::{
-    ACCESS_DENIED, APPLIER_BEHIND, BACKUP_LATE, Cause, HEAVY_READS, LEADER_CHANGED, LEADER_WAS_SLOW, LINK_BROKEN,
-    MEMBER_AWAY, MEMBER_BEHIND, NO_LEADER, NO_QUORUM, POSSIBLE_LEAK, Problem, ProblemKind, REQUESTS_REFUSED,
-    SETTINGS_DIFFER, SETTINGS_STAY_DIFFERENT, STORE_FILLS, STORE_FULL, Severity, URL_UNREACHABLE,
+    Below, Cause, LINK_BROKEN, NO_QUORUM, Problem, ProblemKind, Severity, URL_UNREACHABLE,
 };
 use serde::Serialize;
-
-use super::kinds::{DOMINANT_OWNER, DOMINANT_PREFIX, ENDPOINT_AWAY, KEYS_BEHIND_PROBLEMS, NO_ANSWER};
 
 /// Exit code if clients are affected now.
 pub(super) const CLIENTS_AFFECTED: u8 = 2;
@@ -26,6 +22,8 @@ pub(super) struct Finding {
     pub affected: BTreeSet<String>,
     /// What the clients of these members get.
     pub symptoms: Vec<String>,
+    #[serde(skip)]
+    pub below: &'static [Below],
 }
 
 /// The problems that were found so far.
@@ -37,17 +35,21 @@ pub(super) struct Findings {
 impl Findings {
     /// Adds a problem. If several members report it with the same words, it is shown once.
     pub(super) fn add(&mut self, member: &str, problem: Problem) {
+        self.insert(member, problem.kind().map_or(&[], |kind| kind.below), problem);
+    }
+
+    fn insert(&mut self, member: &str, below: &'static [Below], problem: Problem) {
         match self.all.iter_mut().find(|known| known.problem.text == problem.text) {
             Some(known) => _ = known.members.insert(member.to_owned()),
             None => {
                 let members = BTreeSet::from([member.to_owned()]);
-                self.all.push(Finding { members, problem, affected: BTreeSet::new(), symptoms: Vec::new() });
+                self.all.push(Finding { members, problem, affected: BTreeSet::new(), symptoms: Vec::new(), below });
             }
         }
     }
 
     pub(super) fn add_own(&mut self, member: &str, kind: &ProblemKind, details: &str) {
-        self.add(member, Problem::new(kind, String::new(), details));
+        self.insert(member, kind.below, Problem::new(kind, String::new(), details));
     }
 
     pub(super) fn has(&self, kinds: &[&ProblemKind]) -> bool {
@@ -72,9 +74,10 @@ impl Findings {
             let symptoms = String::from_iter(symptoms.iter().map(|text| format!("  also:    {text}\n")));
             // Of several causes, prefer the one on the member that this problem is about.
             let is_about = |seen_by: &BTreeSet<String>| {
-                !seen_by.is_disjoint(members) || seen_by.iter().any(|name| text.contains(name))
+                let named = problem.all_about().filter_map(|about| about.member.as_ref());
+                members.iter().chain(named).any(|name| seen_by.contains(name))
             };
-            let related = blocks.iter_mut().filter(|(first, _)| comes_with(problem, &first.problem));
+            let related = blocks.iter_mut().filter(|(first, _)| comes_with(finding, &first.problem));
             if let Some((_, block)) = related.min_by_key(|(first, _)| !is_about(&first.members)) {
                 *block += &format!("  also:    {text}\n{symptoms}");
                 continue;
@@ -110,29 +113,20 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     }
 }
 
-/// Returns whether `problem` usually comes with `first`, and ends with it.
-fn comes_with(problem: &Problem, first: &Problem) -> bool {
-    let is = |kinds: &[&ProblemKind]| is_one_of(problem, kinds);
-    let are_both = |kinds: &[&ProblemKind]| is(kinds) && is_one_of(first, kinds);
-    let is_effect_of_delays =
-        problem.cause >= Some(Cause::Member) || is(&[&MEMBER_BEHIND, &APPLIER_BEHIND, &LEADER_WAS_SLOW]);
-    if first.is(&NO_QUORUM) {
-        is_effect_of_delays
-            || is(&[&NO_QUORUM, &NO_LEADER, &MEMBER_AWAY, &ENDPOINT_AWAY, &LEADER_CHANGED, &BACKUP_LATE])
-    } else if is_one_of(first, &[&LINK_BROKEN, &URL_UNREACHABLE]) {
-        is_effect_of_delays && problem.cause != Some(Cause::Cores)
-    } else if first.is(&MEMBER_AWAY) {
-        is(&[&ENDPOINT_AWAY])
-    } else if first.cause.is_some() {
+/// Returns whether a finding usually comes with `first`, and ends with it.
+fn comes_with(Finding { problem, below, .. }: &Finding, first: &Problem) -> bool {
+    let is_broken_link = is_one_of(first, &[&LINK_BROKEN, &URL_UNREACHABLE]);
+    let causes_delays = first.cause.is_some() || first.is(&NO_QUORUM) || is_broken_link;
+    match problem.cause {
         // A client can spread its writes over all members.
-        let are_both_writers = first.cause == Some(Cause::Writer) && problem.cause == first.cause;
-        let is_about_load = is(&[&REQUESTS_REFUSED, &ACCESS_DENIED, &HEAVY_READS, &DOMINANT_OWNER, &DOMINANT_PREFIX]);
-        is_effect_of_delays || are_both_writers || is_about_load
-    } else {
-        let is_shown_once =
-            is(&[&NO_ANSWER, &LEADER_CHANGED, &KEYS_BEHIND_PROBLEMS, &POSSIBLE_LEAK, &APPLIER_BEHIND, &ACCESS_DENIED]);
-        is_shown_once && problem.id == first.id
-            || are_both(&[&STORE_FULL, &STORE_FILLS])
-            || are_both(&[&SETTINGS_STAY_DIFFERENT, &SETTINGS_DIFFER])
+        Some(Cause::Writer) => first.cause == problem.cause,
+        Some(Cause::Cores) => causes_delays && !is_broken_link,
+        Some(cause) => causes_delays && cause >= Cause::Member,
+        None => below.iter().any(|below| match below {
+            Below::Itself => first.id == problem.id,
+            Below::Kind(kind) => first.is(kind),
+            Below::Slowness => first.cause.is_some(),
+            Below::Delays => causes_delays,
+        }),
     }
 }

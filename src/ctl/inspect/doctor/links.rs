@@ -69,7 +69,7 @@ fn direction(from: &MemberStatus, to: &MemberStatus) -> Option<Result<(), LinkFa
     let is_unclear = [LinkCause::Other, LinkCause::NotConnected].contains(&fault.cause);
     Some(Err(match to.problems.iter().find(|problem| problem.is(&PEERS_REFUSED)) {
         Some(refusal) if is_unclear => {
-            LinkFault { cause: LinkCause::Certificate, reason: format!("{} says: {}", name_of(to), refusal.details()) }
+            LinkFault::new(LinkCause::Certificate, format!("{} says: {}", name_of(to), refusal.details()))
         }
         _ => fault.clone(),
     }))

@@ -20,17 +20,17 @@ mod visits;
 
 use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
-    MemberStatus,
+    DataFault, MemberStatus, fallback,
     problems::{
-        HEAVY_READS, LINK_BROKEN, MEMBER_AWAY, MEMBER_TROUBLE, NO_QUORUM, POSSIBLE_LEAK, PREFIX_FULL, PROBLEM_KINDS,
-        Problem, STORE_FILLS, STORE_FULL, Severity, TOO_FEW_PODS, URL_UNREACHABLE, WATCHERS_BEHIND,
+        About, LEASES, LINK_BROKEN, MEMBER_AWAY, MEMBER_TROUBLE, NO_QUORUM, POSSIBLE_LEAK, PROBLEM_KINDS, Problem,
+        Severity, TOO_FEW_PODS, URL_UNREACHABLE,
     },
 };
 use clap::Args;
 use futures_util::future::join_all;
 
 use self::{
-    findings::{Finding, Findings, is_one_of, list},
+    findings::{Finding, Findings, list},
     kinds::{DOMINANT_OWNER, DOMINANT_PREFIX, EVEN_VOTERS, KEYS_BEHIND_PROBLEMS, MEMBER_SILENT, TWO_VOTERS},
     visits::{Prober, TIMEOUT, Visit},
 };
@@ -107,6 +107,7 @@ fn diagnose(visits: &mut Vec<Visit>) -> (Vec<MemberStatus>, Findings) {
     let mut found = Findings::default();
     endpoints::remove_other_clusters(visits, &mut found);
     let mut members = endpoints::members(visits, &mut found);
+    fallback::complete(&mut members);
     add_reported_problems(&mut members);
     add_member_problems(&members, &mut found);
     add_load_problems(&members, &mut found);
@@ -147,13 +148,13 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
 
 /// The leader reports leaked leases even if only another member knows their client. That member's report is then enough.
 fn merge_lease_leaks(found: &mut Findings) {
-    let is_about_leases = |problem: &Problem| problem.is(&POSSIBLE_LEAK) && problem.details().contains(" leases, ");
-    let names_client = |problem: &Problem| problem.details().contains("mostly of ");
-    let has_other_leaks = |problem: &Problem| problem.details().contains("; ");
-    if found.all.iter().any(|Finding { problem, .. }| is_about_leases(problem) && names_client(problem)) {
-        found.all.retain(|Finding { problem, .. }| {
-            !is_about_leases(problem) || names_client(problem) || has_other_leaks(problem)
-        });
+    let knows_client = |problem: &Problem| {
+        problem.about_subject(LEASES).filter(|_| problem.is(&POSSIBLE_LEAK)).map(|about| about.owner.is_some())
+    };
+    if found.all.iter().any(|finding| knows_client(&finding.problem) == Some(true)) {
+        found
+            .all
+            .retain(|Finding { problem, .. }| knows_client(problem) != Some(false) || !problem.also_about.is_empty());
     }
 }
 
@@ -163,10 +164,10 @@ fn add_reported_problems(members: &mut [MemberStatus]) {
     let reports = Vec::from_iter(problems.filter(|problem| problem.is(&MEMBER_TROUBLE)).cloned());
     for member in members.iter_mut().filter(|member| !member.answers) {
         for kind in PROBLEM_KINDS.iter().filter(|kind| kind.severity == Severity::Critical) {
-            let expected = format!("{}: {}", member.name, kind.title);
-            if let Some(report) =
-                reports.iter().find(|report| report.details().split(", ").any(|text| text == expected))
-            {
+            let is_it = |about: &About| {
+                about.member.as_ref() == Some(&member.name) && about.subject.as_deref() == Some(kind.id)
+            };
+            if let Some(report) = reports.iter().find(|report| report.all_about().any(is_it)) {
                 let details = format!("{} has told the others", member.name);
                 member.problems.push(Problem::new(kind, report.since.clone(), &details));
             }
@@ -185,7 +186,7 @@ fn add_silent_voters(members: &[MemberStatus], found: &mut Findings) {
         found.add_own("all", kind, &format!("{} cannot be reached", list(silent.iter().copied().map(name_of))));
     }
     // Their peer ports have answered, so the network is fine.
-    if silent.iter().all(|member| member.error.as_ref().is_some_and(|e| e.ends_with("has no data yet"))) {
+    if silent.iter().all(|member| member.data_fault == Some(DataFault::Missing)) {
         for finding in found.of_kinds(&[&MEMBER_AWAY, &MEMBER_SILENT]) {
             finding.problem.advice =
                 "The missing members run, but have no data. Their /readyz says what they wait for.".to_owned();
@@ -206,13 +207,8 @@ fn add_load_problems(members: &[MemberStatus], found: &mut Findings) {
 
 /// Asks for the prefixes that the texts of problems omit while authentication is enabled.
 async fn keys_behind_problems(prober: &Prober, endpoints: &[String], found: &Findings) -> Findings {
-    let omits_keys = |Finding { problem, .. }: &Finding| {
-        let about_keys = [&STORE_FULL, &STORE_FILLS, &PREFIX_FULL, &HEAVY_READS, &WATCHERS_BEHIND, &POSSIBLE_LEAK];
-        is_one_of(problem, &about_keys) && !problem.text.contains(" below ")
-            || problem.text.contains("a prefix has reached")
-    };
     let mut keys = Findings::default();
-    if found.all.iter().any(omits_keys) {
+    if found.all.iter().any(|finding| finding.problem.has_more_for_root == Some(true)) {
         let ask = |endpoint| tokio::time::timeout(2 * TIMEOUT, prober.keys_behind_problems(endpoint));
         let answers = join_all(endpoints.iter().map(|endpoint| ask(endpoint.as_str()))).await;
         for (endpoint, texts) in endpoints.iter().zip(answers) {

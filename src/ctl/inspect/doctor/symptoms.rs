@@ -94,7 +94,13 @@ fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
     let details = Vec::from_iter(unexplained.iter().map(|(_, failure)| failure.details()));
     let affected = BTreeSet::from_iter(unexplained.iter().map(|(name, _)| (*name).to_owned()));
     let problem = Problem { effect: effect_on(&affected), ..Problem::new(&REQUESTS_FAIL, since, &details.join("; ")) };
-    found.all.push(Finding { members: affected.clone(), problem, affected, symptoms: Vec::new() });
+    found.all.push(Finding {
+        members: affected.clone(),
+        problem,
+        affected,
+        symptoms: Vec::new(),
+        below: REQUESTS_FAIL.below,
+    });
 }
 
 /// A voter is also not ready for a moment after its start, so this is critical only with a broken link, or on most voters.

@@ -39,7 +39,8 @@ fn consequences_are_listed_below_their_cause() {
     let heads = |problems: &[(&ProblemKind, Option<Cause>)]| {
         let mut found = Findings::default();
         for (n, (kind, cause)) in problems.iter().enumerate() {
-            found.add("a", Problem { cause: *cause, ..Problem::new(kind, String::new(), &n.to_string()) });
+            found.add_own("a", kind, &n.to_string());
+            found.all[n].problem.cause = *cause;
         }
         let heads = found.text().lines().filter(|line| !line.starts_with(' ')).collect::<Vec<_>>().join("|");
         (heads, found.text().matches("  also: ").count())
@@ -132,13 +133,14 @@ fn cluster() -> Vec<MemberStatus> {
     names.map(status).to_vec()
 }
 
+/// Adds a problem as release 0.2.0 sends it.
 fn report(member: &mut MemberStatus, kind: &ProblemKind, details: &str) {
-    member.problems.push(Problem::new(kind, String::new(), details));
+    member.problems.push(Problem { has_more_for_root: None, ..Problem::new(kind, String::new(), details) });
 }
 
 fn break_direction(members: &mut [MemberStatus], from: usize, to: usize, cause: LinkCause) {
     let ids = [from, to].map(|end| members[end].id.clone());
-    let fault = Some(LinkFault { cause, reason: String::new() });
+    let fault = Some(LinkFault::new(cause, String::new()));
     members[from].links.iter_mut().find(|link| link.peer == ids[1]).unwrap().outgoing = fault;
     members[to].links.iter_mut().find(|link| link.peer == ids[0]).unwrap().incoming = Some(LinkFault::NOT_CONNECTED);
 }
@@ -151,13 +153,42 @@ fn visit_with(members: &[MemberStatus], change: impl FnOnce(&mut [Visit])) -> Fi
             endpoint: own.client_urls[0].clone(),
             is_listed: own.id == "a",
             uses_tls: true,
-            answer: if own.answers { Ok(Answer::Cluster(list.collect())) } else { Err("refused".to_owned()) },
+            answer: if own.answers { Ok(Answer::Cluster(list.collect())) } else { Err(Exit::failed("refused")) },
             port: None,
             readiness: Ok(()),
         }
     }));
     change(&mut visits);
-    diagnose(&mut visits).1
+    let (_, found) = diagnose(&mut visits);
+    visits.iter_mut().for_each(scramble);
+    assert_eq!(verdict(&diagnose(&mut visits).1), verdict(&found), "the verdict depends on a sentence");
+    found
+}
+
+/// Gives an answer the fields of the current release, and makes all its sentences unreadable.
+fn scramble(visit: &mut Visit) {
+    let scramble = |text: &mut String| *text = text.bytes().map(|byte| format!("{byte:03}")).collect();
+    visit.readiness.as_mut().err().into_iter().for_each(scramble);
+    match &mut visit.answer {
+        Ok(Answer::Cluster(members)) => {
+            fallback::complete(members);
+            for MemberStatus { problems, error, not_ready_reason, links, .. } in members {
+                problems.iter_mut().flat_map(|p| [&mut p.text, &mut p.effect, &mut p.advice]).for_each(scramble);
+                error.iter_mut().chain(not_ready_reason).for_each(scramble);
+                links.iter_mut().flat_map(|link| &mut link.outgoing).for_each(|fault| scramble(&mut fault.reason));
+            }
+        }
+        Ok(Answer::Etcd(_)) => {}
+        Err(exit) => scramble(&mut exit.text),
+    }
+}
+
+/// Returns all that the findings say, apart from their sentences.
+fn verdict(found: &Findings) -> String {
+    let facts = found.all.iter().map(|f| (&f.problem.id, f.problem.severity, &f.members, &f.affected));
+    let text = found.text();
+    let layout = text.lines().map(|line| line.split(':').next());
+    format!("{:?} {:?}", Vec::from_iter(facts), Vec::from_iter(layout))
 }
 
 #[track_caller]
@@ -233,7 +264,7 @@ fn failed_requests_are_critical_without_a_cause() {
 fn the_exit_code_is_zero_only_if_all_voters_serve() {
     let mut members = cluster();
     let unready = |visits: &mut [Visit]| visits[2].readiness = Err("timeout".to_owned());
-    let unreached = |visits: &mut [Visit]| visits[2].answer = Err("no route".to_owned());
+    let unreached = |visits: &mut [Visit]| visits[2].answer = Err(Exit::failed("no route"));
     assert_eq!(visit_with(&members, unready).exit_code(), WARNINGS);
     let all_unready = |visits: &mut [Visit]| visits.iter_mut().for_each(|visit| visit.readiness = Err(String::new()));
     assert_eq!(visit_with(&members, all_unready).exit_code(), CLIENTS_AFFECTED);
@@ -251,7 +282,7 @@ fn a_voter_that_does_not_report_its_readiness_must_be_reached() {
     // This is how release 0.1.0 answers.
     members[2].links = Vec::new();
     assert_eq!(visit_with(&members, |_| ()).exit_code(), 0);
-    assert_eq!(visit_with(&members, |visits| visits[2].answer = Err("no route".to_owned())).exit_code(), WARNINGS);
+    assert_eq!(visit_with(&members, |visits| visits[2].answer = Err(Exit::failed("no route"))).exit_code(), WARNINGS);
 }
 
 #[test]
@@ -261,4 +292,20 @@ fn leaked_leases_are_one_finding_with_their_client() {
     assert!(only_finding(&members).contains("2977 leases"));
     report(&mut members[1], &POSSIBLE_LEAK, "the cluster has 2990 leases, 2990 more than 2 minutes ago, mostly of bob");
     assert!(only_finding(&members).contains("mostly of bob"));
+}
+
+#[test]
+fn the_error_of_an_endpoint_counts_by_its_type() {
+    use actd_cli::exit::Cause::*;
+    use actd_client::ConnectionFault::*;
+    for (cause, kind) in [
+        (NotServing, &MEMBER_WAITS),
+        (Connection(OwnCertificate), &CERTIFICATE_NEEDED),
+        (Connection(NeedsTls), &TLS_FLAGS_WRONG),
+        (Connection(Alert), &ENDPOINT_AWAY),
+        (Connection(Refused), &NOT_REACHED_FROM_HERE),
+    ] {
+        let found = visit_with(&cluster(), |visits| visits[2].answer = Err(Exit::failed("tls: no").because(cause)));
+        assert!(found.has(&[kind]), "{cause:?}: {}", found.text());
+    }
 }

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use actd_cli::{
+    Exit,
     connect::Target,
-    http::{NO_SUCH_PAGE, get, request},
+    exit::Cause,
+    http::{get, request},
 };
 use actd_client::{
     Client,
@@ -21,7 +23,8 @@ use crate::{admin, connect::Call};
 
 /// Timeout of each request. The first line of the output must appear within two seconds.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1500);
-pub(super) const NO_USER: &str = "etcdserver: user name is empty";
+/// These errors of etcd have no code of their own.
+const LOGIN_ERRORS: [&str; 2] = ["etcdserver: user name is empty", "etcdserver: authentication failed"];
 
 /// All that one endpoint has said.
 pub(super) struct Visit {
@@ -29,7 +32,7 @@ pub(super) struct Visit {
     /// Whether it is in `--endpoints`. The others are from the member list.
     pub is_listed: bool,
     pub uses_tls: bool,
-    pub answer: Result<Answer, String>,
+    pub answer: Result<Answer, Exit>,
     pub port: Option<Port>,
     /// The result of `/readyz`, or of `/health` if there is none.
     pub readiness: Result<(), String>,
@@ -137,7 +140,7 @@ impl Prober {
                 let report: LoadReport = admin::parse_answer(&self.call, &body).map_err(drop)?;
                 Ok(report.members.into_iter().flat_map(|member| member.client_urls).collect())
             }
-            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => {
+            Err(exit) if exit.is(Cause::NoSuchPage) => {
                 let (client, _) = self.ask_etcd(endpoint).await.map_err(drop)?;
                 let list = client.member_list(MemberListRequest { linearizable: false }).await.map_err(drop)?;
                 Ok(list.members.into_iter().flat_map(|member| member.client_urls).collect())
@@ -153,34 +156,32 @@ impl Prober {
         Visit { endpoint: endpoint.to_owned(), is_listed, uses_tls, answer, port, readiness }
     }
 
-    async fn ask(&self, endpoint: &str) -> Result<Answer, String> {
+    async fn ask(&self, endpoint: &str) -> Result<Answer, Exit> {
         // Looking up a name can take longer than the timeouts of the request.
-        let answer = match get(Some(TIMEOUT), &self.target.at(endpoint), None, "/cluster").await {
-            Ok(body) => admin::parse_answer(&self.call, &body)
-                .map(|status: ClusterStatus| Answer::Cluster(status.members))
-                .map_err(|exit| exit.text),
-            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => {
+        match get(Some(TIMEOUT), &self.target.at(endpoint), None, "/cluster").await {
+            Ok(body) => {
+                admin::parse_answer(&self.call, &body).map(|status: ClusterStatus| Answer::Cluster(status.members))
+            }
+            Err(exit) if exit.is(Cause::NoSuchPage) => {
                 self.ask_etcd(endpoint).await.map(|(_, status)| Answer::Etcd(status))
             }
-            Err(exit) => Err(exit.text.replace("/cluster: ", ": ")),
-        };
-        match answer {
-            Err(error) => Err(admin::explain(&self.call, &self.target, endpoint, error).await),
-            answer => answer,
+            Err(exit) => Err(Exit { text: exit.text.replace("/cluster: ", ": "), ..exit }),
         }
     }
 
     /// Returns a client for an etcd member, and its status. Tries without a login first, because a login needs a quorum.
-    async fn ask_etcd(&self, endpoint: &str) -> Result<(Client, StatusResponse), String> {
+    async fn ask_etcd(&self, endpoint: &str) -> Result<(Client, StatusResponse), Exit> {
         let ask = async |user| {
-            let client =
-                self.call.lazy_client(Target { user, ..self.target.at(endpoint) }).map_err(|exit| exit.text)?;
+            let client = self.call.lazy_client(Target { user, ..self.target.at(endpoint) })?;
             let client = client.with_timeout(Some(TIMEOUT));
-            let status = client.status(StatusRequest {}).await.map_err(|status| status.message().to_owned())?;
-            Ok((client, status))
+            let status = client.status(StatusRequest {}).await.map_err(|status| {
+                let needs_login = LOGIN_ERRORS.iter().any(|error| status.message().contains(error));
+                Exit::failed(status.message()).because(needs_login.then_some(Cause::LoginNeeded))
+            })?;
+            Ok::<_, Exit>((client, status))
         };
         match ask(None).await {
-            Err(error) if error == NO_USER => ask(self.target.user.clone()).await,
+            Err(error) if error.is(Cause::LoginNeeded) => ask(self.target.user.clone()).await,
             answer => answer,
         }
     }
@@ -188,7 +189,7 @@ impl Prober {
     async fn check_readiness(&self, endpoint: &str) -> Result<(), String> {
         let target = self.target.at(endpoint);
         let result = match get(Some(TIMEOUT), &target, None, "/readyz").await {
-            Err(exit) if exit.text.ends_with(NO_SUCH_PAGE) => get(Some(TIMEOUT), &target, None, "/health").await,
+            Err(exit) if exit.is(Cause::NoSuchPage) => get(Some(TIMEOUT), &target, None, "/health").await,
             result => result,
         };
         result.map(drop).map_err(|exit| {

@@ -76,7 +76,7 @@ impl Probes {
 
     pub(super) fn large_message_fault(&self) -> Option<LinkFault> {
         let reason = "small messages pass and large ones do not; check the MTU";
-        (self.stalls >= STALLS_MIN).then(|| LinkFault { cause: LinkCause::LargeMessages, reason: reason.to_owned() })
+        (self.stalls >= STALLS_MIN).then(|| LinkFault::new(LinkCause::LargeMessages, reason.to_owned()))
     }
 }
 

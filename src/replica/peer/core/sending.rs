@@ -24,7 +24,7 @@ use crate::{
         messages::{Failure, Task},
     },
     raft::SnapshotRequest,
-    snapshot::{Format, transfer::NO_ROOM},
+    snapshot::Format,
 };
 
 /// Time between a snapshot that has failed and the next one.
@@ -186,7 +186,7 @@ impl Core {
         tracing::warn!(peer = hex(self.wiring.id), "cannot send a database snapshot: {failure}");
         self.wiring.handle.metrics.snapshot_failures.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         self.on_send_failed(&failure);
-        let delay = if failure.to_string().contains(NO_ROOM) { NO_ROOM_RETRY_DELAY } else { RETRY_DELAY };
+        let delay = if matches!(failure, Failure::NoRoom(_)) { NO_ROOM_RETRY_DELAY } else { RETRY_DELAY };
         self.transfer = Some(Transfer::Failed { request, report_at: now + delay });
     }
 

@@ -321,15 +321,20 @@ fn a_link_drops_large_messages_if_two_large_probes_in_a_row_stall() {
 
 #[test]
 fn errors_of_connections_have_a_cause() {
-    for (text, cause) in [
-        ("Connection refused (os error 111)", LinkCause::Refused),
-        ("dial: i/o timeout", LinkCause::TimedOut),
-        ("Connection timed out (os error 110)", LinkCause::TimedOut),
-        ("tls: certificate signed by unknown authority", LinkCause::Certificate),
-        ("remote error: tls: bad certificate", LinkCause::Certificate),
-        ("No route to host (os error 113)", LinkCause::Other),
+    use std::io::{Error, ErrorKind};
+
+    use actd_client::{CertificateFault, ConnectionFault};
+    let text = "connection refused after a timeout of the certificate";
+    for (error, cause) in [
+        (Error::new(ErrorKind::ConnectionRefused, text), LinkCause::Refused),
+        (Error::new(ErrorKind::TimedOut, text), LinkCause::TimedOut),
+        (ConnectionFault::ConnectTimeout.error(ErrorKind::TimedOut, text), LinkCause::TimedOut),
+        (ConnectionFault::Certificate(CertificateFault::Expired).error(ErrorKind::Other, text), LinkCause::Certificate),
+        (ConnectionFault::OwnCertificate.error(ErrorKind::Other, text), LinkCause::Certificate),
+        (Error::new(ErrorKind::HostUnreachable, text), LinkCause::Other),
     ] {
-        let fault = Failure::of_connection(&std::io::Error::other(text)).fault();
+        // Libraries wrap the errors of the layers below them.
+        let fault = Failure::of_connection(&Error::other(error)).fault();
         assert_eq!((fault.cause, fault.reason.as_str()), (cause, text));
     }
 }

@@ -48,9 +48,50 @@ fn a_full_window_that_grows_sends_the_waiting_entries() {
     (0..=WINDOW_MESSAGES).for_each(|_| node.propose(Vec::new(), vec![1]).unwrap());
     let mut windows = Windows::default();
     node.raft.msgs.drain(..).for_each(|message| windows.on_sent(&message));
-    windows.adjust(&mut node.raft, usize::MAX, |_| true);
+    windows.adjust(&mut node.raft, usize::MAX, 0, |_| true);
     let sent: Vec<_> = node.raft.msgs.iter().map(|message| (message.msg_type, message.entries.len())).collect();
     assert_eq!(sent, [(rs::MessageType::MsgAppend, 1)]);
+}
+
+#[test]
+fn a_limited_window_bounds_the_bytes_and_survives_a_loss() {
+    const LIMIT: usize = 100_000;
+    for value_bytes in [10_000, 3 * LIMIT] {
+        let (mut cluster, leader) = Cluster::with_leader(3);
+        let follower = find_other_member(&cluster, leader);
+        cluster.node(leader).core.windows.set_limits([(follower, LIMIT as u64)]);
+        let key = "k".repeat(value_bytes);
+        let fill_window = |cluster: &mut Cluster| {
+            (0..30).for_each(|_| assert!(cluster.writes_at_once(leader, &key)));
+            cluster.run_ticks(5);
+            let flow = cluster.node(leader).core.flow_of(follower).unwrap();
+            assert!(
+                flow.is_at_limit && (LIMIT..LIMIT + value_bytes + 1_000).contains(&flow.unacknowledged_bytes),
+                "{flow:?}"
+            );
+        };
+        let catch_up = |cluster: &mut Cluster| {
+            cluster.run_ticks(5);
+            assert_eq!(cluster.nodes[&follower].applied_index, cluster.nodes[&leader].applied_index);
+        };
+
+        cluster.node(follower).is_disk_stuck = true;
+        fill_window(&mut cluster);
+        cluster.node(follower).is_disk_stuck = false;
+        catch_up(&mut cluster);
+
+        cluster.isolate(follower);
+        fill_window(&mut cluster);
+        cluster.blocked_links.clear();
+        catch_up(&mut cluster);
+
+        // Without the limit, a stuck follower gets and applies all entries again.
+        cluster.node(follower).is_disk_stuck = true;
+        fill_window(&mut cluster);
+        cluster.node(leader).core.windows.set_limits([]);
+        cluster.run_ticks(10);
+        catch_up(&mut cluster);
+    }
 }
 
 #[test]

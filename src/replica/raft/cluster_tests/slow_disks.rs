@@ -18,7 +18,7 @@ fn with_stuck_follower() -> (Cluster, u64, u64) {
 
 impl Cluster {
     /// Returns whether a write through `member` is answered without any tick.
-    fn writes_at_once(&mut self, member: u64, key: &str) -> bool {
+    pub(super) fn writes_at_once(&mut self, member: u64, key: &str) -> bool {
         let id = self.propose(member, key);
         self.run_until_idle();
         self.outcome(id) == Some(Ok(DONE))

@@ -2,7 +2,7 @@
 
 import { $, NUMBER, bar, el, setTable } from "./dom.mjs";
 import { number, seconds } from "./format.mjs";
-import { actorTitle, memberName, state } from "./state.mjs";
+import { state } from "./state.mjs";
 
 export function showInternals() {
   showFlow(state.own);
@@ -30,10 +30,10 @@ function showFlow({ actors, member }) {
   const edge = (rate, wait) => el("div", { class: "edge number" }, el("span", {}, `${number(rate)} writes/s`), el("i"),
     el("span", {}, wait != null && `wait p99 ${seconds(wait)}`));
   const part = (kind, title = kind) => group(actors, kind, title);
-  const [rpc, raft, wal, apply, hubs] = [part("rpc"), part("raft"), part("wal"), part("apply"), part("watch_hub", "watch hubs")];
+  const [rpc, raft, wal, apply, hubs] = [part("rpc"), part("raft"), part("wal"), part("apply"), part("watch_hub")];
   const peers = actors.filter(actor => actor.name.startsWith("peer-"));
   const peerParts = peers.length > 4 ? [part("peer", "peers")]
-    : peers.map(peer => group([peer], "peer", `to ${memberName(peer.name.slice(5))}`));
+    : peers.map(peer => group([peer], "peer", peer.name));
   const { writes_per_second: own, entries_per_second: all, requests_per_second: requests } = member;
   rpc.note = own != null && `${number(Math.max(0, requests - own))} other requests/s`;
   raft.note = all - own >= 1 && `${number(all - own)} writes/s from other members`;
@@ -60,7 +60,7 @@ function showActors(own) {
   setTable($("actor-table"), [["Actor"], ["Inbox", NUMBER], ["Messages/s", NUMBER],
     ["Wait p99", NUMBER], ["Work p99", NUMBER], ["Busy"]],
   actors.map(actor => [
-    [el("b", { title: actor.name }, actorTitle(actor.name)), el("small", { class: "soft" }, actor.about)],
+    [el("b", {}, actor.name), el("small", { class: "soft" }, actor.about)],
     number(actor.messages), number(actor.per_second), seconds(actor.wait_p99_seconds),
     seconds(actor.service_p99_seconds), actor.is_paused ? el("span", { class: "pill warning" }, "paused") : bar(actor.busy),
   ]), index => ({ "data-name": actors[index].name }));

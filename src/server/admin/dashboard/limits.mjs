@@ -76,9 +76,7 @@ export function showLimits() {
 }
 
 function changeKnob({ kind, name, setting, value, help }) {
-  // The name without its number stands for all watch hubs.
-  const [group] = name.split("-");
-  return change(kind, group, `Limit of the ${kind} ${group}`, [help], { [setting]: value });
+  return change(kind, name, `Limit of the ${kind} ${name}`, [help], { [setting]: value });
 }
 
 /** Opens the dialog for an owner or a prefix. Without `name`, the dialog asks for it. */

@@ -8,8 +8,6 @@
 export const state = { own: null, members: null };
 
 export const memberName = id => state.own?.members.find(member => member.id === id)?.name || id;
-/** The name of an actor for people: `peer-8e9e05c52164694d` sends to one other member, and gets its name. */
-export const actorTitle = name => name.startsWith("peer-") ? `peer ${memberName(name.slice(5))}` : name;
 
 /** The address of another member's page, if it is known. */
 export function pageOf({ client_urls }) {

@@ -1,7 +1,7 @@
 //! Starts the actor `accounts` on a server, and carries out its effects.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -23,19 +23,25 @@ use actd_control::{
     monitor::incidents::Event,
 };
 use actd_kit::{
-    actor::{Environment, Inbox, Registry, Worker, placement::ActorThreads, timers::unix_time, tuning::Tuning},
+    actor::{
+        Environment, Inbox, Registry, Worker,
+        placement::ActorThreads,
+        timers::unix_time,
+        tuning::{Setting, Tuning},
+    },
     disk::{RealDisk, replace_file},
     logs::{RotatingFile, Rotation},
 };
 use actd_store::{
     apply::{self, ApplySender},
     auth::{Logins, ROOT, TokenProvider},
+    cluster::Members,
     watch::HubClient,
 };
 use anyhow::{Context, anyhow};
 use serde_json::{Value, json};
 
-use crate::node::{Caller, Handles, Node, Replica};
+use crate::node::{Caller, Handles, Node, Replica, actors::find_peer};
 
 /// In the directory `member`.
 const LIMITS_FILE: &str = "limits.json";
@@ -47,6 +53,8 @@ struct ServerEnvironment {
     replica: Arc<Replica>,
     hubs: Vec<HubClient>,
     registry: Registry,
+    /// The members by whose names the limits of single peers were assigned.
+    members: RefCell<Members>,
     logins: Arc<Logins>,
     apply: ApplySender,
     limits_path: PathBuf,
@@ -99,6 +107,7 @@ pub(crate) fn start(
         replica: replica.clone(),
         hubs: node.watches.hubs.clone(),
         registry: handles.registry.clone(),
+        members: RefCell::default(),
         logins: handles.logins.clone(),
         apply,
         limits_path,
@@ -117,9 +126,20 @@ pub(crate) fn start(
 impl ServerEnvironment {
     fn apply_limits(&self) {
         let Accounts { budgets, prefixes, owners, .. } = &**self.replica.accounts();
-        self.registry.set_limits(budgets.limits().values());
+        self.limit_actors();
         prefixes.set_budgets(&budgets.current().prefixes);
         owners.set_budgets(budgets.current().owners.clone());
+    }
+
+    fn limit_actors(&self) {
+        let members = self.replica.view().load().members.clone();
+        let for_registry = |(setting, value): (Setting, u64)| match setting.is_of_one_peer() {
+            true => Some((Setting { name: find_peer(&setting.name, &members)?, ..setting }, value)),
+            false => Some((setting, value)),
+        };
+        let values = self.replica.accounts().budgets.limits().values();
+        self.registry.set_limits(values.into_iter().filter_map(for_registry).collect());
+        self.members.replace(members);
     }
 
     async fn remove_expired_tokens(&self) {
@@ -144,15 +164,16 @@ impl ServerEnvironment {
     fn report(&self, Difference { setting, old, new, author, member }: Difference) {
         let [old, new] = [old, new].map(|value| self.registry.format(&setting, value));
         let place = member.map(|member| format!(" on {member}")).unwrap_or_default();
-        let text = format!("Limit changed{place}: {setting} is {new} (was {old})");
+        let old_value = format!(" (was {old})");
+        let text = format!("Limit changed{place}: {setting} is {new}{old_value}");
         let public_text = match setting.kind {
             Kind::Actor | Kind::Gate => text.clone(),
             Kind::Owner | Kind::Prefix => {
-                format!("Limit changed{place}: {} of a budget is {new} (was {old})", setting.key)
+                format!("Limit changed{place}: {} of a budget is {new}{old_value}", setting.key)
             }
         };
         let text = format!("{text}, by {author}");
-        self.replica.report_event(Event::Setting { text, public_text });
+        self.replica.report_event(Event::Setting { text, public_text, old_value });
         let (kind, name) = (setting.kind.to_string(), setting.name);
         tracing::info!(kind, name, setting = setting.key, old, new, author, "changed a setting at runtime");
     }
@@ -207,6 +228,12 @@ impl Environment<Core> for ServerEnvironment {
                 self.replica.accounts().prefixes.update(Instant::now(), watchers);
                 Message::Done
             }
+            Effect::LimitNewPeers => {
+                if !self.members.borrow().is_same(&self.replica.view().load().members) {
+                    self.limit_actors();
+                }
+                Message::Done
+            }
             Effect::TidyMetrics => {
                 let metrics = self.replica.metrics().clone();
                 self.computing_worker.run(move || metrics.run_upkeep()).await;
@@ -229,7 +256,7 @@ pub(crate) fn read_files_again(config: &Config) -> anyhow::Result<Tuning> {
     Ok([read_tuning(&config.config_file, config::parse_tuning)?, read_limits_file(config)?].concat())
 }
 
-fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) -> anyhow::Result<Tuning> {
+pub(crate) fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) -> anyhow::Result<Tuning> {
     if path.is_empty() {
         return Ok(Tuning::new());
     }

@@ -7,17 +7,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use actd_client::admin::problems as kinds;
 use actd_config::Config;
 use actd_control::{
     accounts::owners,
     monitor::{
-        Control, Effect, Message, Monitor, MonitorInbox, Period, Wiring,
+        Control, Effect, Found, Message, Monitor, MonitorInbox, Period, Wiring,
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
         load::Sample,
         problems::{
-            MemberObservation, Observation,
+            MemberObservation, Observation, failing_owners,
             leaks::Holdings,
             slowness::{Counters, Requests},
         },
@@ -29,6 +30,7 @@ use actd_kit::{
         placement::{ActorThreads, stop_actor},
         threads::{CpuWaits, ThreadStats},
         timers::unix_time,
+        tuning::ActorState,
         watchdog,
     },
     metrics::AtomicHistogram,
@@ -44,7 +46,7 @@ use actd_store::{
 };
 
 use crate::{
-    lifecycle::start::security::self_signed_dir,
+    lifecycle::start::{next_start, security::self_signed_dir},
     node::{Caller, Handles, Limits, Node},
 };
 
@@ -109,7 +111,8 @@ pub(crate) fn start(
         incidents_file: incidents_file.clone(),
         incidents_worker: workers.incidents.clone(),
     };
-    let effects = Effects { node: node.clone(), files, history_file, incidents_file, workers };
+    let effects =
+        Effects { node: node.clone(), config: Arc::new(config.clone()), files, history_file, incidents_file, workers };
     let has_started = Cell::new(false);
     actor_threads.start_restartable(inbox, effects, move || Monitor::new(wiring.clone(), has_started.replace(true)));
     running
@@ -130,6 +133,7 @@ fn watched_files(config: &Config) -> WatchedFiles {
 
 struct Effects {
     node: Arc<Node>,
+    config: Arc<Config>,
     files: Arc<WatchedFiles>,
     history_file: Arc<HistoryFile>,
     incidents_file: Arc<IncidentsFile>,
@@ -160,7 +164,7 @@ impl Workers {
 
 impl Environment<Monitor> for Effects {
     async fn run(&self, effect: Effect) -> Message {
-        let Self { node, files, history_file, incidents_file, workers } = self;
+        let Self { node, config, files, history_file, incidents_file, workers } = self;
         let replica = &node.replica;
         match effect {
             Effect::InspectRaft => {
@@ -177,6 +181,10 @@ impl Environment<Monitor> for Effects {
             Effect::ReadCertificates => {
                 let files = files.clone();
                 Message::CertificatesRead(workers.certificates.run(move || files.read_certificates()).await)
+            }
+            Effect::CheckNextStart => {
+                let config = config.clone();
+                Message::NextStartChecked(workers.certificates.run(move || next_start::find_obstacles(&config)).await)
             }
             Effect::CopyCounters => Message::CountersCopied(Arc::new(copy_counters(node))),
             Effect::MeasurePeriod(last) => Message::PeriodMeasured(measure_period(node, &last)),
@@ -212,9 +220,11 @@ impl Environment<Monitor> for Effects {
 
 fn sample_load(node: &Node) -> Sample {
     let actors = node.registry.actors();
+    let paused = actors.iter().filter(|actor| actor.controls.state() == ActorState::Paused);
     Sample {
         is_gate_full: node.registry.gates().iter().any(|gate| gate.waiting() > 0),
-        actors: actors.iter().map(|actor| (actor.name, actor.depth() as u64, actor.controls.state())).collect(),
+        actors: actors.iter().map(|actor| (actor.name, actor.depth() as u64)).collect(),
+        paused_actors: paused.map(|actor| node.public_name(actor.name)).collect(),
         calls: node.traffic.calls(),
     }
 }
@@ -223,7 +233,7 @@ fn copy_counters(node: &Node) -> EarlierCounters {
     let (now, replica, registry) = (Instant::now(), &node.replica, &node.registry);
     EarlierCounters {
         copied_at: now,
-        actors: registry.actors().iter().map(|actor| (actor.name, Work::of(&actor.snapshot(now), registry))).collect(),
+        actors: registry.actors().iter().map(|actor| (actor.name, Work::of(actor, registry, now))).collect(),
         knobs: registry.knobs(),
         threads: registry.threads().iter().map(|thread| (thread.name.clone(), thread.busy_time())).collect(),
         stages: replica.metrics().stages.write_totals(),
@@ -263,7 +273,7 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
         reads: requests(&metrics.read_times, Class::Read),
         logins: Requests {
             count: passwords.total_waits() as f64,
-            time: passwords.knobs().map(|knob| knob.waited.as_secs_f64()).sum(),
+            time: passwords.total_wait_time().as_secs_f64(),
             ..Requests::default()
         },
         lists: Requests { count: (lists.total_waits() + whole_answers.total_waits()) as f64, ..Requests::default() },
@@ -271,7 +281,7 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
         apply_time: actors
             .iter()
             .find(|actor| actor.name == "apply")
-            .map_or(0.0, |actor| actor.busy_time(now).as_secs_f64()),
+            .map_or(0.0, |actor| actor.time_in_turns(now).as_secs_f64()),
         store_wait: metrics.store.store_blocked.with(&[]).sum().as_secs_f64(),
         expired_leases: metrics.lease_expiry_delays.with(&[]).counts().total() as f64,
         budget_wait: metrics.budget_wait.with(&[]).sum().as_secs_f64(),
@@ -333,31 +343,39 @@ fn observe(node: &Node) -> Observation {
     Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
-        store_damage: store.damage(),
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
         needs_write_to_compact: replica.needs_write_to_compact(),
         deletable_keys: replica.deletable_keys(),
-        rewrite_failure: node.maintenance.store_writer.rewrite_failure(),
-        snapshot_refusal: node.snapshotter.refusal(now),
         counters: slowness_counters(node, now),
         outcomes: replica.metrics().rpcs.outcomes.read(),
         holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),
         greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
         greedy_reader: owners::greedy_reader(&owners),
         main_login: owners::main_login(&owners),
-        slow_reads: replica.limits().disk_reader.describe_slowness(now),
-        slow_watchers: node.watches.describe_slowest(shows_keys),
-        heavy_reads: owners::heavy_reads(&owners, shows_keys),
-        full_prefixes: node.full_prefixes(shows_keys),
-        reached_limits: owners::reached_limits(&owners)
-            .chain(replica.accounts().prefixes.reached_limits(now, shows_keys))
-            .collect(),
-        exhausted_knobs: node.exhausted_knobs(),
+        most_denied: failing_owners::most_denied(&owners),
         log_syncs: node.log_syncs(),
         log_write_time: node.turn_time("wal", now),
         store_sync_time: node.maintenance.store_writer.write_time(now),
         refusals: refusals::counts().refusals,
-        backup_problems: replica.backup().status.load().problems.clone(),
+        found: find_problems(node, &owners, shows_keys, now),
         ..Observation::default()
     }
+}
+
+/// Runs the rules that need no memory of earlier observations.
+fn find_problems(node: &Node, owners: &[owners::Report], shows_keys: bool, now: Instant) -> Found {
+    let replica = &node.replica;
+    let mut found = replica.backup().status.load().problems.clone();
+    found.add_all(&kinds::STORE_DAMAGED, replica.storage().load().damage());
+    found.add_all(&kinds::SPACE_NOT_FREED, node.maintenance.store_writer.rewrite_failure());
+    found.add_all(&kinds::NO_ROOM_FOR_SNAPSHOT, node.snapshotter.refusal(now));
+    found.add_all(&kinds::READS_SLOW, replica.limits().disk_reader.describe_slowness(now));
+    found.add_all(&kinds::WATCHERS_BEHIND, node.watches.describe_slowest(shows_keys));
+    found.add_all(&kinds::HEAVY_READS, owners::heavy_reads(owners, shows_keys));
+    found.add_all(&kinds::PREFIX_FULL, node.full_prefixes(shows_keys));
+    found.add_all(&kinds::BUDGET_REACHED, owners::reached_limits(owners));
+    found.add_all(&kinds::BUDGET_REACHED, replica.accounts().prefixes.reached_limits(now, shows_keys));
+    found.add_all(&kinds::LIMIT_TOO_LOW, node.exhausted_knobs());
+    found.add_all(&kinds::CALLS_FAIL, failing_owners::find(owners));
+    found
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use actd_client::pb::raftpb::{Message, MessageType};
-use actd_kit::sim;
+use actd_kit::{actor::Stats, sim};
 use actd_replica::{
     peer::{MemberConnections, Transport},
     raft,
@@ -27,5 +27,9 @@ impl raft::Network for RaftNetwork {
 
     fn count_connected(&self) -> usize {
         self.view.load().members.iter().filter(|member| self.transport.connected_since(member.id).is_some()).count()
+    }
+
+    fn peers(&self) -> Vec<(u64, Arc<Stats>)> {
+        self.transport.peer_stats()
     }
 }

@@ -5,6 +5,7 @@ pub(super) mod default_host;
 pub(super) mod descriptors;
 pub(super) mod etcd_files;
 pub(super) mod formats;
+pub(super) mod next_start;
 pub(super) mod pipeline;
 pub(super) mod ports;
 pub mod ready;

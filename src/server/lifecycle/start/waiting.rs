@@ -9,7 +9,7 @@
 
 use std::{convert::Infallible, io, net::SocketAddr, os::fd::AsFd, sync::Arc, time::Duration};
 
-use actd_client::admin::problems::NOT_SERVING;
+use actd_client::admin::problems::NOT_SERVING_HEADER;
 use actd_kit::{
     actor::jobs,
     web::{
@@ -158,13 +158,15 @@ async fn may_be_health_check(socket: &TcpStream) -> bool {
 }
 
 fn respond(path: &str, reason: &str) -> Response {
-    let text = format!("{NOT_SERVING}: {reason}");
-    match path {
+    let text = format!("the member does not serve clients yet: {reason}");
+    let mut response = match path {
         "/health" => {
             let json = serde_json::json!({ "health": "false", "reason": text });
             web::text_error(StatusCode::SERVICE_UNAVAILABLE, &json.to_string())
         }
         _ if path.starts_with("/livez") => web::text_error(StatusCode::OK, "ok"),
         _ => web::text_error(StatusCode::SERVICE_UNAVAILABLE, &text),
-    }
+    };
+    response.headers_mut().insert(NOT_SERVING_HEADER, http::HeaderValue::from_static("true"));
+    response
 }

@@ -456,9 +456,10 @@ pub(crate) fn peer_handler(node: &Arc<Node>) -> peer::OtherPathHandler {
     })
 }
 
-pub(crate) fn http_limits(config: &Config) -> runtime::Http2Limits {
+pub(crate) fn http_limits(config: &Config, metrics: &Metrics) -> runtime::Http2Limits {
     runtime::Http2Limits {
         max_concurrent_streams: config.max_concurrent_streams,
+        at_stream_limit: metrics.connections_at_stream_limit.clone(),
         pings: config.server_pings(),
         min_ping_interval: config.min_ping_interval(),
     }

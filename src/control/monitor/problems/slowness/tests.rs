@@ -39,6 +39,7 @@ fn slow_syncs(now: &mut Observation) {
 
 fn alice() -> Option<Greedy> {
     Some(Greedy {
+        name: "alice".to_owned(),
         text: "alice".to_owned(),
         budget: Some("owner alice requests_per_second=5".to_owned()),
         is_only_owner: false,
@@ -142,8 +143,8 @@ fn a_rate_is_not_taken_for_a_slow_disk() {
     let knob = Knob::all_of("wal").remove(0);
     knob.set(10);
     let found = cause(Stage::Wal, |now| {
-        knob.add_wait(Duration::from_millis(900));
-        now.counters.knobs = vec![knob.read("wal")];
+        now.counters.knobs =
+            vec![Reading { waited: now.uptime.mul_f64(0.9), ..knob.read("wal", std::time::Instant::now()) }];
     });
     assert!(found.ends_with("Try: `actdctl limit actor wal syncs_per_second=40 --for=10m`"), "{found}");
 }

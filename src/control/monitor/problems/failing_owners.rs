@@ -1,0 +1,81 @@
+//! Finds the clients that repeat a mistake, or are denied access. Everybody can read problems, so they name only the owner and the
+//! kind of error. Addresses of users and the names in failed logins are for root.
+
+use actd_client::admin::problems::Details;
+use actd_kit::actor::CallError;
+
+use crate::accounts::owners::{Report, highest};
+
+/// Fewer recent errors of one owner are not reported.
+const ERRORS_MIN: u64 = 10;
+const OWNERS_MAX: usize = 3;
+
+fn recent_errors(owner: &Report, kind: CallError) -> u64 {
+    owner.errors.iter().filter(|errors| errors.kind == kind).map(|errors| errors.recent).sum()
+}
+
+/// Returns the error with which more than half of the owner's recent calls have ended, and their number.
+fn main_mistake(owner: &Report) -> Option<(CallError, u64)> {
+    let kinds = owner.errors.iter().map(|errors| errors.kind).filter(|kind| kind.is_mistake());
+    let mut counts = kinds.map(|kind| (kind, recent_errors(owner, kind)));
+    counts.find(|(_, count)| *count >= ERRORS_MIN && 2 * count > owner.recent_calls)
+}
+
+/// Describes the owners most of whose calls fail.
+pub fn find(owners: &[Report]) -> impl Iterator<Item = Details> {
+    let worst = highest(owners, |owner| main_mistake(owner).map_or(0.0, |(_, count)| count as f64), OWNERS_MAX);
+    worst.filter_map(|owner| {
+        let (kind, count) = main_mistake(owner)?;
+        let calls = owner.recent_calls.max(count);
+        let text = format!("most calls of {} fail with \"{}\" ({count} of the last {calls})", owner.name, kind.words());
+        Some(Details::new(text).owner(Some(&owner.name)).subject(kind.id()))
+    })
+}
+
+/// Returns the owner that was recently denied access most often.
+pub fn most_denied(owners: &[Report]) -> Option<String> {
+    highest(owners, |owner| recent_errors(owner, CallError::Denied) as f64, 1).next().map(|owner| owner.name.clone())
+}
+
+/// Tells root where the failed calls of an owner come from.
+pub fn describe_origin(owner: &Report) -> Vec<String> {
+    let name = &owner.name;
+    let address =
+        owner.last_failure.address.map(|address| format!("the last failed call of {name} came from {address}"));
+    let login =
+        owner.last_failure.login_name.as_ref().map(|user| format!("the last failed login of {name} was as {user:?}"));
+    address.into_iter().chain(login).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        sync::atomic::Ordering::Relaxed,
+        time::{Duration, Instant},
+    };
+
+    use super::*;
+    use crate::accounts::owners::Owners;
+
+    #[test]
+    fn only_many_recent_mistakes_in_most_calls_count() {
+        let owners = Owners::default();
+        for (name, calls, errors, kind) in [
+            ("wrong", 30, 20, CallError::Learner),
+            ("mostly right", 100, 40, CallError::Learner),
+            ("rare", 9, 9, CallError::Learner),
+            ("not to blame", 50, 50, CallError::NoLeader),
+            ("denied", 50, 50, CallError::Denied),
+        ] {
+            let owner = owners.by_name(name);
+            owner.usage.requests.store(calls, Relaxed);
+            (0..errors).for_each(|_| owner.usage.add_error(kind, 2, None));
+        }
+        let start = Instant::now();
+        let texts = || Vec::from_iter(find(&owners.reports(start)).map(|details| details.text));
+        assert_eq!(texts(), [r#"most calls of wrong fail with "rpc not supported for learner" (20 of the last 30)"#]);
+        assert_eq!(most_denied(&owners.reports(start)).unwrap(), "denied");
+        (0..=6).for_each(|n| owners.sample(start + n * Duration::from_secs(5)));
+        assert_eq!(texts(), [""; 0]);
+    }
+}

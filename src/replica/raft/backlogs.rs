@@ -1,0 +1,116 @@
+//! Measures at each tick how far the followers are behind, and counts this in the statistics of their actors `peer`.
+//!
+//! A peer passes its messages to the kernel at once, so it looks idle even if its link is far too slow. Only raft sees what has not
+//! been acknowledged. So a peer also counts as busy while its window is full, or while its member answers but is late. Raft cannot
+//! tell whether the link or the disk of that member is slow. The actor `wal` of that member shows this.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use actd_kit::actor::{Stats, stopwatch::Reason};
+
+/// More than a round trip around the world, and a sync.
+const LATE: Duration = Duration::from_millis(500);
+/// With more samples, every second one is dropped. This happens only while a member is away.
+const SAMPLES_MAX: usize = 1024;
+
+/// What a follower lacks. Only the leader knows this; other members have zeros.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backlog {
+    pub unacknowledged_bytes: usize,
+    pub lag_entries: u64,
+    /// The age of the oldest entry that it has not acknowledged.
+    pub lag: Duration,
+    /// The total time in which entries have waited for room in its window.
+    pub window_full_time: Duration,
+}
+
+/// The leader's view of one follower.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Flow {
+    pub matched: u64,
+    pub unacknowledged_bytes: usize,
+    /// Whether it answers, and does not wait for a snapshot.
+    pub takes_entries: bool,
+    /// Whether entries wait for room in its window, and whether the knob is the reason.
+    pub is_window_full: bool,
+    pub is_at_limit: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Backlogs {
+    pub by_member: BTreeMap<u64, Backlog>,
+    /// The last index of the log at earlier ticks, as far as a follower lacks it.
+    samples: VecDeque<(Instant, u64)>,
+    updated_at: Option<Instant>,
+}
+
+impl Backlogs {
+    /// `flow_of` returns `None` unless this member leads that one.
+    pub(super) fn update(
+        &mut self,
+        peers: &[(u64, Arc<Stats>)],
+        flow_of: impl Fn(u64) -> Option<Flow>,
+        last_index: u64,
+        now: Instant,
+    ) {
+        let interval = self.updated_at.replace(now).map_or(Duration::ZERO, |before| now - before);
+        self.add_sample(last_index, now);
+        self.by_member.retain(|id, _| peers.iter().any(|(peer, _)| peer == id));
+        let mut matched_by_all = last_index;
+        for (id, stats) in peers {
+            let flow = flow_of(*id).unwrap_or(Flow { matched: last_index, ..Flow::default() });
+            matched_by_all = matched_by_all.min(flow.matched);
+            let oldest_missing = self.samples.iter().find(|(_, index)| *index > flow.matched);
+            let backlog = self.by_member.entry(*id).or_default();
+            backlog.unacknowledged_bytes = flow.unacknowledged_bytes;
+            backlog.lag_entries = last_index.saturating_sub(flow.matched);
+            backlog.lag = oldest_missing.map_or(Duration::ZERO, |(time, _)| now - *time);
+            if flow.is_window_full {
+                backlog.window_full_time += interval;
+            }
+            let is_late = flow.is_window_full || backlog.lag >= LATE;
+            stats.set_busy(Reason::Job, flow.takes_entries && is_late, || now);
+            let knob = stats.knob("unacknowledged_bytes");
+            knob.set_used(flow.unacknowledged_bytes as f64);
+            knob.set_waiting(flow.takes_entries && flow.is_at_limit, now);
+        }
+        self.samples.retain(|(_, index)| *index > matched_by_all);
+    }
+
+    fn add_sample(&mut self, last_index: u64, now: Instant) {
+        if self.samples.len() >= SAMPLES_MAX {
+            self.samples = self.samples.iter().copied().step_by(2).collect();
+        }
+        if self.samples.back().is_none_or(|(_, index)| *index < last_index) {
+            self.samples.push_back((now, last_index));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peer_is_busy_while_its_member_answers_but_is_late() {
+        let peers =
+            [(2, "peer-2"), (3, "peer-3"), (4, "peer-4")].map(|(id, name)| (id, Arc::new(Stats::new(name, &[], 1, 1))));
+        let mut backlogs = Backlogs::default();
+        let start = Instant::now();
+        let at = |tick: u64| start + Duration::from_millis(100 * tick);
+        for tick in 1..=240 {
+            // Member 2 keeps up, 3 gets half of the entries, and 4 is down.
+            let matched = |id: u64| [tick, tick / 2, 0][id as usize - 2];
+            let flow_of = |id| Some(Flow { matched: matched(id), takes_entries: id != 4, ..Flow::default() });
+            backlogs.update(&peers, flow_of, tick, at(tick));
+        }
+        assert_eq!([2, 3, 4].map(|id| backlogs.by_member[&id].lag.as_millis()), [0, 11_900, 23_900]);
+        backlogs.update(&peers, |_| None, 240, at(241));
+        assert_eq!(peers.map(|(_, stats)| stats.busy_time(at(1000)).as_secs()), [0, 23, 0]);
+        assert!(backlogs.by_member.values().all(|backlog| backlog.lag.is_zero()));
+    }
+}
