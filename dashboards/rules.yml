@@ -217,7 +217,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actddiskfull
           summary: "{{ $labels.instance }}: The disk is almost full"
-          description: "This member refuses writes. In a cluster it also gets no new data, so its answers are old or time out. The other members work. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
+          description: "This member refuses writes. While a quorum of others works, it also gets no new data, and sends its clients there. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
       - alert: actdDisksFull
         expr: actd_problem{problem="disks_full"} == 1
         for: 1m
@@ -233,7 +233,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdactorstuck
           summary: "{{ $labels.instance }}: The disk does not respond"
-          description: "This member stores nothing, so the cluster has one disk less to spare. Its clients are served for a while if the others have a quorum; then they wait. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+          description: "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - alert: actdStoreDamaged
         expr: actd_problem{problem="store_damaged"} == 1
         for: 1m
@@ -282,6 +282,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdrequestsfail
           summary: "{{ $labels.instance }}: Requests fail"
           description: "Clients of this member get errors, or wait for more than 5 s. Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members."
+      - alert: actdSteppedAside
+        expr: actd_problem{problem="stepped_aside"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdsteppedaside
+          summary: "{{ $labels.instance }}: A member sends its clients to the others"
+          description: "Clients that know other members use those. Clients that know only this member cannot connect. Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=NAME`."
       - alert: actdLinkBroken
         expr: count_over_time(max without (cause) (actd_problem{problem="link_broken"})[15m:15s]) >= 16
         for: 1m
@@ -482,6 +490,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdcertificateexpires
           summary: "{{ $labels.instance }}: A TLS certificate expires within 30 days"
           description: "Clients notice nothing yet. Afterwards, clients or members that check it cannot connect. Replace the file. New connections use the new certificate without a restart."
+      - alert: actdNextStartFails
+        expr: actd_problem{problem="next_start_fails"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdnextstartfails
+          summary: "{{ $labels.instance }}: The next start would fail"
+          description: "Clients notice nothing yet. But after a restart, this member would not run, or would have no data. Put the right files back before you restart it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member."
       - alert: actdActorPaused
         expr: actd_problem{problem="actor_paused"} == 1
         for: 15m

@@ -54,7 +54,7 @@ pub(crate) struct Admin {
     /// The answer of this endpoint to `/actors`, without a login.
     report: LoadReport,
     login: OnceCell<(Instant, Result<Client, Exit>)>,
-    /// Whether the password is sent with the requests if the login fails.
+    /// Whether the password is sent with the requests if the login fails, and with those for another member.
     may_send_password: bool,
 }
 
@@ -166,10 +166,13 @@ impl Admin {
         if self.report.members[position].is_self {
             return self.request(method, path, body).await;
         }
-        let (client, mut endpoints) = tokio::join!(self.log_in(), self.find_members());
-        let endpoint =
-            endpoints.swap_remove(position).map_err(|e| Exit::failed(format!("cannot ask member {name}: {e}")))?;
-        self.send(&endpoint, client?, (method, path), body).await
+        let endpoint = self.find_members().await.swap_remove(position);
+        let endpoint = endpoint.map_err(|e| Exit::failed(format!("cannot ask member {name}: {e}")))?;
+        // A member that applies no entries would never learn of a new token.
+        match self.client_with_password() {
+            Some(client) => self.send(&endpoint, &client?, (method, path), body).await,
+            None => self.send(&endpoint, self.log_in().await?, (method, path), body).await,
+        }
     }
 
     /// Asks the chosen member. If it has failed in the meantime, asks another one.
@@ -224,19 +227,20 @@ impl Admin {
 
     /// Logs in at the first call, if there is a user. The token is valid on all members.
     async fn log_in(&self) -> Result<&Client, Exit> {
-        let target = self.target.at(&self.endpoint);
         let log_in = || async {
-            let (began, login) = (Instant::now(), self.call.client_of(target.clone()).await);
-            match (login, &target.user) {
-                (Err(_), Some((name, password))) if self.may_send_password => {
-                    let mut call = self.call.clone();
-                    call.flags.auth_jwt_token = format!("Basic {}", STANDARD.encode(format!("{name}:{password}")));
-                    (began, call.lazy_client(Target { user: None, ..target.clone() }))
-                }
-                (login, _) => (began, login),
-            }
+            let began = Instant::now();
+            let login = self.call.client_of(self.target.at(&self.endpoint)).await;
+            (began, login.or_else(|e| self.client_with_password().unwrap_or(Err(e))))
         };
         self.login.get_or_init(log_in).await.1.as_ref().map_err(Exit::clone)
+    }
+
+    /// Returns a client that sends the password instead of a token, if there is one and it may be sent.
+    fn client_with_password(&self) -> Option<Result<Client, Exit>> {
+        let (name, password) = self.target.user.as_ref().filter(|_| self.may_send_password)?;
+        let mut call = self.call.clone();
+        call.flags.auth_jwt_token = format!("Basic {}", STANDARD.encode(format!("{name}:{password}")));
+        Some(call.lazy_client(Target { user: None, ..self.target.at(&self.endpoint) }))
     }
 
     /// Returns the chosen endpoint, the other ones in `--endpoints`, and the client URLs of the other members.

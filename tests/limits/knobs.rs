@@ -199,3 +199,16 @@ fn one_peer_has_a_window_of_its_own_and_its_member_misses_nothing() {
     run_successfully(&members[slow], "limit actor wal state=running");
     eventually("no lag", || of_peer("peer_lag_entries") == 0.0);
 }
+
+#[test]
+fn root_changes_a_limit_of_a_member_that_applies_nothing_through_another_one() {
+    let members = common::start_cluster(common::actd(), 3);
+    let leader = eventually("a leader", || {
+        members.iter().position(|member| member.metric("etcd_server_is_leader") == Some(1.0))
+    });
+    let sick = (leader + 1) % 3;
+    crate::support::enable_auth(&members[sick]);
+    run_successfully(&members[sick], "--user=root:pw limit actor apply state=paused");
+    run_successfully(&members[leader], &format!("--user=root:pw limit actor guard step_aside=false --member=n{sick}"));
+    assert_eq!(knob(members[sick].client_port, "step_aside")["value"], "false");
+}

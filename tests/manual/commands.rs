@@ -8,7 +8,8 @@ use actd_config::flags;
 use super::{check_generated, code_of, written_pages};
 
 /// Flags that the manual names although neither program has them.
-const FLAGS_OF_OTHER_PROGRAMS: [&str; 4] = ["--etcd-servers", "--features", "--force-conflicts", "--experimental-leasing-prefix"];
+const FLAGS_OF_OTHER_PROGRAMS: [&str; 4] =
+    ["--etcd-servers", "--features", "--force-conflicts", "--experimental-leasing-prefix"];
 
 struct Help {
     /// The words after `actdctl`.

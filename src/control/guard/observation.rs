@@ -15,6 +15,8 @@ pub struct Observation {
     /// Id of the leader, or 0 if no leader is known.
     pub leader: u64,
     pub commit: u64,
+    /// Whether a write of the log has taken an election timeout so far.
+    pub is_disk_stalled: bool,
     /// Includes this member.
     pub members: Vec<MemberObservation>,
     pub has_joined: bool,
@@ -47,6 +49,8 @@ pub struct MemberObservation {
     pub round_trip: Option<Duration>,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
+    /// Whether it has not answered this leader for an election timeout.
+    pub is_unheard: bool,
     /// The members that this one reaches, and that reach it. `None` if that is unknown.
     pub reaches: Option<Vec<u64>>,
     /// The member's last report is at most this old. The next fields are from there.

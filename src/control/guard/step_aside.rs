@@ -56,6 +56,8 @@ impl DiskFault {
 pub(super) struct StepAside {
     election_timeout: Duration,
     trouble: Option<Trouble>,
+    /// The last time at which the disk was stalled.
+    stalled_at: Option<Instant>,
     read: RepeatedEffect,
     question: RepeatedEffect,
 }
@@ -93,13 +95,24 @@ impl RepeatedEffect {
 
 impl StepAside {
     pub(super) fn new(election_timeout: Duration) -> Self {
-        Self { election_timeout, trouble: None, read: RepeatedEffect::default(), question: RepeatedEffect::default() }
+        Self {
+            election_timeout,
+            trouble: None,
+            stalled_at: None,
+            read: RepeatedEffect::default(),
+            question: RepeatedEffect::default(),
+        }
     }
 
     /// `fault` is the state of the disk now.
     pub(super) fn update(&mut self, fault: Option<DiskFault>, is_enabled: bool, turn: &mut Turn<Guard>) -> Service {
         let interval = self.election_timeout / 2;
-        self.trouble.take_if(|trouble| fault.is_none() && !trouble.is_aside);
+        if fault == Some(DiskFault::Stalled) {
+            self.stalled_at = Some(turn.now);
+        }
+        // After each sync of a very slow disk, it takes an election timeout until the next one counts as stalled.
+        let may_stall_again = self.stalled_at.is_some_and(|time| turn.now - time < 2 * self.election_timeout);
+        self.trouble.take_if(|trouble| fault.is_none() && !may_stall_again && !trouble.is_aside);
         if fault == Some(DiskFault::Full) {
             self.on_failure(DiskFault::Full, turn.now);
         } else if (fault.is_some() || self.trouble.is_some()) && self.read.begin_if_due(turn.now, interval) {
@@ -111,7 +124,8 @@ impl StepAside {
             turn.run(Effect::AskMembers, ASK_TIMEOUT, Message::MembersAnswered(Vec::new()));
         }
         let has_evidence = trouble.do_others_serve || sim::has(Bug::AsideWithoutEvidence);
-        trouble.is_aside = is_enabled && has_evidence && age >= self.election_timeout * 7 / 2;
+        let is_due = fault.is_some() && age >= self.election_timeout * 7 / 2;
+        trouble.is_aside = is_enabled && has_evidence && (is_due || trouble.is_aside);
         if trouble.is_aside { Service::Aside(trouble.fault) } else { Service::Failing(trouble.fault) }
     }
 
@@ -125,6 +139,7 @@ impl StepAside {
             Some(DiskFault::Full) => {}
             _ if has_succeeded => self.trouble = None,
             Some(DiskFault::Stalled) => self.on_failure(DiskFault::Stalled, began_at),
+            None if self.stalled_at >= Some(began_at) => self.on_failure(DiskFault::Stalled, began_at),
             None => {}
         }
     }

@@ -201,6 +201,17 @@ fn a_member_is_aside_only_while_a_quorum_of_voters_serves_and_the_knob_allows_it
 }
 
 #[test]
+fn a_disk_whose_syncs_take_two_seconds_sends_clients_away_if_reads_fail() {
+    let mut run = Run::new(100 * RESERVE);
+    run.world.borrow_mut().hanging = vec!["read"];
+    let services = [true, false, true, false, true, false].map(|is_disk_stalled| {
+        run.raft_status.update(&CurrentState { is_disk_stalled, ..run.raft_status.read() }, run.now);
+        run.service_after(1_000)
+    });
+    assert_eq!(services[4..], [Service::Aside(DiskFault::Stalled); 2]);
+}
+
+#[test]
 fn only_a_stalled_disk_together_with_failing_reads_sends_clients_away() {
     let aside = Service::Aside(DiskFault::Stalled);
     for (is_disk_stalled, hanging, service) in

@@ -1,12 +1,15 @@
 //! Decides when a leader with a full disk or a damaged store hands over. The first accepts no writes. The second cannot send
 //! snapshots, so no member that needs one catches up.
+//!
+//! A leader with a stalled disk is unfit if it has also lost a link, and so commits nothing. Raft cannot decide this: it does not know
+//! whether the voter that it misses is down, in which case no other leader could be elected.
 
 use std::time::Duration;
 
 use actd_replica::{peer::Obstacle, raft::ChangeCause};
 
 use super::{
-    Observation,
+    MemberObservation, Observation,
     slow_leader::ATTEMPT_PAUSE,
     successor::{HandOver, candidates},
 };
@@ -22,6 +25,13 @@ pub(crate) struct UnfitLeader {
 impl UnfitLeader {
     pub(crate) fn update(&mut self, now: &Observation) -> Option<HandOver> {
         let commit = self.commit.replace(now.commit)?;
+        if let Some(best) = find_quorum_elsewhere(now) {
+            tracing::warn!(
+                to = best.name,
+                "transferring leadership, because the disk stands still and a link is broken"
+            );
+            return Some(HandOver { to: best.id, cause: ChangeCause::DiskStalled });
+        }
         let is_damaged = now.is_store_damaged && now.uptime >= self.paused_until;
         let (worst, cause, reason) = match now.leader == now.own_id {
             true if now.is_disk_full => (Obstacle::DamagedStore, ChangeCause::DiskFull, "the disk is almost full"),
@@ -36,10 +46,24 @@ impl UnfitLeader {
     }
 }
 
+/// If this leader needs its stalled disk for a quorum, returns a voter that reaches a quorum without it.
+fn find_quorum_elsewhere(now: &Observation) -> Option<&MemberObservation> {
+    let storing = || now.voters().filter(|voter| voter.id != now.own_id && voter.obstacle < Obstacle::PausedWrites);
+    let hears_quorum = storing().filter(|voter| !voter.is_unheard).count() >= now.quorum();
+    if now.leader != now.own_id || !now.is_disk_stalled || hears_quorum {
+        return None;
+    }
+    // Such a voter has synced an entry that still waits for its commit.
+    candidates(now, now.commit + 1, Obstacle::DamagedStore).find(|candidate| {
+        let reached = storing()
+            .filter(|voter| voter.id == candidate.id || candidate.reaches.iter().flatten().any(|id| *id == voter.id));
+        !candidate.is_unheard && reached.count() >= now.quorum()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::guard::MemberObservation;
 
     /// Observes a damaged leader with one follower for 150 s. Returns the seconds of its attempts.
     fn attempts(change: impl Fn(&mut Observation)) -> Vec<u64> {
@@ -69,6 +93,26 @@ mod tests {
         assert_eq!(full(|voter| voter.obstacle = Obstacle::DamagedStore), 149);
         assert_eq!(full(|voter| voter.obstacle = Obstacle::FullDisk), 0);
         assert_eq!(full(|voter| voter.matched = Some(8)), 0);
+    }
+
+    #[test]
+    fn a_stalled_leader_with_a_broken_link_hands_over_only_if_the_others_have_a_quorum() {
+        let hands_over = |change: fn(&mut Observation)| {
+            let attempts = attempts(|now| {
+                now.is_store_damaged = false;
+                now.is_disk_stalled = true;
+                now.members[1].matched = Some(10);
+                now.members[1].reaches = Some(vec![1, 3]);
+                now.members.push(MemberObservation { id: 3, is_unheard: true, ..Default::default() });
+                change(now);
+            });
+            attempts.first() == Some(&1)
+        };
+        assert!(hands_over(|_| ()));
+        assert!(!hands_over(|now| now.members[1].reaches = Some(vec![1])), "the third member is down");
+        assert!(!hands_over(|now| now.members[1].matched = Some(9)), "all disks stall");
+        assert!(!hands_over(|now| now.members[2].is_unheard = false));
+        assert!(!hands_over(|now| now.is_disk_stalled = false));
     }
 
     #[test]

@@ -54,7 +54,7 @@ struct Node {
     applied_index: u64,
     /// Log indexes of this member's proposals whose callers have received a result.
     acknowledged: Vec<u64>,
-    received_appends: usize,
+    received_entries: usize,
 }
 
 struct Cluster {
@@ -90,7 +90,7 @@ fn new_node_with(id: u64, conf_state: raftpb::ConfState) -> Node {
         applied: BTreeMap::new(),
         applied_index: 0,
         acknowledged: Vec::new(),
-        received_appends: 0,
+        received_entries: 0,
     }
 }
 
@@ -277,7 +277,7 @@ impl Cluster {
             self.node(from).core.on_snapshot_sent(request, true);
         }
         message.reject_hint.take_if(|_| self.etcd_members.contains(&from) && message.reject.is_none());
-        self.node(to).received_appends += usize::from(message.r#type() == raftpb::MessageType::MsgApp);
+        self.node(to).received_entries += message.entries.len();
         self.node(to).core.step(message).unwrap();
     }
 

@@ -39,6 +39,7 @@ impl Inspection {
                 ProgressState::Snapshot => "StateSnapshot",
             },
             silent_ticks: silence.ticks_of(*id, raft.term).silent,
+            is_unheard: silence.ticks_of(*id, raft.term).silent >= raft.election_timeout() as u64,
             stalled_ticks: silence.ticks_of(*id, raft.term).stalled,
         };
         Self {
@@ -93,6 +94,8 @@ pub struct Progress {
     pub state: &'static str,
     /// Ticks since the member's last response, or since the leader's election if there was none.
     pub silent_ticks: u64,
+    /// Whether these are an election timeout.
+    pub is_unheard: bool,
     /// Ticks in which the member has lacked committed entries and has stored none of them.
     pub stalled_ticks: u64,
 }

@@ -78,7 +78,7 @@
 //! | `election::set_random_timeout` | replaces the random timeout | `the_seed_decides_the_election_timeout` |
 //! | `windows::adjust` | resizes a follower's window, and sends an append | `a_full_window_that_grows_sends_the_waiting_entries` |
 //! | `windows::Window::limit` | empties a window, sends shorter appends, and takes entries back | `a_limited_window_bounds_the_bytes_and_survives_a_loss` |
-//! | `probes::step` | keeps a probe paused over the answer to a heartbeat | `an_unanswered_probe_is_repeated_at_most_once_per_election_timeout` |
+//! | `probes::step` | keeps a probe paused over the answer to a heartbeat, or shortens it | `an_unanswered_probe_is_repeated_at_most_once_per_election_timeout` |
 //! | `core::step` | forgets a leader that has lost entries | `member_does_not_follow_a_leader_that_has_replaced_committed_entries` |
 //! | `core::poll` | drops outgoing messages | `messages_do_not_pile_up_while_the_log_writer_is_full` |
 //! | `core::send_commit` | sends appends to all followers | `followers_learn_the_commit_index_with_the_next_entries` |

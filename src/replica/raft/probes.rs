@@ -3,7 +3,7 @@
 //! After a lost message, raft-rs probes: it sends one append of up to a megabyte, and waits for the answer. But it repeats this
 //! append for each answer to a heartbeat, and each read round causes one. A follower with a stalled or full disk answers only
 //! heartbeats, and would be flooded. So the pause between repeats doubles, up to an election timeout. It ends with any answer
-//! to an append, and when a message is known to be lost.
+//! to an append, and when a message is known to be lost. A repeat has only one entry, which is enough to get an answer.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +34,17 @@ impl Probes {
         step: impl FnOnce(Message, &mut Raft<MemLog>),
     ) {
         let from = message.from;
-        if !self.is_paused(&message, raft, tick) {
+        if !self.causes_repeat(&message, raft) {
             return step(message, raft);
+        }
+        let pause = self.0.entry(from).or_default();
+        if tick >= pause.end_tick {
+            pause.ticks = (2 * pause.ticks).clamp(1, raft.election_timeout() as u64);
+            pause.end_tick = tick + pause.ticks;
+            let usual_max = std::mem::replace(&mut raft.max_msg_size, 0);
+            step(message, raft);
+            raft.max_msg_size = usual_max;
+            return;
         }
         let set_state = |raft: &mut Raft<MemLog>, state| {
             let progress = raft.mut_prs().get_mut(from).expect("a paused follower has a progress");
@@ -52,7 +61,8 @@ impl Probes {
         self.0.remove(&id);
     }
 
-    fn is_paused(&mut self, message: &Message, raft: &Raft<MemLog>, tick: u64) -> bool {
+    /// Returns whether raft-rs would repeat a probe because of `message`. Also ends the pauses that are obsolete.
+    fn causes_repeat(&mut self, message: &Message, raft: &Raft<MemLog>) -> bool {
         if raft.state != StateRole::Leader {
             self.0.clear();
             return false;
@@ -62,15 +72,6 @@ impl Probes {
         }
         let awaits_answer =
             || raft.prs().get(message.from).is_some_and(|p| p.state == ProgressState::Probe && p.paused);
-        if message.msg_type != MessageType::MsgHeartbeatResponse || message.term != raft.term || !awaits_answer() {
-            return false;
-        }
-        let pause = self.0.entry(message.from).or_default();
-        if tick < pause.end_tick {
-            return true;
-        }
-        pause.ticks = (2 * pause.ticks).clamp(1, raft.election_timeout() as u64);
-        pause.end_tick = tick + pause.ticks;
-        false
+        message.msg_type == MessageType::MsgHeartbeatResponse && message.term == raft.term && awaits_answer()
     }
 }

@@ -270,6 +270,7 @@ impl Replica {
                 connected_for: connected_since.map_or(Duration::ZERO, |since| now - since),
                 round_trip: self.member_connections.latency(id).last_round_trip(),
                 matched: progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched),
+                is_unheard: id != own_id && progress.iter().any(|progress| progress.id == id && progress.is_unheard),
                 reaches: self.reached_by(id),
                 report_age: report.asked_at.map(|at| now - at),
                 speed: report.speed,
@@ -280,7 +281,14 @@ impl Replica {
             }
         };
         let members = self.view.load().members.iter().map(observe).collect();
-        guard::Observation { own_id, leader: raft.leader, commit: raft.commit, members, ..Default::default() }
+        guard::Observation {
+            own_id,
+            leader: raft.leader,
+            commit: raft.commit,
+            is_disk_stalled: raft.is_disk_stalled,
+            members,
+            ..Default::default()
+        }
     }
 
     /// Returns how many revisions the member `id` had more than this one after the same log entry, if that is known now.

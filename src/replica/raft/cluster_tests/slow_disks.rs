@@ -191,18 +191,18 @@ fn a_leader_whose_disk_the_quorum_needs_stays_until_its_queue_is_full() {
 #[test]
 fn an_unanswered_probe_is_repeated_at_most_once_per_election_timeout() {
     let (mut cluster, leader, follower) = with_stuck_follower();
-    assert!(cluster.writes_at_once(leader, "a"));
+    (0..20).for_each(|_| assert!(cluster.writes_at_once(leader, "a")));
     cluster.node(leader).core.on_unreachable(follower);
     // The leader then needs this follower for its reads.
     cluster.isolate(6 - leader - follower);
     cluster.run_ticks(20);
-    cluster.node(follower).received_appends = 0;
+    cluster.node(follower).received_entries = 0;
     for _ in 0..50 {
         let mut read = cluster.read(leader);
         cluster.run_ticks(1);
         assert!(read.try_recv().unwrap().is_ok());
     }
-    assert_eq!(cluster.node(follower).received_appends, 5);
+    assert_eq!(cluster.node(follower).received_entries, 5);
     cluster.node(follower).is_disk_stuck = false;
     assert!(cluster.writes_at_once(follower, "b"), "an answer ends the pause");
 }
