@@ -19,8 +19,6 @@ actd_kit::metrics_table! {
             "Time to receive a snapshot from the leader and save it.", SNAPSHOT_TIME_BUCKETS;
         active_peers: Labeled<Gauge>, "etcd_network_active_peers",
             "1 while this member is connected to the other member, else 0.";
-        peer_links: Labeled<Gauge>, "actd_peer_link_up",
-            "1 while the connections with the member `peer` work in this `direction` (outgoing or incoming), else 0. NaN after its removal.";
         disconnected_peers: Labeled<Counter>, "etcd_network_disconnected_peers_total",
             "Number of times the connection to the other member was lost.";
         peer_sent_bytes: Labeled<Counter>, "etcd_network_peer_sent_bytes_total",

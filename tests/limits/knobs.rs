@@ -180,7 +180,10 @@ fn one_peer_has_a_window_of_its_own_and_its_member_misses_nothing() {
         members.iter().position(|member| member.metric("etcd_server_is_leader") == Some(1.0))
     });
     let [slow, other] = [1, 2].map(|offset| (leader + offset) % 3);
-    run_successfully(&members[leader], &format!("limit actor peer-n{slow} unacknowledged_bytes=16KiB"));
+    let id = get_json(&members[slow], "/actors")["member"]["id"].as_str().unwrap().to_owned();
+    for (name, value) in [(format!("n{slow}"), "1MiB"), (id, "16KiB")] {
+        run_successfully(&members[leader], &format!("limit actor peer-{name} unacknowledged_bytes={value}"));
+    }
     let limit = |n| members[leader].metric(&format!(r#"actd_limit{{limit="unacknowledged_bytes",name="peer-n{n}"}}"#));
     assert_eq!([slow, other].map(limit), [Some(16_384.0), None]);
     run_successfully(&members[slow], "limit actor wal state=paused");

@@ -20,8 +20,8 @@ fn defined_metrics() -> BTreeMap<String, (&'static str, String)> {
             for row in table.split('"').collect::<Vec<_>>().chunks(4) {
                 let [field, name, _, help] = row else { continue };
                 let kind = match field.rsplit(':').next().unwrap_or_default() {
-                    kind if kind.contains("Counter") => "counter",
                     kind if kind.contains("Gauge") => "gauge",
+                    kind if kind.contains("Counter") || name.ends_with("_total") => "counter",
                     _ => "histogram",
                 };
                 metrics.insert((*name).to_owned(), (kind, (*help).to_owned()));

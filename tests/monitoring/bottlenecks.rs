@@ -94,7 +94,7 @@ fn relay_slowly(listener: TcpListener, port: u16, bytes: usize) {
         while let Ok(length @ 1..) = from.read(&mut buffer)
             && to.write_all(&buffer[..length]).is_ok()
         {
-            common::pause();
+            common::long_pause();
         }
         let _ = to.shutdown(Shutdown::Both);
     };
@@ -111,7 +111,7 @@ fn relay_slowly(listener: TcpListener, port: u16, bytes: usize) {
 #[test]
 #[ignore = "needs prometheus"]
 fn a_link_that_carries_half_of_the_writes() {
-    const LINK_BYTES: usize = 4_000;
+    const LINK_BYTES: usize = 10_000;
     let listener = TcpListener::bind(("127.0.0.1", common::free_ports::<1>()[0])).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let scene =
@@ -124,13 +124,13 @@ fn a_link_that_carries_half_of_the_writes() {
     far.join("far", &format!("m0={url},far={far_url}"));
     scene.repeat(1, |mut client| async move {
         client.set("key", vec![0; 2 * LINK_BYTES]).await;
-        let _ = tokio::task::spawn_blocking(common::pause).await;
+        let _ = tokio::task::spawn_blocking(common::long_pause).await;
     });
     scene.expect("peer-far", 0.95, None);
     scene.wait_until("actd_peer_lag_seconds > 2 and actd_peer_unacknowledged_bytes > 100000");
     scene.limit("peer-far unacknowledged_bytes=64KiB");
     scene.expect("peer-far", 0.95, Some("unacknowledged_bytes"));
-    scene.wait_until("rate(actd_peer_window_full_seconds_total[5s]) > 0.9 and actd_peer_unacknowledged_bytes < 80000");
+    scene.wait_until("rate(actd_peer_window_full_seconds_total[5s]) > 0.9 and actd_peer_unacknowledged_bytes < 90000");
 }
 
 #[test]
@@ -167,9 +167,12 @@ fn a_sync_that_is_limited_or_hangs() {
     scene.limit("wal syncs_per_second=10");
     scene.expect("wal", 0.8, Some("syncs_per_second"));
     scene.limit("wal default");
-    let _hang = SlowSyncs::start(&common::tool("strace"), &scene.server, 16_000_000);
+    // If the whole disk hung, `store_writer` would be just as busy.
+    let log = scene.server.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let _hang = SlowSyncs::of_file(&common::tool("strace"), &scene.server, Some(&log), 16_000_000);
     scene.wait_until(r#"actd_actor_doing_seconds{actor="wal"} > 5"#);
     scene.expect("wal", 0.95, None);
+    scene.wait_until(r#"rate(actd_thread_busy_seconds_total{thread="wal"}[5s]) > 0.95 < 1.05"#);
 }
 
 #[test]

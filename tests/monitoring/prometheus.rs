@@ -287,6 +287,17 @@ fn check_series(clients: u16) {
             }
         }
     });
+    let commands = [
+        "put a b",
+        "del a",
+        "lease grant 60",
+        "lock l true",
+        "compaction 2",
+        "alarm list",
+        "user add a:b",
+        "role add a",
+    ];
+    commands.iter().for_each(|command| _ = crate::support::run_successfully(&members[0], command));
     let page = common::eventually("the prefixes", || {
         Some(page()).filter(|page| page.matches("\nactd_prefix_keys{").count() == 21)
     });
@@ -294,8 +305,8 @@ fn check_series(clients: u16) {
     assert_eq!([count("actd_owner_requests_total"), count("actd_owner_errors_total")], [31, 41]);
     let series = page.lines().filter(|line| !line.starts_with('#')).count();
     println!("{series} series, {} of actd alone", count("actd_"));
-    // The rest is for series that appear with their first use: TLS, locks, and further types of requests.
-    assert!(series < 2_800, "{series}");
+    assert!(series < 3_000, "{series}");
+    assert!(page.contains(r#"actd_peer_link_up{actor="peer-n1",direction="outgoing"} 1"#));
     assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
     assert!(!page.contains(" 18446744073709"), "a number stands for no limit");
 }

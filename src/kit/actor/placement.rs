@@ -21,6 +21,12 @@ pub enum Thread {
     Rpc,
 }
 
+impl Thread {
+    pub(super) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 /// The kind of limit on the messages in an inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InboxLimit {
@@ -258,7 +264,7 @@ impl ActorThreads {
         });
         let handle = arbiter.handle();
         let registry = self.registry.clone();
-        arbiter.spawn(async move { threads::observe_thread(&registry, &format!("{thread:?}").to_lowercase()) });
+        arbiter.spawn(async move { threads::observe_thread(&registry, &thread.name()) });
         self.running.push((thread, arbiter));
         handle
     }

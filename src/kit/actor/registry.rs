@@ -9,6 +9,7 @@ use super::{
     Gate, Stats,
     control::{self, Values},
     knobs::Reading,
+    placement::actor_info,
     threads::ThreadStats,
     tuning::Setting,
 };
@@ -104,6 +105,12 @@ impl Registry {
         let hub = self.actor(&format!("watch_hub-{number}"));
         let thread = self.threads().into_iter().find(|thread| *thread.name == *actor.name);
         thread.zip(hub).map_or(Duration::ZERO, |(thread, (hub, _))| thread.time_without_hub(hub.time_in_turns(now)))
+    }
+
+    /// Returns the total time for which a thread was busy, including a turn that hangs.
+    pub fn thread_busy_time(&self, thread: &ThreadStats, now: Instant) -> Duration {
+        let mut actors = self.actors().into_iter().filter(|actor| actor_info(actor.name).thread.name() == *thread.name);
+        thread.busy_time(|| actors.find_map(|actor| actor.current_turn(now)).map_or(Duration::ZERO, |(_, time)| time))
     }
 
     /// Returns the state of all knobs.

@@ -90,18 +90,21 @@ pub struct ThreadStats {
     pub delays: Arc<AtomicHistogram>,
     /// Whether a task of [`Self::measure_delay`] still waits.
     is_measuring: Arc<AtomicBool>,
+    busy_time: Arc<NeverFalling>,
     time_without_hub: Arc<NeverFalling>,
 }
 
 impl ThreadStats {
     /// Total time in which the thread was busy and did not wait for work, since the process started.
-    pub fn busy_time(&self) -> Duration {
-        self.runtime.metrics().worker_total_busy_duration(0)
+    /// The runtime counts work only when it has ended, so `current_turn` returns the time of an actor's turn in progress.
+    pub(super) fn busy_time(&self, current_turn: impl FnOnce() -> Duration) -> Duration {
+        let ended = self.runtime.metrics().worker_total_busy_duration(0);
+        self.busy_time.raise_to(ended + current_turn())
     }
 
     /// Returns the busy time of an RPC thread without the time of its watch hub.
     pub(super) fn time_without_hub(&self, hub_time: Duration) -> Duration {
-        self.time_without_hub.raise_to(self.busy_time().saturating_sub(hub_time))
+        self.time_without_hub.raise_to(self.busy_time(Duration::default).saturating_sub(hub_time))
     }
 
     /// Returns whether the task of the last [`Self::measure_delay`] still waits for the thread.
@@ -203,6 +206,7 @@ pub fn measure_thread(registry: &Registry, name: &str) {
         runtime,
         delays,
         is_measuring: Arc::default(),
+        busy_time: Arc::default(),
         time_without_hub: Arc::default(),
     });
 }

@@ -274,10 +274,7 @@ impl Core {
         self.state.outgoing = stream_fault.or_else(|| self.probes.large_message_fault());
         self.state.incoming = self.incoming_fault();
         self.state.has_accepted_stream = self.accepted.iter().any(Option::is_some);
-        let PeerHandle { metrics, state, .. } = &self.wiring.handle;
-        metrics.outgoing_link.set(f64::from(self.state.outgoing.is_none()));
-        metrics.incoming_link.set(f64::from(self.state.incoming.is_none()));
-        state.store(Arc::new(self.state.clone()));
+        self.wiring.handle.state.store(Arc::new(self.state.clone()));
     }
 
     fn stop(&mut self) {
@@ -286,11 +283,7 @@ impl Core {
         self.diallers.iter_mut().for_each(Dialler::end);
         self.has_changed = false;
         self.publish();
-        let PeerHandle { hints, metrics, .. } = &self.wiring.handle;
-        hints.set_prefixes([]);
-        // A metric cannot be deleted, and an alert must not take a removed member for a broken link.
-        metrics.outgoing_link.set(f64::NAN);
-        metrics.incoming_link.set(f64::NAN);
+        self.wiring.handle.hints.set_prefixes([]);
     }
 }
 

@@ -12,8 +12,6 @@ use crate::metrics::Metrics;
 pub struct PeerMetrics {
     pub active: Gauge,
     pub disconnects: Counter,
-    pub outgoing_link: Gauge,
-    pub incoming_link: Gauge,
     pub sent_bytes: Counter,
     pub received_bytes: Counter,
     /// Grows whenever a stream from the member opens or delivers something.
@@ -36,8 +34,6 @@ impl PeerMetrics {
         Self {
             active: metrics.active_peers.with(&labels),
             disconnects: metrics.disconnected_peers.with(&labels),
-            outgoing_link: metrics.peer_links.with(&[("peer", remote), ("direction", "outgoing")]),
-            incoming_link: metrics.peer_links.with(&[("peer", remote), ("direction", "incoming")]),
             sent_bytes: metrics.peer_sent_bytes.with(&to_label),
             received_bytes: metrics.peer_received_bytes.with(&from_label),
             signs_of_life: AtomicU64::new(0),

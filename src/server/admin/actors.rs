@@ -330,7 +330,8 @@ impl StatusReport<'_> {
         let busy = self.earlier.map(|earlier| {
             let before = earlier.threads.get(&thread.name).copied().unwrap_or_default();
             let seconds = (self.now - earlier.copied_at).as_secs_f64().max(0.001);
-            (thread.busy_time().saturating_sub(before).as_secs_f64() / seconds).min(1.0)
+            (self.node.registry.thread_busy_time(thread, self.now).saturating_sub(before).as_secs_f64() / seconds)
+                .min(1.0)
         });
         json!({ "name": &*thread.name, "busy": busy })
     }

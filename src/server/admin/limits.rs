@@ -120,7 +120,7 @@ pub(super) async fn report(node: &Node) -> Result<LimitReport, Refusal> {
 pub(super) async fn change(
     node: &Node,
     caller: &Caller,
-    change: LimitChange,
+    mut change: LimitChange,
     author: Author,
 ) -> Result<ChangeReport, Refusal> {
     check_joined(node)?;
@@ -128,9 +128,16 @@ pub(super) async fn change(
     if let Some(name) = change.member.as_ref().filter(|name| **name != before.member) {
         return Err(invalid(format!("this member is {}; send a change for {name:?} to that member", before.member)));
     }
+    // `peer-ID` and `peer-NAME` must not become two settings.
+    let peer = find_peer(&change.name, &replica.view().load().members).filter(|_| change.kind == Kind::Actor);
+    // A value that was set before the member had a name stays under the ID, where it can be changed or removed.
+    let is_stored = before.rows().iter().any(|row| row.setting.name == change.name);
+    if let Some(peer) = peer.as_ref().filter(|_| !is_stored) {
+        change.name = node.public_name(peer);
+    }
     let records = before.records_for(&change, &author.text, unix_time()).map_err(invalid)?;
     let sets_peer = records.iter().any(|record| record.setting.is_of_one_peer() && record.value.is_some());
-    if sets_peer && find_peer(&change.name, &replica.view().load().members).is_none() {
+    if sets_peer && peer.is_none() {
         return Err(unknown_actor(node, &change.name));
     }
     if change.member.is_some() {
@@ -153,7 +160,8 @@ pub(super) async fn change(
     };
     let both = [before, current(node)].map(in_scope);
     let changed = |Record { setting, .. }: Record| {
-        let [old, new] = both.each_ref().map(|limits| node.registry.format(&setting, limits.value(&setting)));
+        let value = |limits: &Limits| limits.value(&setting).or_else(|| limits.value(&setting.for_all_of_kind()));
+        let [old, new] = both.each_ref().map(|limits| node.registry.format(&setting, value(limits)));
         (setting.key, ChangedValue { old, new })
     };
     Ok(ChangeReport { changed: records.into_iter().map(changed).collect(), version: both[1].cluster.version.index })

@@ -129,10 +129,6 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     }
     for member in view.members.iter() {
         readings.known_peers.with(&[("Local", &id), ("Remote", &hex(member.id))]).set(1);
-        if let Some(clock) = node.replica.member_connections().latency(member.id).clock {
-            let offset = clock.seconds_ahead(Instant::now(), unix_time());
-            readings.clock_offset.with(&[("peer", &hex(member.id))]).set(offset);
-        }
     }
     readings.connections.set(node.traffic.connections() as f64);
     if let Some(bytes) = node.replica.guard_state().disk_free_bytes() {
@@ -292,7 +288,10 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         readings.limit_wait.with(&labels).add(0, reading.waited);
     }
     for thread in registry.threads() {
-        readings.thread_busy.with(&[("thread", &thread.name)]).add(0, thread.busy_time());
+        readings
+            .thread_busy
+            .with(&[("thread", &thread.name)])
+            .add(0, registry.thread_busy_time(&thread, Instant::now()));
         // A histogram has many series, so by default the RPC threads share one.
         let name = if node.replica.metrics().is_extensive { &thread.name } else { placement::kind_of(&thread.name) };
         readings.thread_stalls.with(&[("thread", name)]).add_all(&thread.delays);
@@ -311,6 +310,7 @@ fn update_watcher_metrics(readings: &Readings, node: &Node) {
 }
 
 fn update_peer_metrics(readings: &Readings, node: &Node) {
+    let connections = node.replica.member_connections();
     for (id, backlog) in node.replica.raft_status().backlogs.load().iter() {
         let name = node.public_name(&format!("peer-{}", hex(*id)));
         let labels = [("actor", &*label(&name))];
@@ -318,6 +318,15 @@ fn update_peer_metrics(readings: &Readings, node: &Node) {
         readings.peer_lag_entries.with(&labels).set(backlog.lag_entries as f64);
         readings.peer_lag.with(&labels).set(backlog.lag);
         readings.peer_window_full.with(&[("actor", &name)]).add(0, backlog.window_full_time);
+        if let Some(clock) = connections.latency(*id).clock {
+            readings.clock_offset.with(&labels).set(clock.seconds_ahead(Instant::now(), unix_time()));
+        }
+    }
+    for link in connections.links() {
+        let name = label(&node.public_name(&format!("peer-{}", link.peer)));
+        for (direction, fault) in [("outgoing", link.outgoing), ("incoming", link.incoming)] {
+            readings.peer_links.with(&[("actor", &name), ("direction", direction)]).set(u8::from(fault.is_none()));
+        }
     }
 }
 

@@ -143,10 +143,9 @@ impl Node {
             found.push(format!("the new watchers of {} are mostly below {prefix}", owner.name));
         }
         // Without authentication, everybody can read this.
-        if self.replica.view.load().auth.is_enabled() {
-            let about = || problems(&ACCESS_DENIED).chain(problems(&CALLS_FAIL)).flat_map(Problem::all_about);
-            let failing = owners.iter().filter(|owner| about().any(|about| about.owner.as_ref() == Some(&owner.name)));
-            found.extend(failing.flat_map(failing_owners::describe_origin));
+        let do_calls_fail = problems(&ACCESS_DENIED).chain(problems(&CALLS_FAIL)).next().is_some();
+        if do_calls_fail && self.replica.view.load().auth.is_enabled() {
+            found.extend(failing_owners::describe_origins(&owners));
         }
         let is_store_filling = problems(&STORE_FULL).chain(problems(&STORE_FILLS)).next().is_some();
         if is_store_filling && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)

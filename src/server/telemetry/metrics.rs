@@ -158,7 +158,7 @@ actd_kit::metrics_table! {
         refused_handshakes: Labeled<Counter>, "actd_tls_handshakes_refused_total",
             "Number of failed TLS handshakes, by `port` (client or peer) and `reason`. Only members with a certificate have it.";
         clock_offset: Labeled<Gauge>, "actd_peer_clock_offset_seconds",
-            "By how much the clock of the member `peer` is ahead of this one. Missing while that member does not answer.";
+            "By how much the clock of the member is ahead of this one. Missing while that member does not answer.";
         release: Labeled<Gauge>, "actd_release", "1 for the release of actd that this member runs, with its commit and kind of build.";
 
         actor_messages: Labeled<Gauge>, "actd_actor_inbox_messages", "Number of messages waiting in the actor's inbox.";
@@ -190,6 +190,8 @@ actd_kit::metrics_table! {
             "Number of messages refused by the actor's inbox or dropped by the actor, by reason.";
         peer_unacknowledged_bytes: Labeled<Gauge>, "actd_peer_unacknowledged_bytes",
             "Size of the entries that this leader has sent to the member, and that it has not acknowledged. 0 on other members.";
+        peer_links: Labeled<Gauge>, "actd_peer_link_up",
+            "1 while the connections with the member work in this `direction` (outgoing or incoming), else 0.";
         peer_lag_entries: Labeled<Gauge>, "actd_peer_lag_entries", "Number of this leader's entries that the member has not acknowledged.";
         peer_lag: Labeled<Gauge>, "actd_peer_lag_seconds", "Age of the oldest of these entries, at most since this member became the leader.";
         peer_window_full: MetricFamily, "actd_peer_window_full_seconds_total",

@@ -16,6 +16,11 @@ use tonic::Code;
 
 use super::metrics::Handles;
 
+const CODES: usize = 17;
+/// `rate` misses the first increase of a new series, so these services have all status codes from the start. For the others, that
+/// would be over 600 series that are almost always 0.
+const MAIN_SERVICES: [&str; 3] = ["etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease"];
+
 #[derive(Debug)]
 pub struct Rpcs {
     methods: Vec<Method>,
@@ -55,7 +60,7 @@ pub struct MethodMetrics {
     pub may_wait: bool,
     pub started: Counter,
     /// Number of completed calls for each gRPC status code.
-    handled: [Counter; 17],
+    handled: [OnceLock<Counter>; CODES],
     pub received: Traffic,
     pub sent: Traffic,
     times: Option<Arc<AtomicHistogram>>,
@@ -114,7 +119,8 @@ impl Rpcs {
         for (index, method) in rpcs.methods.iter().enumerate() {
             let is_lock_or_election = method.service.starts_with("v3");
             if !is_lock_or_election {
-                rpcs.method_metrics(index);
+                let codes = if MAIN_SERVICES.contains(&method.service.as_str()) { CODES } else { 1 };
+                (0..codes).for_each(|code| _ = rpcs.handled(rpcs.method_metrics(index), Code::from(code as i32)));
             }
         }
         rpcs
@@ -133,10 +139,22 @@ impl Rpcs {
     /// Counts a call of the method with this index as completed.
     pub(crate) fn record_completion(&self, index: usize, code: Code, duration: Duration) {
         let method = self.method_metrics(index);
-        method.handled[code as usize].increment(1);
+        self.handled(method, code).increment(1);
         if let Some(times) = &method.times {
             times.record(duration);
         }
+    }
+
+    fn handled<'a>(&self, method: &'a MethodMetrics, code: Code) -> &'a Counter {
+        method.handled[code as usize].get_or_init(|| {
+            let MethodMetrics { kind, service, name, .. } = method;
+            self.handled.with(&[
+                ("grpc_type", kind),
+                ("grpc_service", service),
+                ("grpc_method", name),
+                ("grpc_code", &code_label(code)),
+            ])
+        })
     }
 
     pub(crate) fn method_metrics(&self, index: usize) -> &MethodMetrics {
@@ -154,10 +172,7 @@ impl Rpcs {
                 kind: method.kind,
                 may_wait: method.kind != "unary" || ["Lock", "Campaign"].contains(&&*method.name),
                 started: self.started.with(&labels),
-                handled: std::array::from_fn(|code| {
-                    let code = code_label(Code::from(code as i32));
-                    self.handled.with(&[&labels[..], &[("grpc_code", &code)]].concat())
-                }),
+                handled: Default::default(),
                 received: traffic(&self.received),
                 sent: traffic(&self.sent),
                 times: self.times.as_ref().map(|times| times.with(&labels)),

@@ -357,11 +357,11 @@ impl Detector {
     /// If another problem in `found` explains slow requests, they are not reported separately.
     fn find_slowness(&mut self, now: &Observation, found: &mut Found) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
-        if is_outage {
+        let mut finding = self.slowness.update(now, is_outage);
+        if is_outage || finding.is_some() || found.details_mut(&kinds::DISK_SLOW).is_some() {
             // Deadlines that are usually long enough are exceeded now.
             found.remove(&kinds::CALLS_FAIL);
         }
-        let mut finding = self.slowness.update(now, is_outage);
         if let Some(lag) = self.applier_lag(now) {
             match self.slowness.explain_lag(now, lag) {
                 Some(explained) => finding = Some(explained),

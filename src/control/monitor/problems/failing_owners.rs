@@ -21,10 +21,13 @@ fn main_mistake(owner: &Report) -> Option<(CallError, u64)> {
     counts.find(|(_, count)| *count >= ERRORS_MIN && 2 * count > owner.recent_calls)
 }
 
+fn mistaken(owners: &[Report]) -> impl Iterator<Item = &Report> {
+    highest(owners, |owner| main_mistake(owner).map_or(0.0, |(_, count)| count as f64), OWNERS_MAX)
+}
+
 /// Describes the owners most of whose calls fail.
 pub fn find(owners: &[Report]) -> impl Iterator<Item = Details> {
-    let worst = highest(owners, |owner| main_mistake(owner).map_or(0.0, |(_, count)| count as f64), OWNERS_MAX);
-    worst.filter_map(|owner| {
+    mistaken(owners).filter_map(|owner| {
         let (kind, count) = main_mistake(owner)?;
         let calls = owner.recent_calls.max(count);
         let text = format!("most calls of {} fail with \"{}\" ({count} of the last {calls})", owner.name, kind.words());
@@ -32,19 +35,25 @@ pub fn find(owners: &[Report]) -> impl Iterator<Item = Details> {
     })
 }
 
-/// Returns the owner that was recently denied access most often.
-pub fn most_denied(owners: &[Report]) -> Option<String> {
-    highest(owners, |owner| recent_errors(owner, CallError::Denied) as f64, 1).next().map(|owner| owner.name.clone())
+fn denied(owners: &[Report]) -> impl Iterator<Item = &Report> {
+    highest(owners, |owner| recent_errors(owner, CallError::Denied) as f64, OWNERS_MAX)
 }
 
-/// Tells root where the failed calls of an owner come from.
-pub fn describe_origin(owner: &Report) -> Vec<String> {
-    let name = &owner.name;
-    let address =
-        owner.last_failure.address.map(|address| format!("the last failed call of {name} came from {address}"));
-    let login =
-        owner.last_failure.login_name.as_ref().map(|user| format!("the last failed login of {name} was as {user:?}"));
-    address.into_iter().chain(login).collect()
+/// Returns the owner that was recently denied access most often.
+pub fn most_denied(owners: &[Report]) -> Option<String> {
+    denied(owners).next().map(|owner| owner.name.clone())
+}
+
+/// Tells root where the failed calls come from.
+pub fn describe_origins(owners: &[Report]) -> Vec<String> {
+    let mut texts = Vec::new();
+    for Report { name, last_failure, .. } in mistaken(owners).chain(denied(owners)) {
+        texts.extend(last_failure.address.map(|address| format!("the last failed call of {name} came from {address}")));
+        texts.extend(
+            last_failure.login_name.iter().map(|user| format!("the last failed login of {name} was as {user:?}")),
+        );
+    }
+    texts
 }
 
 #[cfg(test)]

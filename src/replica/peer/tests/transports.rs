@@ -656,8 +656,6 @@ fn both_sides_know_in_which_direction_a_link_is_broken_and_why() {
         b.stop_listening();
         let refused = Some(actd_client::admin::links::LinkCause::Refused);
         wait_until("both know the cause", || [&a, &b].map(causes) == [(refused, None), (None, refused)]).await;
-        assert_eq!(a.metric("actd_peer_link_up{direction=\"outgoing\",peer=\"2\"}"), 0.0);
-        assert_eq!(a.metric("actd_peer_link_up{direction=\"incoming\",peer=\"2\"}"), 1.0);
         let faults = || [&a, &b].map(|node| node.transport.address_fault(2));
         wait_until("nothing answers at the URL", || faults() == [Some(AddressFault::NoAnswer); 2]).await;
         let _other = TestNode::start_at(3, &b.url).await;

@@ -256,7 +256,7 @@ pub(crate) fn read_files_again(config: &Config) -> anyhow::Result<Tuning> {
     Ok([read_tuning(&config.config_file, config::parse_tuning)?, read_limits_file(config)?].concat())
 }
 
-pub(crate) fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) -> anyhow::Result<Tuning> {
+fn read_tuning<E: ToString>(path: &str, parse: fn(&str) -> Result<Tuning, E>) -> anyhow::Result<Tuning> {
     if path.is_empty() {
         return Ok(Tuning::new());
     }

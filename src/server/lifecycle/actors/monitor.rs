@@ -235,7 +235,11 @@ fn copy_counters(node: &Node) -> EarlierCounters {
         copied_at: now,
         actors: registry.actors().iter().map(|actor| (actor.name, Work::of(actor, registry, now))).collect(),
         knobs: registry.knobs(),
-        threads: registry.threads().iter().map(|thread| (thread.name.clone(), thread.busy_time())).collect(),
+        threads: registry
+            .threads()
+            .iter()
+            .map(|thread| (thread.name.clone(), registry.thread_busy_time(thread, now)))
+            .collect(),
         stages: replica.metrics().stages.write_totals(),
         calls: node.traffic.calls(),
         failed_calls: replica.metrics().rpcs.failures(),

@@ -7,9 +7,11 @@ use actd_client::{
     tls::{Acceptor, ListenerKind},
 };
 use actd_config::{self as config, Config};
+use actd_kit::disk::RealDisk;
+use actd_replica::wal::Wal;
 use actd_store::storage::layout::has_store;
 
-use crate::lifecycle::actors::accounts::read_tuning;
+use crate::lifecycle::actors::accounts::read_limits_file;
 
 /// Reads files, so it may block.
 pub(crate) fn find_obstacles(config: &Config) -> Vec<Details> {
@@ -24,18 +26,28 @@ pub(crate) fn find_obstacles(config: &Config) -> Vec<Details> {
         }
     }
     // The errors may quote names of prefixes, or secrets, so they are not shown.
-    if !is_pipe(&config.limits_file) && read_tuning(&config.limits_file, config::parse_limits_file).is_err() {
+    if !is_pipe(&config.limits_file) && read_limits_file(config).is_err() {
         add("limits", format!("the limits file {} cannot be read", config.limits_file));
     }
-    if !is_pipe(&config.config_file) && read_tuning(&config.config_file, config::parse_tuning).is_err() {
-        add("limits", format!("the limits in {} cannot be read", config.config_file));
+    if !config.config_file.is_empty() && !is_pipe(&config.config_file) && !is_config_valid(&config.config_file) {
+        add("configuration", format!("the configuration file {} is missing or invalid", config.config_file));
+    }
+    let token_options = config.auth_token.split(',').filter_map(|option| option.split_once('='));
+    for (_, path) in token_options.filter(|(name, path)| ["priv-key", "pub-key"].contains(name) && !path.is_empty()) {
+        if !is_pipe(path) && fs::read(path).is_err() {
+            add("token_key", "a key file of --auth-token cannot be read".to_owned());
+        }
     }
     if !has_store(&config.member_path()) {
         add("data", format!("the data directory {} was deleted or moved", config.data_dir));
-    } else if !config.wal_path().exists() {
+    } else if matches!(Wal::exists(&RealDisk, &config.wal_path()), Ok(false)) {
         add("data", format!("the log in {} was deleted or moved", config.wal_path().display()));
     }
     found
+}
+
+fn is_config_valid(path: &str) -> bool {
+    config::load([format!("--config-file={path}")], [], |path| fs::read_to_string(path)).is_ok()
 }
 
 /// Such a file can be read only once.
