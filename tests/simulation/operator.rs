@@ -529,18 +529,20 @@ impl World {
     fn restore(&mut self) -> Outcome {
         let own = self.newest_member().map(|node| identity(node));
         let series = list_backup().into_iter().filter(|series| Some(series.id.identity) == own);
-        let Some((series, span)) = series.filter_map(|series| Some((series.name(), series.spans().pop()?))).next()
-        else {
+        let Some((span, series)) = series.filter_map(|series| Some((series.spans().pop()?, series))).next() else {
             return Outcome::Skipped;
         };
-        if span.last > START_SECOND + now().as_secs() {
+        // A restore rightly refuses a second that occurred twice.
+        let seconds = Vec::from_iter((span.first..=span.last).filter(|second| !series.has_repeated(*second)));
+        let series = series.name();
+        if seconds.is_empty() || span.last > START_SECOND + now().as_secs() {
             return Outcome::Skipped;
         }
         let interval_max = self.end_faults();
         let mut machines = self.lose_everything();
         machines.retain(|machine| !self.machines[*machine].flags.contains_key("standby"));
         let members = list_members(machines.iter().copied());
-        let at = actd_replica::backup::format_second(self.rng.random_range(span.first..=span.last));
+        let at = actd_replica::backup::format_second(seconds[self.rng.random_range(0..seconds.len())]);
         let restore = |world: &mut Self, machine: usize| {
             world.wipe(machine);
             let dir = world.machines[machine].disk.dir.display();

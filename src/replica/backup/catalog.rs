@@ -433,7 +433,7 @@ impl Series {
 
     /// Returns whether a clock has stepped back over `second`: after the cluster had reached it, a later state was confirmed for
     /// an earlier time.
-    fn has_repeated(&self, second: u64) -> bool {
+    pub fn has_repeated(&self, second: u64) -> bool {
         let confirmed = || self.changes.iter().filter(|object| object.from_second < object.to_second);
         // The last seconds before the step may not have been confirmed.
         let has_reached_second =
