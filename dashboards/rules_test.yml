@@ -51,7 +51,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#actdactorstuck
               summary: "a: The disk does not respond"
-              description: "This member stores nothing, so the cluster has one disk less to spare. Its clients are served for a while if the others have a quorum; then they wait. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+              description: "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - eval_time: 10m
         alertname: actdInboxFull
         exp_alerts:

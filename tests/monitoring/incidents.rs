@@ -133,6 +133,9 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
         run(other, "put k v");
         story(other).incidents.iter().any(|incident| incident.id == "disk_hangs" && incident.seen_by.len() == 3)
     });
+    // The leader hands over only when something waits for its disk.
+    run_successfully(other, "limit actor wal unsynced_bytes=0");
+    run(other, "put k v");
     wait_for(other, "disk_stalled", &format!("from n{stalled} to "));
     drop(disk);
     wait_for_end(other, "disk_hangs");

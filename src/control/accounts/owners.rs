@@ -245,7 +245,17 @@ impl Owners {
         let owner = certificate_name.map_or_else(|| self.by_address(address), |name| self.by_name(name));
         let is_trusted_proxy = address.is_some_and(|address| self.trusted_proxies.contains(&address.to_canonical()));
         owner.usage.connections.fetch_add(1, Relaxed);
-        ConnectionOwner { owner, is_trusted_proxy, last_named: ArcSwapOption::empty() }
+        ConnectionOwner { owner, is_connection: true, is_trusted_proxy, last_named: ArcSwapOption::empty() }
+    }
+
+    /// For a handler that has no connection yet.
+    pub fn without_connection(&self) -> ConnectionOwner {
+        ConnectionOwner {
+            owner: self.by_name(LOCAL),
+            is_connection: false,
+            is_trusted_proxy: false,
+            last_named: ArcSwapOption::empty(),
+        }
     }
 
     /// Sets the budgets of owners. All others have no limits.
@@ -441,6 +451,8 @@ pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<Details> {
 pub struct ConnectionOwner {
     /// The owner of requests without a token.
     owner: Owner,
+    /// Whether it counts among the connections of `owner`.
+    is_connection: bool,
     pub is_trusted_proxy: bool,
     /// The last owner that a token or a proxy has named, with the text that named it. So only the first of many equal
     /// requests must search for its owner.
@@ -491,7 +503,7 @@ impl ConnectionOwner {
 
 impl Drop for ConnectionOwner {
     fn drop(&mut self) {
-        self.owner.usage.connections.fetch_sub(1, Relaxed);
+        self.owner.usage.connections.fetch_sub(self.is_connection.into(), Relaxed);
     }
 }
 

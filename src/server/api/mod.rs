@@ -48,7 +48,7 @@ pub struct Handler {
 
 impl Handler {
     pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
-        let owner = Arc::new(node.replica.accounts().owners.of_connection(None, None));
+        let owner = Arc::new(node.replica.accounts().owners.without_connection());
         Self { node, caller, client, owner }
     }
 
