@@ -106,11 +106,13 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     wait_for_end(&members[1], "no_quorum");
 
     let frozen = (leader(&members) + 1) % 3;
-    signal(&members[frozen], Signal::STOP);
     let other = &members[(frozen + 1) % 3];
-    eventually("a report", || {
-        get_json(other, "/actors")["problems"].to_string().contains(&format!("n{frozen} cannot be reached; if"))
-    });
+    let is_missed =
+        || get_json(other, "/actors")["problems"].to_string().contains(&format!("n{frozen} cannot be reached"));
+    // A report that is left from the crash would end the freeze at once.
+    eventually("the end of earlier reports", || !is_missed());
+    signal(&members[frozen], Signal::STOP);
+    eventually("a report", is_missed);
     signal(&members[frozen], Signal::CONT);
     wait_for(other, "frozen", &format!("n{frozen} stood still"));
 
