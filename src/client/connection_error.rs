@@ -9,7 +9,7 @@ pub enum ConnectionFault {
     Refused,
     /// No socket was connected in time.
     ConnectTimeout,
-    /// Any later step has taken too long.
+    /// The socket was connected, but a handshake or the response has timed out.
     Timeout,
     /// The other side uses TLS, and this one does not.
     NeedsTls,

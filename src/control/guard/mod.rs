@@ -58,7 +58,7 @@ pub struct State {
     pub disks: Vec<DiskObservation>,
     /// Whether so little disk space is left that this member accepts no writes.
     pub is_disk_full: bool,
-    /// Whether the disks of so many members are almost full that no quorum has space for new data.
+    /// Whether fewer members than a quorum have disk space for new data.
     pub lacks_space_quorum: bool,
     /// Whether this member has caught up with its cluster once since the start.
     pub has_joined: bool,

@@ -183,7 +183,7 @@ impl Stats {
         self.set_busy(Reason::Pause, state == ActorState::Paused, Instant::now);
     }
 
-    /// Sets or clears a reason for which the actor counts as busy. `now` is called only if this is a change.
+    /// Sets or clears a reason for which the actor counts as busy. Reads the clock only if the reason changes.
     pub fn set_busy(&self, reason: Reason, is_set: bool, now: impl FnOnce() -> Instant) {
         self.busy.set(reason, is_set, now);
     }

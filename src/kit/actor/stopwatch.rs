@@ -52,7 +52,7 @@ impl Stopwatch {
         time.saturating_duration_since(self.start).as_nanos() as u64
     }
 
-    /// Sets or clears a reason. `now` is called only if this is a change.
+    /// Sets or clears a reason. Reads the clock only if the reason changes.
     pub(super) fn set(&self, reason: Reason, is_set: bool, now: impl FnOnce() -> Instant) {
         let bit = reason as u64;
         if (self.running.load(SeqCst) & bit != 0) == is_set {

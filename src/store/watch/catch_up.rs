@@ -14,7 +14,7 @@ use super::{
 
 /// Maximum number of revisions in one response. The same as in etcd.
 const REVISIONS_MAX: usize = 1000;
-/// A step on another thread reads so many times more, because the change of threads takes time.
+/// Multiplies the size of a read that runs on another thread. Larger reads need fewer thread switches.
 pub(super) const READ_SIZE_FACTOR: usize = 4;
 
 #[derive(Debug)]

@@ -127,7 +127,7 @@ impl Recorder {
         self.names.get(&id).cloned().unwrap_or_else(|| hex(id))
     }
 
-    /// The next observation may be late, although the process has not stood still.
+    /// Forgets the last observation, so that the gap until the next one is not reported as a frozen process.
     pub(crate) fn on_interruption(&mut self) {
         self.last = None;
     }
