@@ -3,7 +3,7 @@
 //! does not see writes that bypass this proxy, or that are applied after their client has given up. So
 //! a cached response can be outdated.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use actd_client::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use bytes::Bytes;
@@ -18,8 +18,7 @@ const LIFETIME_SECONDS_MAX: u64 = 60;
 
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    /// The cached responses by their id, which is the encoded request.
-    responses: HashMap<Bytes, CachedResponse>,
+    responses: BTreeMap<ReadId, CachedResponse>,
     /// Incremented by each use of the cache, to find the least recently used response.
     use_counter: u64,
     /// Number of writes and compactions through this proxy. If it changes during a read, the response may already be
@@ -27,11 +26,29 @@ pub(crate) struct Cache {
     pub write_count: u64,
 }
 
+/// Identifies a read. Ranges come first, and then single keys in their order, so that a put need not visit other keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReadId {
+    is_single_key: bool,
+    key: Bytes,
+    encoded_request: Bytes,
+}
+
+impl ReadId {
+    /// A linearizable read has the same id as a serializable one, so that later serializable reads can use its response.
+    pub(crate) fn of(request: &RangeRequest) -> Self {
+        let encoded_request = RangeRequest { serializable: true, ..request.clone() }.encode_to_vec().into();
+        Self { is_single_key: request.range_end.is_empty(), key: request.key.clone(), encoded_request }
+    }
+
+    fn first_of_key(key: &[u8]) -> Self {
+        Self { is_single_key: true, key: Bytes::copy_from_slice(key), encoded_request: Bytes::new() }
+    }
+}
+
 #[derive(Debug)]
 struct CachedResponse {
-    /// The first key of the range that was read.
-    key: Bytes,
-    /// The end of this range, as in the request.
+    /// The end of the range, as in the request.
     end: Bytes,
     /// The requested revision; 0 for the newest.
     revision: i64,
@@ -58,9 +75,8 @@ impl Cache {
         self.responses.len()
     }
 
-    /// Returns the cached response to a read. `id` is the encoded request. `now` is the time in seconds since the proxy
-    /// started.
-    pub(crate) fn get(&mut self, id: &Bytes, now: u64) -> Option<RangeResponse> {
+    /// Returns the cached response to a read. `now` is the time in seconds since the proxy started.
+    pub(crate) fn get(&mut self, id: &ReadId, now: u64) -> Option<RangeResponse> {
         self.use_counter += 1;
         let cached = self.responses.get_mut(id).filter(|cached| now < cached.read_at + LIFETIME_SECONDS_MAX)?;
         cached.last_use = self.use_counter;
@@ -71,7 +87,7 @@ impl Cache {
     /// there have been writes since, the response may be outdated, and is not cached.
     pub(crate) fn insert(
         &mut self,
-        id: Bytes,
+        id: ReadId,
         (read_at, write_count): (u64, u64),
         request: &RangeRequest,
         response: RangeResponse,
@@ -85,9 +101,8 @@ impl Cache {
             least_recently_used.and_then(|id| self.responses.remove(&id));
         }
         self.use_counter += 1;
-        let (key, end) = (request.key.clone(), request.range_end.clone());
-        let cached =
-            CachedResponse { key, end, revision: request.revision, response, last_use: self.use_counter, read_at };
+        let end = request.range_end.clone();
+        let cached = CachedResponse { end, revision: request.revision, response, last_use: self.use_counter, read_at };
         self.responses.insert(id, cached);
     }
 
@@ -99,20 +114,28 @@ impl Cache {
 
     /// Removes the responses that are outdated after a write to this range.
     pub(crate) fn on_write(&mut self, key: &[u8], end: &[u8]) {
+        if end.is_empty() {
+            return self.on_writes(vec![key]);
+        }
         self.write_count += 1;
-        self.responses
-            .retain(|_, cached| cached.revision > 0 || !ranges_overlap((&cached.key, &cached.end), (key, end)));
+        self.responses.retain(|id, cached| cached.revision > 0 || !ranges_overlap((&id.key, &cached.end), (key, end)));
     }
 
-    /// Like [`Self::on_write`] for each of these keys, but visits the cache only once.
+    /// Removes the responses that are outdated after writes to single keys. Visits each cached range once.
     pub(crate) fn on_writes(&mut self, mut keys: Vec<&[u8]>) {
         self.write_count += 1;
         keys.sort_unstable();
-        let has_written_key = |cached: &CachedResponse| {
-            let next_key = keys.get(keys.partition_point(|key| **key < *cached.key));
-            next_key.is_some_and(|key| ranges_overlap((&cached.key, &cached.end), (key, b"")))
-        };
-        self.responses.retain(|_, cached| cached.revision > 0 || !has_written_key(cached));
+        let of_ranges = self.responses.iter().take_while(|(id, _)| !id.is_single_key).filter(|(id, cached)| {
+            let next_key = keys.get(keys.partition_point(|key| **key < *id.key));
+            next_key.is_some_and(|key| ranges_overlap((&id.key, &cached.end), (key, b"")))
+        });
+        let of_keys = keys
+            .iter()
+            .flat_map(|key| self.responses.range(ReadId::first_of_key(key)..).take_while(|(id, _)| id.key == *key));
+        let outdated = of_ranges.chain(of_keys).filter(|(_, cached)| cached.revision <= 0);
+        for id in Vec::from_iter(outdated.map(|(id, _)| id.clone())) {
+            self.responses.remove(&id);
+        }
     }
 
     /// Removes the responses to reads of revisions that no longer exist after a compaction.
@@ -127,9 +150,9 @@ mod tests {
     use super::*;
 
     /// Caches a response to a read of this range at this revision. Returns the id of the response in the cache.
-    fn cache_read(cache: &mut Cache, key: &'static str, end: &'static str, revision: i64) -> Bytes {
+    fn cache_read(cache: &mut Cache, key: &'static str, end: &'static str, revision: i64) -> ReadId {
         let request = RangeRequest { key: key.into(), range_end: end.into(), revision, ..Default::default() };
-        let id = Bytes::from(format!("{key}-{end}-{revision}"));
+        let id = ReadId::of(&request);
         cache.insert(id.clone(), (0, cache.write_count), &request, RangeResponse { count: 1, ..Default::default() });
         id
     }
@@ -164,7 +187,7 @@ mod tests {
         assert!(cache.get(&range, 1).is_some());
         cache.on_write(b"a", b"\0");
         assert!(cache.get(&range, 1).is_none());
-        let (late_read, write_count) = (Bytes::new(), cache.write_count);
+        let (late_read, write_count) = (ReadId::of(&RangeRequest::default()), cache.write_count);
         cache.on_write(b"x", b"");
         cache.insert(late_read.clone(), (0, write_count), &RangeRequest::default(), RangeResponse::default());
         assert!(cache.get(&late_read, 1).is_none(), "there was a write during the read");

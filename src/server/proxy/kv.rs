@@ -13,12 +13,13 @@ use actd_client::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, request_op::Request as Op,
 };
-use bytes::Bytes;
-use prost::Message;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
-use super::{cache::Cache, grpc::Proxy};
+use super::{
+    cache::{Cache, ReadId},
+    grpc::Proxy,
+};
 
 /// The cached reads. They are protected by a mutex and not by an actor, because a message to an actor would take longer
 /// than the lookup.
@@ -104,8 +105,7 @@ impl Proxy {
             // Do not use the cache for a user's reads, because the cluster must check the user's permissions.
             return Ok(Response::new(client.range(range).await?));
         }
-        // Cache linearizable reads under the same id as serializable reads. Later serializable reads can use them.
-        let id = Bytes::from(RangeRequest { serializable: true, ..range.clone() }.encode_to_vec());
+        let id = ReadId::of(&range);
         if range.serializable {
             let cached = self.reads.cache().get(&id, self.reads.seconds_since_start());
             if let Some(response) = cached {
