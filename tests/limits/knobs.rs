@@ -204,6 +204,17 @@ fn one_peer_has_a_window_of_its_own_and_its_member_misses_nothing() {
 }
 
 #[test]
+fn a_sole_member_is_never_behind() {
+    let server = Server::start(common::actd(), &[]);
+    let lag = || get_json(&server, "/actors")["members"][0]["lag_entries"].as_u64();
+    eventually("the lag is known", lag);
+    for _ in 0..5 {
+        fill(&server, 10, 10);
+        assert_eq!(lag(), Some(0));
+    }
+}
+
+#[test]
 fn root_changes_a_limit_of_a_member_that_applies_nothing_through_another_one() {
     let members = common::start_cluster(common::actd(), 3);
     let leader = eventually("a leader", || {

@@ -259,10 +259,11 @@ impl StatusReport<'_> {
         let node = self.node;
         let actors = node.actors_by_name();
         let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
-        let load = &self.health.load;
+        let backlogs = node.replica.raft_status().backlogs.load();
         let members = view.members.iter().map(|member| {
             let is_self = member.id == node.replica.settings().member_id;
-            let matched = load.matched_index(member.id);
+            let lag_entries =
+                if is_self { Some(0) } else { backlogs.get(&member.id).map(|backlog| backlog.lag_entries) };
             MemberConnection {
                 id: hex(member.id),
                 name: member.name.clone(),
@@ -271,7 +272,7 @@ impl StatusReport<'_> {
                 is_self,
                 connected: is_self || node.replica.connected_since(member.id).is_some(),
                 links: node.replica.links_of(member.id),
-                lag_entries: matched.map(|matched| raft.last_index.saturating_sub(matched)),
+                lag_entries: lag_entries.filter(|_| raft.leader == node.replica.settings().member_id),
             }
         });
         let applied_per_second =
