@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, sync::LazyLock, thread};
 
-use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest};
+use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use bytes::Bytes;
 use common::{calls::block_on, raw::RawCodec};
 use http::uri::PathAndQuery;
@@ -52,6 +52,10 @@ impl Call {
 
     pub fn range(request: &RangeRequest) -> Self {
         Self::new("/etcdserverpb.KV/Range", request)
+    }
+
+    pub fn txn(request: &TxnRequest) -> Self {
+        Self::new("/etcdserverpb.KV/Txn", request)
     }
 }
 

@@ -8,9 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use common::Client;
 use tokio::task::JoinHandle;
 
-use super::{Call, Cluster, Connections, Latencies, Options, Pace, Probe, Stop, Threads, join, sleep};
+use super::{Call, Cluster, Connections, Latencies, Options, Pace, Probe, Stop, Threads, join, sleep, within_timeout};
 
 /// Each client goes through the list of requests in steps of this length. It is a prime number, so that the client
 /// sends every request before it repeats one.
@@ -85,6 +86,26 @@ pub fn measure_rounds(options: &Options, clusters: &[Cluster], load: impl Fn(usi
 /// Returns the CPU time per operation of each measurement.
 pub fn cpu_micros(measurements: &[Measurement]) -> Vec<f64> {
     measurements.iter().map(Measurement::cpu_micros).collect()
+}
+
+/// Lets one client of each cluster repeat `job`, and returns the CPU time for each of its `items`, such as listed keys. `job`
+/// returns how many it has got.
+pub fn cpu_micros_of_job(
+    options: &Options,
+    clusters: &[Cluster],
+    items: usize,
+    job: impl AsyncFn(&mut Client) -> usize,
+) -> Vec<f64> {
+    let round = async |cluster: &Cluster| {
+        let mut client = Client::from_channel(cluster.connect(0).await);
+        let mut probe = Probe::new(Pace::Continuous, Stop::after(options.round_time));
+        while probe.next_turn().await {
+            assert_eq!(probe.time(job(&mut client)).await, items, "the answer is complete");
+        }
+        probe.latencies
+    };
+    let jobs = measure_rounds(options, clusters, |i| within_timeout(round(&clusters[i])));
+    jobs.iter().map(|jobs| jobs.cpu_micros() / items as f64).collect()
 }
 
 /// Runs clients in a closed loop while `work` runs. `start` starts one client, which returns its latencies.

@@ -47,14 +47,18 @@ pub fn put(i: usize, value_bytes: usize) -> Call {
 /// Returns a transaction that puts all `keys`.
 pub fn put_txn(keys: impl Iterator<Item = usize>, value_bytes: usize) -> Call {
     let puts: Vec<_> = keys.map(|i| put_request(i, value_bytes).op()).collect();
-    Call::new("/etcdserverpb.KV/Txn", &unconditional_txn(puts))
+    Call::txn(&unconditional_txn(puts))
 }
 
-/// Returns a put with a random value, so that no store can compress it.
 fn put_request(i: usize, value_bytes: usize) -> PutRequest {
-    let mut value = vec![0; value_bytes];
-    StdRng::seed_from_u64(i as u64).fill_bytes(&mut value);
-    calls::put(key(i), value)
+    calls::put(key(i), random_value(i, value_bytes))
+}
+
+/// Returns a value that no store can compress.
+pub fn random_value(seed: usize, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    StdRng::seed_from_u64(seed as u64).fill_bytes(&mut value);
+    value
 }
 
 pub fn get(i: usize, serializable: bool) -> Call {

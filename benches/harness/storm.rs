@@ -119,6 +119,9 @@ impl Greedy {
         let (mut tasks, progress, started) = (JoinSet::new(), Arc::<Progress>::default(), Instant::now());
         let endpoint = |client: usize| &endpoints[client % endpoints.len()];
         let connect = |client| connect_like_go(endpoint(client), GREEDY_ADDRESS);
+        // With an adaptive window, the HTTP/2 library would end the connection if many responses arrive at once.
+        let connect_for_many_calls =
+            |client| Client::from_channel(endpoint_from(endpoint(client), GREEDY_ADDRESS).connect_lazy());
         match storm {
             Storm::Lists => {
                 for lister in 0..sizes.listers {
@@ -128,7 +131,7 @@ impl Greedy {
             Storm::Watches => {
                 let start_revision = write_missed_changes(Client::from_channel(connect(0).await)).await;
                 for (connection, first) in (0..sizes.watches).step_by(WATCHES_PER_CONNECTION).enumerate() {
-                    let client = Client::from_channel(connect(connection).await);
+                    let client = connect_for_many_calls(connection);
                     for _ in 0..WATCHES_PER_CONNECTION.min(sizes.watches - first) {
                         tasks.spawn(catch_up(client.clone(), start_revision, started, progress.clone()));
                     }
@@ -136,10 +139,7 @@ impl Greedy {
             }
             Storm::Puts => {
                 for connection in 0..PUT_CONNECTIONS {
-                    // With an adaptive window, the HTTP/2 library would end the connection if many responses
-                    // arrive at once.
-                    let client =
-                        Client::from_channel(endpoint_from(endpoint(connection), GREEDY_ADDRESS).connect_lazy());
+                    let client = connect_for_many_calls(connection);
                     tasks.spawn(put_at_once(client, sizes.puts / PUT_CONNECTIONS, 100, progress.clone()));
                 }
             }

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use crate::harness::requests::{self, Operation};
 use crate::harness::{
-    Cluster, Connections, MIB, Options, Threads, Watchers, closed_loop, cpu_micros, measure_rounds, memory_bytes, sleep,
+    Cluster, Connections, MIB, Options, Pace, Probe, Stop, Threads, Watchers, closed_loop, cpu_micros, measure_rounds,
+    memory_bytes, sleep,
 };
 
 const IDLE_STREAMS: usize = 10_000;
@@ -60,4 +61,14 @@ pub fn put_beside_streams(options: &Options) -> Vec<Vec<f64>> {
         cpu_micros(&measure_rounds(options, &clusters, round))
     });
     vec![with.iter().zip(without).map(|(with, without)| with / without).collect()]
+}
+
+/// CPU time for one scrape of the metrics.
+pub fn scrape_cpu(options: &Options) -> Vec<Vec<f64>> {
+    let clusters = Cluster::start_each(options, 1);
+    let scrapes = measure_rounds(options, &clusters, |i| {
+        let scrape = || _ = common::http_get(clusters[i].leader().client_port, "/metrics").expect("the metrics");
+        Probe::new(Pace::Continuous, Stop::after(options.round_time)).repeat_blocking(scrape)
+    });
+    vec![cpu_micros(&scrapes)]
 }

@@ -10,8 +10,11 @@ mod benchmark_tool;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod idle;
+mod locks;
 mod many_keys;
+mod objects;
 mod plot;
+mod ratio_plot;
 mod report;
 mod requests;
 mod rows;

@@ -1,4 +1,4 @@
-//! Prints the table with its goals, and saves the results as `results.json` and `latency.svg`. Can also write them into
+//! Prints the table with its goals, and saves the results as `results.json` and as plots. Can also write them into
 //! `benches/README.md`, which is for users and has no goals.
 
 use std::{
@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::harness::{COMPARISON, Column::Number, Options, Table, comparison, format_number, format_ratio, processor};
 use crate::{
     plot::{self, Point},
+    ratio_plot::CpuRatios,
     rows::Row,
 };
 
@@ -34,6 +35,7 @@ pub struct Report {
     readme_table: String,
     versions: Vec<String>,
     rows: Vec<Value>,
+    cpu_ratios: CpuRatios,
     /// Latencies over the offered load, for each server.
     pub latencies: Vec<Vec<Point>>,
 }
@@ -65,7 +67,15 @@ impl Report {
         }
         let readme_table = format!("| {} |\n|---|---|{}\n", titles.join(" | "), "---:|".repeat(titles.len() - 2));
         let latencies = options.programs().map(|_| Vec::new()).collect();
-        Self { settings, table: Table::begin(&columns), readme_table, versions, rows: Vec::new(), latencies }
+        Self {
+            settings,
+            table: Table::begin(&columns),
+            readme_table,
+            versions,
+            rows: Vec::new(),
+            cpu_ratios: CpuRatios::default(),
+            latencies,
+        }
     }
 
     /// Prints one row. `values` has one result for each server.
@@ -78,6 +88,9 @@ impl Report {
             numbers.extend([format_number(value), format_ratio(value, etcd)]);
         }
         self.table.add(&cells);
+        if row.unit.starts_with("CPU") {
+            self.cpu_ratios.add(row.name, actd / etcd);
+        }
         self.readme_table += &format!("| {} | {} | {} |\n", row.name, row.unit, numbers.join(" | "));
         self.rows.push(json!({
             "row": row.name, "actd": actd, "etcd": etcd, "unit": row.unit, "ratio": actd / etcd,
@@ -106,6 +119,10 @@ impl Report {
         if self.latencies.iter().any(|points| !points.is_empty()) {
             write(&out.join("latency.svg"), &plot::svg(&self.latencies));
         }
+        if let Some(summary) = self.cpu_ratios.summary() {
+            write(&out.join("cpu.svg"), &self.cpu_ratios.svg());
+            println!("{summary}");
+        }
         if let Some(build) = options.value::<String>("--update-readme") {
             self.update_readme(&build);
         }
@@ -119,10 +136,17 @@ impl Report {
         let (_, after) = rest.split_once(end).expect("the page marks where the results end");
         let date = output_of(Command::new("date").args(["-u", "+%F"]));
         let commit = output_of(Command::new("git").current_dir(&dir).args(["describe", "--always", "--dirty"]));
-        let plot = "![Latency of puts over the offered load](latency.svg)";
-        let (settings, table) = (&self.settings, &self.readme_table);
-        let results =
-            format!("{date}, commit {commit}, built with `{build}`.\n\n{settings}\n{MEANING}\n\n{table}\n{plot}");
+        let results = [
+            &format!("{date}, commit {commit}, built with `{build}`."),
+            self.settings.trim_end(),
+            &self.cpu_ratios.summary().expect("all rows have run"),
+            "![The ratios of CPU time, sorted](cpu.svg)",
+            MEANING,
+            self.readme_table.trim_end(),
+            "![Latency of puts over the offered load](latency.svg)",
+        ]
+        .join("\n\n");
+        write(&dir.join("cpu.svg"), &self.cpu_ratios.svg());
         write(&dir.join("README.md"), &format!("{before}{begin}\n{results}\n\n{end}{after}"));
         write(&dir.join("latency.svg"), &plot::svg(&self.latencies));
     }

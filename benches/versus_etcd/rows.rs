@@ -5,8 +5,9 @@ use crate::{
     harness::Goal::{self, Any, AtLeast, AtMost, Ratio},
     harness::Options,
     harness::requests::Operation::{Get, HealthCheck, Put, SerializableGet},
-    idle,
+    idle, locks,
     many_keys::{self, SPACE_RATIO_MAX},
+    objects,
     requests::{self, MIXED},
     streams,
 };
@@ -63,6 +64,34 @@ pub const SECTIONS: &[Section] = &[
     section(&[row("watch event: 100 watchers/stream", "CPU µs", Ratio(0.15))], |options| {
         streams::watch_cpu(options, 1_000, 100)
     }),
+    section(&[row("watch event: 8 KB, 200 clients", "CPU µs", Ratio(0.8))], |options| {
+        streams::fan_out_cpu(options, 200, 8_000)
+    }),
+    section(&[row("watch event: 500 KB, 200 clients", "CPU µs", Ratio(0.8))], |options| {
+        streams::fan_out_cpu(options, 200, 500_000)
+    }),
+    section(
+        &[
+            row("pods: create", "CPU µs", Ratio(0.8)),
+            row("pods: update", "CPU µs", Ratio(0.8)),
+            row("pods: get", "CPU µs", Ratio(1.0)),
+            row("pods: list in pages", "CPU µs", Ratio(0.8)),
+            row("pods: list by namespace", "CPU µs", Ratio(0.8)),
+            row("pods: list only keys", "CPU µs", Ratio(0.8)),
+            row("pods: list Leases among them", "CPU µs", Ratio(0.8)),
+            row("pods: catch up", "CPU µs", Ratio(0.8)),
+            row("pods: catch up by namespace", "CPU µs", Ratio(0.8)),
+            row("pods: hash", "CPU µs", Any),
+            row("pods: save a snapshot", "CPU µs", Any),
+        ],
+        objects::pods,
+    ),
+    section(&[row("Events: list by namespace", "CPU µs", Ratio(1.25))], objects::events),
+    section(&[row("lock with 10 waiters", "CPU µs", Ratio(0.8))], |options| locks::hand_over_cpu(options, 10)),
+    section(&[row("lock with 10,000 waiters", "CPU µs", Ratio(0.25))], |options| {
+        locks::hand_over_cpu(options, 10_000)
+    }),
+    section(&[row("scrape of the metrics", "CPU µs", Any)], idle::scrape_cpu),
     section(&[row("put beside idle streams", "× without", AtMost(1.1))], idle::put_beside_streams),
     section(&[row("benchmark: lease-keepalive", "CPU µs", Ratio(0.40))], benchmark_tool::lease_keepalive),
     section(&[row("benchmark: watch-latency", "CPU µs", Ratio(0.40))], benchmark_tool::watch_latency),

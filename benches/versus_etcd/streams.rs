@@ -30,6 +30,15 @@ pub fn watch_cpu(options: &Options, streams: usize, watchers_per_stream: usize) 
     cpu_per_event(options, &clusters, &connections, &watchers, &put(0, options.value_bytes), Pace::Continuous)
 }
 
+/// CPU time per event, if each watcher of a large value has a connection of its own.
+pub fn fan_out_cpu(options: &Options, clients: usize, value_bytes: usize) -> Vec<Vec<f64>> {
+    let (clusters, clients) = (Cluster::start_each(options, 1), options.pick(3, clients));
+    let connections = Vec::from_iter(clusters.iter().map(|cluster| Connections::open_exactly(cluster, clients)));
+    let watchers =
+        Vec::from_iter(connections.iter().map(|connections| Watchers::open(connections, clients, 1, |_| key(0))));
+    cpu_per_event(options, &clusters, &connections, &watchers, &put(0, value_bytes), Pace::Continuous)
+}
+
 /// Sends puts one after another. Each put waits until all watchers have received the event of the previous one, so each
 /// response contains exactly one event.
 pub fn cpu_per_event(

@@ -41,7 +41,7 @@ fn start_with_expensive_write(run: &Run) -> (Cluster, Connections, Arc<[Call]>) 
     let exists = compare("/bench/", CompareResult::Greater, TargetUnion::Version(0));
     let compare = vec![Compare { range_end: "/bench0".into(), ..exists }];
     let txn = TxnRequest { compare, ..unconditional_txn([put("/busy", "").op()]) };
-    (cluster, connections, [Call::new("/etcdserverpb.KV/Txn", &txn)].into())
+    (cluster, connections, [Call::txn(&txn)].into())
 }
 
 /// One connection has 1,000 expensive writes in progress. Another one, of the same owner, sends a put every 5 ms.

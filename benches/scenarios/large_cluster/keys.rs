@@ -15,6 +15,16 @@ pub const LEASES: &str = "/registry/leases/";
 pub const PODS: &str = "/registry/pods/";
 pub const EVENTS: &str = "/registry/events/";
 
+/// Returns the names of all resources, some of them more than once.
+pub fn resources() -> impl Iterator<Item = &'static str> {
+    RESOURCES.into_iter().chain(["leases", "events"])
+}
+
+/// Returns for example `pods` for a key or a prefix of pods.
+pub fn resource_of(key: &str) -> Option<&str> {
+    key.split('/').nth(2)
+}
+
 /// Returns the key of object `n`. Any number gives a different one.
 pub fn object(n: usize) -> String {
     named(&format!("/registry/{}/", RESOURCES[n % RESOURCES.len()]), n)

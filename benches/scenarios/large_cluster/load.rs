@@ -1,6 +1,8 @@
 //! The requests of an API server. Writes and gets are sent at scheduled times, and their latency counts from these.
+//! Each resource has a connection of its own.
 
 use std::{
+    collections::{BTreeSet, HashMap},
     mem::take,
     sync::{
         Arc, Mutex,
@@ -17,7 +19,7 @@ use actd_client::pb::etcdserverpb::{
 };
 use common::{
     Client, Server,
-    calls::{Op, compare, conditional_txn, delete, get, get_range, put, range_of, records, unconditional_txn},
+    calls::{Op, compare, conditional_txn, delete, get, get_range, put, range_of, records, text, unconditional_txn},
 };
 use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
 use tokio_stream::StreamExt;
@@ -53,8 +55,8 @@ pub struct Record {
 
 pub struct Load {
     sizes: Sizes,
-    /// A client for each member, and the position of the one in use.
-    clients: Vec<Client>,
+    /// The clients of each member by resource, and the position of the member in use. `None` is for compactions.
+    clients: Vec<HashMap<Option<&'static str>, Client>>,
     current: AtomicUsize,
     /// The revision of each node's Lease.
     lease_revisions: Vec<AtomicI64>,
@@ -68,7 +70,11 @@ impl Load {
     pub async fn connect(members: &[Server], sizes: Sizes) -> Arc<Self> {
         let mut clients = Vec::new();
         for member in members {
-            clients.push(Client::connect(member).await);
+            let mut by_resource = HashMap::new();
+            for resource in BTreeSet::from_iter(keys::resources().map(Some).chain([None])) {
+                by_resource.insert(resource, Client::connect(member).await);
+            }
+            clients.push(by_resource);
         }
         let lease_revisions = (0..sizes.nodes).map(|_| AtomicI64::new(0)).collect();
         let (current, event_lease, record, events, listed) = Default::default();
@@ -79,12 +85,16 @@ impl Load {
         take(&mut self.record.lock().expect("no client panics"))
     }
 
-    /// Repeats a request on the next member until it succeeds.
-    pub async fn send<T, F: Future<Output = Result<T, Status>>>(&self, request: impl Fn(Client) -> F) -> T {
+    fn client_for(&self, key: &str) -> Client {
+        self.clients[self.current.load(Relaxed) % self.clients.len()][&keys::resource_of(key)].clone()
+    }
+
+    /// Repeats a request on the next member until it succeeds. `key` selects the connection.
+    pub async fn send<T, F: Future<Output = Result<T, Status>>>(&self, key: &str, request: impl Fn(Client) -> F) -> T {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
             let current = self.current.load(Relaxed);
-            match request(self.clients[current % self.clients.len()].clone()).await {
+            match request(self.client_for(key)).await {
                 Ok(response) => return response,
                 Err(error) => assert!(Instant::now() < deadline, "a request keeps failing: {error}"),
             }
@@ -94,8 +104,8 @@ impl Load {
         }
     }
 
-    async fn txn(&self, txn: TxnRequest) -> TxnResponse {
-        self.send(|mut client| {
+    async fn txn(&self, key: &str, txn: TxnRequest) -> TxnResponse {
+        self.send(key, |mut client| {
             let txn = txn.clone();
             async move { client.kv.txn(txn).await.map(tonic::Response::into_inner) }
         })
@@ -103,7 +113,7 @@ impl Load {
     }
 
     pub async fn range(&self, range: RangeRequest) -> RangeResponse {
-        self.send(|mut client| {
+        self.send(&text(&range.key), |mut client| {
             let range = range.clone();
             async move { client.kv.range(range).await.map(tonic::Response::into_inner) }
         })
@@ -121,7 +131,7 @@ impl Load {
                 for first in (writer * PUTS_PER_TXN..count).step_by(WRITERS * PUTS_PER_TXN) {
                     let numbers = (first..count.min(first + PUTS_PER_TXN)).map(|i| i * PRIME % count);
                     let puts: Vec<_> = numbers.map(|n| put(keys::object(n), keys::value()).op()).collect();
-                    load.txn(unconditional_txn(puts)).await;
+                    load.txn(PODS, unconditional_txn(puts)).await;
                 }
             });
         }
@@ -178,7 +188,7 @@ impl Load {
     /// Each write of the API server is a transaction that compares the revision of its key.
     async fn write_if(&self, key: String, revision: i64, write: RequestOp) -> i64 {
         let unchanged = compare(key.clone(), Equal, ModRevision(revision));
-        let response = self.txn(conditional_txn([unchanged], [write], [get(key).op()])).await;
+        let response = self.txn(&key, conditional_txn([unchanged], [write], [get(key.clone()).op()])).await;
         match response.succeeded {
             true => response.header.expect("a header").revision,
             false => records(&range_of(&response.responses[0]).kvs).first().map_or(0, |kv| kv.mod_revision),
@@ -200,7 +210,7 @@ impl Load {
     async fn replace_pod(self: Arc<Self>, n: usize) {
         let pods_alive = self.sizes.rate.div_ceil(20) * self.sizes.lifetime.as_secs() as usize;
         match (n / 2).checked_sub(pods_alive).filter(|_| n % 2 == 1) {
-            Some(old) => _ = self.txn(unconditional_txn([delete(self.new_key(PODS, old)).op()])).await,
+            Some(old) => _ = self.txn(PODS, unconditional_txn([delete(self.new_key(PODS, old)).op()])).await,
             None => {
                 let key = self.new_key(PODS, n / 2);
                 self.write_if(key.clone(), 0, put(key, keys::value()).op()).await;
@@ -213,7 +223,7 @@ impl Load {
         if n.is_multiple_of(self.sizes.rate.div_ceil(20)) {
             let ttl = self.sizes.lifetime.as_secs().max(60) as i64;
             let grant = LeaseGrantRequest { ttl, id: 0 };
-            let lease = self.send(|mut client| async move { client.lease.lease_grant(grant).await }).await;
+            let lease = self.send(EVENTS, |mut client| async move { client.lease.lease_grant(grant).await }).await;
             self.event_lease.store(lease.into_inner().id, Relaxed);
         }
         let key = self.new_key(EVENTS, n);
@@ -246,7 +256,7 @@ impl Load {
     }
 
     async fn stream(&self, range: RangeRequest) -> Result<u64, Status> {
-        let mut client = self.clients[self.current.load(Relaxed) % self.clients.len()].clone();
+        let mut client = self.client_for(PODS);
         let (mut parts, mut keys) = (client.kv.range_stream(range).await?.into_inner(), 0);
         while let Some(part) = parts.message().await? {
             keys += part.range_response.map_or(0, |part| part.kvs.len() as u64);
@@ -260,7 +270,7 @@ impl Load {
         let mut create =
             WatchCreateRequest { key, range_end, prev_kv: true, progress_notify: true, ..Default::default() };
         loop {
-            let mut client = self.clients[self.current.load(Relaxed) % self.clients.len()].clone();
+            let mut client = self.client_for(&prefix);
             let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create.clone())) };
             let requests = tokio_stream::iter([request]).chain(tokio_stream::pending());
             if let Ok(mut stream) = client.watch.watch(requests).await.map(tonic::Response::into_inner) {

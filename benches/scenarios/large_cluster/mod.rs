@@ -118,7 +118,7 @@ impl Run<'_> {
         let disk = DiskProbe::start(&self.options.data);
         let request = CompactionRequest { revision, physical: true };
         // The first compaction has nothing to remove, and a repeated one is refused.
-        let compaction = self.load.send(|mut client| async move { Ok(client.kv.compact(request).await) }).await;
+        let compaction = self.load.send("/", |mut client| async move { Ok(client.kv.compact(request).await) }).await;
         let compaction_time = start.elapsed();
         sleep(self.interval.saturating_sub(start.elapsed())).await;
 
