@@ -18,6 +18,7 @@ import (
 
 const (
 	accounts         = 2000
+	objects          = 50
 	revisionsWatched = "revisions that watchers got in order"
 	leasesExpired    = "leases that expired in time"
 	turnsWithLock    = "turns with a lock"
@@ -53,7 +54,12 @@ func startClients(c *cluster) {
 	}
 	repeat(20*time.Millisecond, 2*time.Second, func(ctx context.Context) error { return transfer(ctx, client) })
 	repeat(500*time.Millisecond, 5*time.Second, func(ctx context.Context) error { return list(ctx, client) })
-	// This fills a segment of the log in about 100 s.
+	object := 0
+	repeat(2*time.Second, 5*time.Second, func(ctx context.Context) error {
+		object = (object + 1) % objects
+		return replaceObject(ctx, client, fmt.Sprint("/objects/", object))
+	})
+	// With the objects, this fills a segment of the log in about a minute.
 	repeat(100*time.Millisecond, 2*time.Second, func(ctx context.Context) error {
 		value := make([]byte, 64<<10)
 		_, _ = cryptorand.Read(value[:16<<10])
@@ -70,6 +76,25 @@ func startClients(c *cluster) {
 		count("short connections", 1)
 		return nil
 	})
+}
+
+// replaceObject reads a value of about a megabyte, and writes a new one. The objects do not fit into the value cache.
+func replaceObject(ctx context.Context, client *etcd.Client, key string) error {
+	old, err := client.Get(ctx, key)
+	if err != nil {
+		return err
+	}
+	for _, kv := range old.Kvs {
+		changes.compare(kv.ModRevision, key, kv.Value)
+	}
+	value := make([]byte, 300_000+rand.Intn(1_000_000))
+	_, _ = cryptorand.Read(value)
+	written, err := client.Put(ctx, key, string(value))
+	if err == nil {
+		changes.compare(written.Header.Revision, key, value)
+		count("large objects", 1)
+	}
+	return err
 }
 
 // The first change of each recent revision, as the first client has seen it.

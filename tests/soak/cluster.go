@@ -305,7 +305,7 @@ func (c *cluster) waitUntilWhole() (voters map[string]uint64, leader *member) {
 }
 
 func (c *cluster) compareHashes() {
-	eventually("hashes of the same revisions", func(ctx context.Context) error {
+	eventuallyWithTimeout("hashes of the same revisions", longReadTimeout, func(ctx context.Context) error {
 		first, err := c.root.HashKV(ctx, c.members[0].endpoint(), 0)
 		if err != nil {
 			return err
@@ -332,6 +332,7 @@ func (c *cluster) countEvents() {
 		"compactions of m1":                    "grep -c 'finished scheduled compaction' m1.log",
 		"elections":                            "cat m?.log | grep -c 'this member is the new leader'",
 		"snapshots that members received":      "cat m?.log | grep -c 'received a database snapshot'",
+		"times that a member stepped aside":    "cat m?.log | grep -c 'stepping aside'",
 		"bases of the backup":                  "cat m?.log | grep -c 'wrote a base'",
 		"times that a member reloaded its TLS": "cat m?.log | grep -c 'reloaded TLS files'",
 		"log segments of m1":                   "echo $((1 + 0x$(ls m1/data/member/wal | grep 'wal$' | tail -n 1 | cut -d - -f 1)))",

@@ -1,4 +1,4 @@
-// What goes wrong, and what operators do. There is one fault at a time, so the cluster always has a quorum.
+// What goes wrong, and what operators do. There is one fault at a time, and only a stall of all disks leaves no quorum for writes.
 package main
 
 import (
@@ -35,6 +35,7 @@ func (f *faults) until(end time.Time) {
 		{"renewals of all certificates", f.renewCertificates}, {"restores beside the cluster", f.restore},
 		{"moves of the leadership", f.moveLeader}, {"defragmentations and downloads", f.maintain},
 		{"frozen disks", f.freezeDisk}, {"slow disks", f.slowDisk}, {"broken links", f.breakLink},
+		{"full disks", f.fillDisk}, {"stalls of all disks", f.freezeAllDisks},
 	}
 	for {
 		f.random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
@@ -134,6 +135,31 @@ func (f *faults) slowDisk() {
 	shell("m=%s; for i in $(seq %d); do fsfreeze --freeze $m; sleep 0.4; fsfreeze --unfreeze $m; done", victim.name, 1+f.random.Intn(20))
 }
 
+// freezeAllDisks is a stall of shared storage. The disks return one after another.
+func (f *faults) freezeAllDisks() {
+	for _, m := range f.members {
+		shell("fsfreeze --freeze %s", m.name)
+	}
+	f.last()
+	for _, n := range f.random.Perm(len(f.members)) {
+		shell("fsfreeze --unfreeze %s; sleep 0.3", f.members[n].name)
+	}
+}
+
+// fillDisk mostly lasts until the member has stepped aside.
+func (f *faults) fillDisk() {
+	defer takeFreeSpace(f.victim(f.members[1:]))()
+	time.Sleep(5 * time.Second)
+	f.last()
+}
+
+// takeFreeSpace fills the disk of a member, until the result is called.
+func takeFreeSpace(m *member) (repair func()) {
+	// The file keeps the space that it has got before the error.
+	shell("m=%s; fallocate --length=3G $m/filler || [ -s $m/filler ]", m.name)
+	return func() { must(os.Remove(m.name + "/filler")) }
+}
+
 func (f *faults) cutAllPower() {
 	log.Print("all members lose power")
 	cutPower(f.members...)
@@ -218,7 +244,7 @@ func (f *faults) restore() {
 	revision, err := strconv.ParseInt(regexp.MustCompile(`revision (\d+)`).FindStringSubmatch(printed)[1], 10, 64)
 	must(err)
 	list := func(client *etcd.Client) (response *etcd.GetResponse) {
-		eventually("a list for a restore", func(ctx context.Context) (err error) {
+		eventuallyWithTimeout("a list for a restore", longReadTimeout, func(ctx context.Context) (err error) {
 			response, err = client.Get(ctx, "/", etcd.WithPrefix(), etcd.WithRev(revision))
 			return err
 		})

@@ -60,8 +60,15 @@ func printCounts() {
 
 // eventually repeats an attempt until it succeeds, for at most two minutes.
 func eventually(what string, attempt func(ctx context.Context) error) {
+	eventuallyWithTimeout(what, 3*time.Second, attempt)
+}
+
+// The timeout of an attempt that reads the whole store.
+const longReadTimeout = 20 * time.Second
+
+func eventuallyWithTimeout(what string, timeout time.Duration, attempt func(ctx context.Context) error) {
 	for deadline := time.Now().Add(2 * time.Minute); ; time.Sleep(200 * time.Millisecond) {
-		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
+		ctx, cancel := context.WithTimeout(context.Background(), timeout)
 		err := attempt(ctx)
 		cancel()
 		if err == nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log"
 	"math/rand"
+	"os/exec"
 	"strings"
 	"sync"
 	"syscall"
@@ -31,15 +32,50 @@ func (f *faults) upgradeAndGoBack() {
 	f.workBesideOtherRelease(m1, m2)
 	f.step("upgrade the others", func() { f.restartWith(*programs, syscall.SIGTERM, m3, f.members[3], m1) })
 	f.step("restore with this release", f.restore)
+	f.step("store limits and an incident that the older release does not know", f.storeNewState)
 
 	f.step("go back, each member after a crash", func() { f.restartWith(*older, syscall.SIGKILL, f.members...) })
+	f.step("change a limit with the older release", func() { f.actdctl("limit", "gate", "lists", "slots=3") })
 	f.step("restore with the older release", f.restore)
 
 	f.step("upgrade again, each member after a crash", func() { f.restartWith(*programs, syscall.SIGKILL, f.members...) })
+	f.step("find the new limits and the incident again", f.expectNewState)
 	f.step("finish the upgrade", func() { f.actdctl("cluster", "finish") })
 	f.step("go back although it is finished", func() { f.restartWith(*older, syscall.SIGTERM, f.members...) })
 	f.step("upgrade for the third time", func() { f.restartWith(*programs, syscall.SIGTERM, f.members...) })
 	f.step("restore what both releases have written", f.restore)
+}
+
+// The limits that the older release does not have.
+var newLimits = []string{
+	"actor peer unacknowledged_bytes=33MiB", "actor peer-m2 unacknowledged_bytes=34MiB", "actor store_writer cache_bytes=35MiB",
+	"actor store_writer cache_bytes=36MiB --member=m1", "actor guard step_aside=false --member=m1",
+}
+
+func (f *faults) storeNewState() {
+	for _, limit := range newLimits {
+		f.actdctl(strings.Fields("limit " + limit)...)
+	}
+	// The member goes on with the key that it has loaded.
+	shell("cp m2.key m1.key")
+	eventually("an incident", func(context.Context) error { return findNewIncident() })
+	f.renewCertificates()
+}
+
+func findNewIncident() error {
+	return exec.Command("grep", "-q", "next_start_fails", "m1/data/member/incidents").Run()
+}
+
+func (f *faults) expectNewState() {
+	shown := strings.ReplaceAll(f.actdctl("limit"), " MiB", "MiB")
+	for _, limit := range newLimits {
+		if _, value, _ := strings.Cut(strings.Fields(limit)[2], "="); !strings.Contains(shown, " "+value+" ") {
+			fail("the limit %q is lost: %s", limit, shown)
+		}
+	}
+	if findNewIncident() != nil {
+		fail("the incident of m1 is lost")
+	}
 }
 
 // step checks after its work that the cluster is whole, and has kept its data and its limits.
