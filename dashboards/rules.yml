@@ -257,7 +257,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdwritespaused
           summary: "{{ $labels.instance }}: An operator has paused an actor that all writes need"
-          description: "Writes wait, and fail after their timeout. A paused `wal` acts like a disk that hangs, which others can make up for. Resume it with `actdctl limit actor NAME state=running`."
+          description: "With `wal`, it is like a disk that hangs, which the other members can make up for. Otherwise writes wait, and fail after their timeout. Resume it with `actdctl limit actor NAME state=running --member=MEMBER`."
       - alert: actdCertificateExpired
         expr: actd_problem{problem="certificate_expired"} == 1
         for: 1m
@@ -337,7 +337,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdmembertrouble
           summary: "{{ $labels.instance }}: Another member has a problem"
-          description: "If that member leads the cluster, clients of all members notice it. Look at the dashboard of that member, or run `actdctl doctor`."
+          description: "If that member leads the cluster, clients of all members may notice it. Look at the dashboard of that member, or run `actdctl doctor`."
       - alert: etcdMembersDown
         expr: count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0
         for: 10m
@@ -505,7 +505,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdactorpaused
           summary: "{{ $labels.instance }}: An operator has paused an actor"
-          description: "The work of this actor waits. Resume it with `actdctl limit actor NAME state=running`."
+          description: "The work of this actor waits. Resume it with `actdctl limit actor NAME state=running --member=MEMBER`."
       - alert: actdDifferentReleases
         expr: actd_problem{problem="different_releases"} == 1
         for: 5m

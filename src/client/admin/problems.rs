@@ -402,8 +402,8 @@ problems! {
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor that all writes need",
-        "Writes wait, and fail after their timeout. A paused `wal` acts like a disk that hangs, which others can make up for.",
-        "Resume it with `actdctl limit actor NAME state=running`.";
+        "With `wal`, it is like a disk that hangs, which the other members can make up for. Otherwise writes wait, and fail after their timeout.",
+        "Resume it with `actdctl limit actor NAME state=running --member=MEMBER`.";
     CERTIFICATE_EXPIRED, Critical, "certificate_expired", "actdCertificateExpired",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A TLS certificate has expired",
@@ -452,7 +452,7 @@ problems! {
     MEMBER_TROUBLE, Warning, "member_trouble", "actdMemberTrouble",
         scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Another member has a problem",
-        "If that member leads the cluster, clients of all members notice it.",
+        "If that member leads the cluster, clients of all members may notice it.",
         "Look at the dashboard of that member, or run `actdctl doctor`.";
     MEMBER_AWAY, Warning, "member_away", "etcdMembersDown",
         scope: Summary, names: Anything, course: Steady, delay: AfterStart(2), below: [Kind(&NO_QUORUM)],
@@ -558,7 +558,7 @@ problems! {
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor",
         "The work of this actor waits.",
-        "Resume it with `actdctl limit actor NAME state=running`.";
+        "Resume it with `actdctl limit actor NAME state=running --member=MEMBER`.";
     DIFFERENT_RELEASES, Warning, "different_releases", "actdDifferentReleases",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "Members run different releases of actd",
