@@ -1,5 +1,7 @@
 //! The server binary: loads the configuration, starts logging and the member, and stops the member on a signal.
 
+mod demo;
+
 use std::{
     os::unix::process::CommandExt,
     process::{Command, ExitCode},
@@ -52,6 +54,9 @@ fn main() -> ExitCode {
     }
     // The commands `gateway` and `grpc-proxy` run a proxy instead of a member.
     if let Some(code) = actd_server::proxy::run(&std::env::args_os().skip(1).collect::<Vec<_>>()) {
+        return code;
+    }
+    if let Some(code) = demo::run(&std::env::args().skip(1).collect::<Vec<_>>()) {
         return code;
     }
     let terminal_format = std::env::args().next().and_then(|program| Format::for_terminal(&program));

@@ -182,6 +182,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("ctl/inspect/top.rs", 1, "reading from the terminal blocks"),
     ("ctl/keys/watch.rs", 2, "reading from standard input blocks; a task for each watch"),
     ("ctl/lib.rs", 1, "the runtime of the tool"),
+    ("demo.rs", 2, "starts the process of each member, and again after it was killed"),
 ];
 
 fn is_lock(name: &str) -> bool {

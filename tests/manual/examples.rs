@@ -91,7 +91,7 @@ fn output_matches(command: &str, expected: &[&str], lines: &[&str]) -> bool {
 
 /// Returns a command that runs its arguments with a network and process ids of their own, because the manual uses fixed ports.
 /// All their processes end with the first one.
-fn isolated() -> Command {
+pub(super) fn isolated() -> Command {
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", "240", "unshare", "--user", "--map-root-user", "--net", "--pid", "--fork"]);
     command.args(["--kill-child", "--mount-proc"]).stdin(Stdio::piped());

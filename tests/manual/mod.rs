@@ -9,6 +9,7 @@ mod examples;
 mod flags;
 mod links;
 mod metrics;
+mod readme;
 mod runbook;
 
 use std::{

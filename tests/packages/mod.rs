@@ -6,5 +6,4 @@ mod chart;
 mod container;
 mod debian;
 mod image;
-mod readme;
 mod release;

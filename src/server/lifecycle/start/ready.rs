@@ -40,9 +40,9 @@ pub fn first_steps(config: &Config) -> String {
         "http://localhost:2379" | "http://127.0.0.1:2379" => String::new(),
         url => format!(" --endpoints={url}"),
     };
-    let etcdctl = format!("etcdctl{endpoint}{}", certificate_flags(client));
+    let actdctl = format!("actdctl{endpoint}{}", certificate_flags(client));
     let mut text =
-        format!("\nClients connect to {client}. Try it:\n\n  {etcdctl} put greeting hello\n  {etcdctl} get greeting\n");
+        format!("\nClients connect to {client}. Try it:\n\n  {actdctl} put greeting hello\n  {actdctl} get greeting\n");
     // If there are separate URLs for HTTP, the client URLs serve only gRPC.
     let http = config.listen_client_http_urls.first().unwrap_or(client);
     if !http.is_unix_socket() {
@@ -81,13 +81,13 @@ mod tests {
         let mut config = Config::default();
         let text = first_steps(&config);
         assert!(text.contains("Clients connect to http://localhost:2379."), "{text}");
-        assert!(text.contains("  etcdctl put greeting hello\n"), "{text}");
+        assert!(text.contains("  actdctl put greeting hello\n"), "{text}");
         assert!(text.contains("  curl http://localhost:2379/version\n"), "{text}");
         assert!(text.contains("The dashboard is at http://localhost:2379/dashboard\n"), "{text}");
         config.advertise_client_urls = Url::parse_list("https://a:1").expect("the URL is valid");
         config.listen_client_http_urls = Url::parse_list("http://127.0.0.1:2").expect("the URL is valid");
         let text = first_steps(&config);
-        assert!(text.contains("  etcdctl --endpoints=https://a:1 --cacert ca.crt get greeting\n"), "{text}");
+        assert!(text.contains("  actdctl --endpoints=https://a:1 --cacert ca.crt get greeting\n"), "{text}");
         assert!(text.contains("  curl http://127.0.0.1:2/version\n"), "{text}");
         config.listen_client_http_urls = Url::parse_list("unix://a:1").expect("the URL is valid");
         assert!(!first_steps(&config).contains("curl"));

@@ -1,0 +1,240 @@
+//! `actd demo`: a cluster of three members on this machine, with a little load, for the tour in the README.
+//!
+//! Each member is a child process of this program. It listens on loopback, gets no environment variables, and keeps its data and
+//! its log in a new temporary directory. The members end with this process, even after `kill -9`; only then does the directory
+//! stay. A member that was killed starts again, as under a service manager. The demo itself causes no faults.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write},
+    net::{Ipv4Addr, TcpListener},
+    os::unix::process::{CommandExt, ExitStatusExt},
+    path::{Path, PathBuf},
+    process::{Child, Command, ExitCode, Stdio},
+    time::{Duration, Instant},
+};
+
+use actd_client::{
+    Client, LeaseGrantRequest, PutRequest,
+    pb::etcdserverpb::{MoveLeaderRequest, StatusRequest},
+};
+use anyhow::{Context, Result, bail};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::sleep,
+};
+
+const USAGE: &str = "Usage: actd demo\n\n\
+    Starts a cluster of three members on this machine, with a little load. It has no flags.\n\
+    Ctrl-C ends the members, and deletes their data.";
+/// The name, client port and peer port of each member. Tools find the first one without a flag.
+const MEMBERS: [(&str, u16, u16); 3] = [("m1", 2379, 2380), ("m2", 22379, 22380), ("m3", 32379, 32380)];
+/// Not the first member, so that the dashboard stays open when the leader is killed.
+const FIRST_LEADER: usize = 2;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const RESTART_DELAY: Duration = Duration::from_secs(20);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REQUEST_PAUSE: Duration = Duration::from_millis(10);
+
+/// Runs the demo if it is the first argument.
+pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
+    let result = match Vec::from_iter(args.iter().map(String::as_str))[..] {
+        ["demo"] => run_until_signal(),
+        ["demo", "-h" | "--help"] => print(USAGE),
+        ["demo", other, ..] => Err(anyhow::anyhow!("unknown argument {other:?}\n\n{USAGE}")),
+        _ => return None,
+    };
+    Some(result.inspect_err(|e| eprintln!("Error: {e:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
+}
+
+fn print(text: &str) -> Result<()> {
+    writeln!(io::stdout(), "{text}").context("cannot write the output")
+}
+
+fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}
+
+fn run_until_signal() -> Result<()> {
+    for port in MEMBERS.into_iter().flat_map(|(_, client, peer)| [client, peer]) {
+        TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
+            format!("the demo needs port {port}; stop the program that uses it, such as another actd or etcd")
+        })?;
+    }
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut hangup = signal(SignalKind::hangup())?;
+        let mut quit = signal(SignalKind::quit())?;
+        let dir = tempfile::TempDir::with_prefix("actd-demo-").context("cannot create a temporary directory")?;
+        // The members are dropped before their directory.
+        tokio::select! {
+            ended = run_cluster(dir.path()) => ended?,
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+            _ = quit.recv() => {}
+        }
+        dir.close().context("cannot delete the temporary directory")
+    })
+}
+
+async fn run_cluster(dir: &Path) -> Result<()> {
+    let mut members = MEMBERS.into_iter().map(|member| Member::start(dir, member)).collect::<Result<Vec<_>>>()?;
+    let began = Instant::now();
+    while let Err(e) = choose_leader(&members).await {
+        members.iter_mut().try_for_each(Member::check)?;
+        if began.elapsed() > START_TIMEOUT {
+            return Err(e.context("the cluster did not start"));
+        }
+        sleep(REQUEST_PAUSE).await;
+    }
+    let client = Client::new(members.iter().map(|member| &member.endpoint))?.with_timeout(Some(START_TIMEOUT));
+    // Another server may take the port of a killed member. It does not know this lease, so it refuses the demo's writes.
+    let lease = client.lease_grant(LeaseGrantRequest::seconds(i32::MAX.into())).await.context("cannot get a lease")?.id;
+    print(&format!("Three members run, with their data and logs in {}:\n", dir.display()))?;
+    for Member { name, endpoint, process, .. } in &members {
+        print(&format!("  {name}  {endpoint:<22}  pid {}", process.id()))?;
+    }
+    print(&format!("\nThe dashboard is at {}/dashboard", members[0].endpoint))?;
+    print("One client writes and reads keys below /demo/. Ctrl-C ends the members, and deletes their data.\n")?;
+
+    let client = client.with_timeout(Some(REQUEST_TIMEOUT));
+    loop {
+        let load = run_load(&client, lease, &mut members).await?;
+        match find_leader(&members).await {
+            Some(leader) => print(&format!("leader {} (pid {}): {load}", leader.name, leader.process.id()))?,
+            None => print(&format!("no leader answers: {load}"))?,
+        }
+    }
+}
+
+/// Succeeds once all members serve, and [`FIRST_LEADER`] leads them.
+async fn choose_leader(members: &[Member]) -> Result<()> {
+    for member in members {
+        member.client.get("/demo/0").await?;
+    }
+    let status = members[FIRST_LEADER].client.status(StatusRequest {}).await?;
+    let target_id = status.header.unwrap_or_default().member_id;
+    find_leader(members).await.context("no leader")?.client.move_leader(MoveLeaderRequest { target_id }).await?;
+    Ok(())
+}
+
+async fn find_leader(members: &[Member]) -> Option<&Member> {
+    for member in members.iter().filter(|member| member.state == State::Running) {
+        let status = member.client.status(StatusRequest {}).await;
+        if status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader)) {
+            return Some(member);
+        }
+    }
+    None
+}
+
+/// Sends requests until the next report is due. Returns what the client has noticed.
+async fn run_load(client: &Client, lease: i64, members: &mut [Member]) -> Result<String> {
+    let (began, mut requests, mut errors, mut slowest) = (Instant::now(), 0, Vec::new(), Duration::ZERO);
+    while began.elapsed() < REPORT_INTERVAL {
+        members.iter_mut().try_for_each(Member::check)?;
+        let (key, sent) = (format!("/demo/{}", requests / 2), Instant::now());
+        errors.extend(match requests % 2 {
+            0 => client.put_with(PutRequest::new(key, "hello").with_lease(lease)).await.err(),
+            _ => client.get(key).await.err(),
+        });
+        requests += 1;
+        slowest = slowest.max(sent.elapsed());
+        sleep(REQUEST_PAUSE).await;
+    }
+    let reason = errors.last().map(|error| format!(" ({error})")).unwrap_or_default();
+    Ok(format!("{requests} requests, {} failed{reason}, the slowest took {} ms", errors.len(), slowest.as_millis()))
+}
+
+struct Member {
+    name: &'static str,
+    endpoint: String,
+    client: Client,
+    log: PathBuf,
+    command: Command,
+    process: Child,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    Running,
+    KilledAt(Instant),
+    Removed,
+}
+
+impl Member {
+    fn start(dir: &Path, (name, client_port, peer_port): (&'static str, u16, u16)) -> Result<Self> {
+        let (endpoint, peer_url, log) = (url(client_port), url(peer_port), dir.join(format!("{name}.log")));
+        let client = Client::new([&endpoint])?.with_timeout(Some(REQUEST_TIMEOUT));
+        let cluster = MEMBERS.map(|(name, _, port)| format!("{name}={}", url(port))).join(",");
+        let log_file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
+        let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
+        command
+            .arg0("actd")
+            .args(["--name", name, "--initial-cluster", &cluster, "--auto-compaction-retention=1h"])
+            .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
+            .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+            .current_dir(dir)
+            .env_clear()
+            // Ctrl-C then reaches only the demo.
+            .process_group(0)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log_file);
+        #[cfg(target_os = "linux")]
+        end_with_this_process(&mut command);
+        let process = command.spawn().with_context(|| format!("cannot start {name}"))?;
+        Ok(Self { name, endpoint, client, log, command, process, state: State::Running })
+    }
+
+    /// Starts the member again some time after it was killed. Fails if it has ended with an error.
+    fn check(&mut self) -> Result<()> {
+        let name = self.name;
+        match (self.state, self.process.try_wait()?) {
+            (State::Running, Some(status)) if status.signal().is_some() => {
+                self.state = State::KilledAt(Instant::now());
+                print(&format!("{name} was killed. It starts again in {} s.", RESTART_DELAY.as_secs()))
+            }
+            (State::Running, Some(status)) if status.success() => {
+                self.state = State::Removed;
+                print(&format!("{name} has left the cluster."))
+            }
+            (State::Running, Some(_)) => {
+                let log = fs::read_to_string(&self.log).unwrap_or_default();
+                bail!("{name} has failed. The last line of its log: {}", log.lines().last().unwrap_or_default())
+            }
+            (State::KilledAt(time), _) if time.elapsed() > RESTART_DELAY => {
+                let started = self.command.spawn();
+                self.process = started
+                    .with_context(|| format!("cannot start {name} again with {:?}", self.command.get_program()))?;
+                self.state = State::Running;
+                print(&format!("{name} runs again, with pid {}.", self.process.id()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        // The data is deleted next, so a clean stop would gain nothing.
+        let _ = self.process.kill().and_then(|()| self.process.wait());
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn end_with_this_process(command: &mut Command) {
+    use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
+    let demo = getpid();
+    let register = move || {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        // The demo may have ended before that call.
+        if getppid() == Some(demo) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+    };
+    // SAFETY: `register` only makes system calls. It neither allocates nor takes a lock, so it may run after a fork.
+    unsafe { command.pre_exec(register) };
+}

@@ -1,0 +1,78 @@
+//! Runs the tour of the README as a reader does, and tries how `actd demo` starts and ends.
+
+use std::{fs, os::unix::fs::symlink};
+
+use super::examples::isolated;
+
+/// Runs `commands` in one shell, with the functions of `readme.sh`. All must succeed. Returns their output.
+fn run(commands: &str) -> String {
+    // `actdctl doctor` fails if syncs are slow, which they are while the tests beside this one copy large files.
+    let dir = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");
+    symlink(common::actd(), dir.path().join("actd")).expect("create a link");
+    symlink(common::actdctl(), dir.path().join("actdctl")).expect("create a link");
+    let script = format!("{}\nset -v\n{commands}\n", include_str!("readme.sh"));
+    let run = isolated().args(["bash", "-c", &script]).current_dir(dir.path()).output().expect("run the commands");
+    let demo = fs::read_to_string(dir.path().join("demo.log")).unwrap_or_default();
+    let output = format!("{}\n--- the demo ---\n{demo}", String::from_utf8_lossy(&run.stdout));
+    assert!(run.status.success(), "{}\n{output}", run.status);
+    output
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_tour_works_as_it_is_written() {
+    let readme = include_str!("../../README.md");
+    let tour = readme.split("\n## ").find(|section| section.starts_with("A first tour")).expect("the tour");
+    let commands = String::from_iter(tour.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()));
+    let output = run(&commands.replace("PID", "$(printed_pid m3)"));
+    let promised = [
+        "The dashboard is at http://127.0.0.1:2379/dashboard",
+        "\nstill here\n",
+        "An operator has paused an actor",
+        "m3 was killed",
+        "m3 runs again",
+        "syncs_per_second is 10",
+    ];
+    for text in promised {
+        assert!(output.contains(text), "{text:?} is missing:\n{output}");
+    }
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_demo_keeps_to_loopback_and_its_directory_and_its_members_end_with_it() {
+    run(r#"
+touch "$TMPDIR/other"
+export ETCD_DATA_DIR=$PWD/real ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:9000 ETCD_CONFIG_FILE=missing
+for signal in INT TERM HUP QUIT KILL; do
+    [[ $(ls "$TMPDIR") == other ]]
+    start_demo
+    [[ $(listeners | grep -c 127.0.0.1:) == 6 && $(listeners | wc -l) == 6 && ! -e real ]]
+    builtin kill -$signal $demo
+    wait $demo || [[ $signal == KILL ]]
+    eventually '[[ -z $(listeners) ]]'
+done"#);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_demo_names_a_port_that_is_taken_and_leaves_its_server_alone() {
+    let output = run(r#"
+actd 2>server.log &
+eventually 'actdctl endpoint health'
+if actd demo; then exit 1; fi
+[[ -z $(ls "$TMPDIR") && -z $(actdctl get --prefix "") ]]"#);
+    assert!(output.contains("the demo needs port 2379; stop the program that uses it"), "{output}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_demo_writes_nothing_to_a_server_that_takes_the_port_of_a_killed_member() {
+    run(r#"
+start_demo
+builtin kill -9 $(printed_pid m1) $(printed_pid m2) $(printed_pid m3)
+eventually '[[ -z $(listeners) ]]'
+actd 2>server.log &
+eventually 'grep "m1 has failed" demo.log && actdctl endpoint health'
+[[ -z $(actdctl get --prefix "") ]]"#);
+}
