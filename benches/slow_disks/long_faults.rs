@@ -20,6 +20,8 @@ const PUT_INTERVAL: Duration = Duration::from_millis(20);
 const RETURN_INTERVAL: Duration = Duration::from_millis(300);
 /// The load goes on for this time after the repair.
 const TIME_AFTER: Duration = Duration::from_secs(5);
+/// All members should be healthy within this time after the repair.
+const RECOVERY_TIME: Duration = Duration::from_secs(30);
 const SESSION_TTL: Duration = Duration::from_secs(20);
 
 struct Row {
@@ -98,6 +100,7 @@ async fn measure(options: &Options, row: &Row, server: &str) -> Result<[String; 
         sleep(RETURN_INTERVAL).await;
     }
     let sent = sent_bytes(&members[leader.position]) - sent_before;
+    let repaired = Instant::now();
 
     let puts = puts.await.expect("the load does not panic");
     let failures = BTreeSet::from_iter(puts.iter().filter_map(|put| put.err()));
@@ -105,7 +108,10 @@ async fn measure(options: &Options, row: &Row, server: &str) -> Result<[String; 
     let acknowledged = BTreeSet::from_iter(puts.into_iter().flatten());
     let missed: usize = watchers.join_all().await.iter().map(|seen| acknowledged.difference(seen).count()).sum();
     let term = find_leader(members, (row.fault == Fault::Full).then_some(sick[0])).await.term;
-    let is_healthy = members.iter().all(|member| http_get(member.client_port, "/health").is_some());
+    let is_healthy = || members.iter().all(|member| http_get(member.client_port, "/health").is_some());
+    while !is_healthy() && repaired.elapsed() < options.wait_time(RECOVERY_TIME) {
+        sleep(RETURN_INTERVAL).await;
+    }
     Ok([
         row.name.to_owned(),
         server.to_owned(),
@@ -115,7 +121,7 @@ async fn measure(options: &Options, row: &Row, server: &str) -> Result<[String; 
         if session.close().await.is_ok() { "lives" } else { "lost" }.to_owned(),
         (term - leader.term).to_string(),
         format!("{:.1}", sent / MIB / duration.as_secs_f64()),
-        if is_healthy { "yes" } else { "no" }.to_owned(),
+        if is_healthy() { "yes" } else { "no" }.to_owned(),
     ])
 }
 
