@@ -108,7 +108,7 @@ fn terminal_shows_readable_text_and_example_commands() {
         assert!(!text.contains(unwanted), "{unwanted}: {text}");
     }
     let url = &server.client_url;
-    assert!(text.contains(&format!("Clients connect to {url}. Try it:\n\n  etcdctl --endpoints={url} put ")), "{text}");
+    assert!(text.contains(&format!("Clients connect to {url}. Try it:\n\n  actdctl --endpoints={url} put ")), "{text}");
     assert!(text.contains(&format!("  curl {url}/version\n")), "{text}");
 
     let server = ServerWithOutput::new("actd", true, &[], &[("NO_COLOR", "1")]);
