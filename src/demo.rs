@@ -1,8 +1,10 @@
 //! `actd demo`: a cluster of three members on this machine, with a little load, for the tour in the README.
 //!
 //! Each member is a child process of this program. It listens on loopback, gets no environment variables, and keeps its data and
-//! its log in a new temporary directory. The members end with this process, even after `kill -9`; only then does the directory
-//! stay. A member that was killed starts again, as under a service manager. The demo itself causes no faults.
+//! its log in a new temporary directory. A member that was killed starts again, as under a service manager.
+//!
+//! When the demo ends, it kills the members and deletes the directory. After `kill -9` of the demo, Linux ends the members, but
+//! the directory stays.
 
 use std::{
     fs::{self, File},
@@ -29,7 +31,7 @@ const USAGE: &str = "Usage: actd demo\n\n\
     Ctrl-C ends the members, and deletes their data.";
 /// The name, client port and peer port of each member. Tools find the first one without a flag.
 const MEMBERS: [(&str, u16, u16); 3] = [("m1", 2379, 2380), ("m2", 22379, 22380), ("m3", 32379, 32380)];
-/// Not the first member, so that the dashboard stays open when the leader is killed.
+/// The position of the member that leads at the start. The tour kills it, so it must not be m1, which serves the dashboard.
 const FIRST_LEADER: usize = 2;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -180,7 +182,7 @@ impl Member {
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             .current_dir(dir)
             .env_clear()
-            // Ctrl-C then reaches only the demo.
+            // In a process group of its own, the member does not get the Ctrl-C of the terminal.
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -232,7 +234,7 @@ fn end_with_this_process(command: &mut Command) {
     let demo = getpid();
     let register = move || {
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // The demo may have ended before that call.
+        // If the demo has already ended, no signal will come. Then do not start the member.
         if getppid() == Some(demo) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     };
     // SAFETY: `register` only makes system calls. It neither allocates nor takes a lock, so it may run after a fork.
