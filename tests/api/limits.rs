@@ -596,3 +596,18 @@ fn clients_that_ping_too_often_are_disconnected() {
         send_raw_message(&server, "/etcdserverpb.KV/Put", b"\x0a\x01k").await.expect("the put succeeds")
     });
 }
+
+#[test]
+fn long_lists_are_not_compressed() {
+    let server = Server::start(common::actd(), &[]);
+    runtime().block_on(async {
+        let mut client = Client::connect(&server).await;
+        for n in 0..4 {
+            client.set(format!("k{n}"), vec![b'x'; 200_000]).await;
+        }
+        let list = common::calls::get_all();
+        let (_, data) = call_with_encoding(&server, "/etcdserverpb.KV/Range", "gzip", &list).await;
+        assert_eq!(data[0], 0, "the flag for compression");
+        assert!(data.len() > 800_000);
+    });
+}

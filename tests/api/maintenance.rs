@@ -399,6 +399,31 @@ fn writes_succeed_during_a_defragmentation() {
 }
 
 #[test]
+fn requests_are_answered_before_a_defragmentation_ends() {
+    // The defragmentation waits for a compaction that takes minutes.
+    let flags = [
+        "--compaction-batch-limit=1",
+        "--compaction-sleep-interval=10s",
+        "--feature-gates=StopGRPCServiceOnDefrag=true",
+    ];
+    let server = Server::start(common::actd(), &flags);
+    let is_running = || server.metric("etcd_disk_defrag_inflight") == Some(1.0);
+    block_on(async {
+        let mut c = Client::connect(&server).await;
+        for _ in 0..50 {
+            c.set("k", "old").await;
+        }
+        c.compact(51, false).await.expect("a compaction");
+        let mut other = c.clone();
+        tokio::spawn(async move { other.maintenance.defragment(DefragmentRequest {}).await });
+        eventually_async(async || is_running()).await;
+        c.set("k", "new").await;
+        assert_eq!(c.record("k").await.expect("the key exists").value, "new");
+        assert!(is_running());
+    });
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_interrupted_defragmentation_loses_no_data() {
     // Reference: semantics.md M-21

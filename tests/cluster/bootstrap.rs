@@ -571,6 +571,18 @@ fn check_start_through_discovery(service: Server) {
 }
 
 #[test]
+fn discovery_endpoints_with_and_without_tls_can_be_mixed() {
+    let service = Server::start(&common::server_under_test(), &[]);
+    runtime().block_on(async { put(&Client::connect(&service).await, SIZE_KEY, "1").await });
+    let dir = tempfile::tempdir().expect("create a directory");
+    let [port, closed] = common::free_ports();
+    // With the scheme of the first endpoint, the second one would fail.
+    let flags = discovery_flags(&format!("https://127.0.0.1:{closed},{}", service.endpoint()));
+    let flags = [&flags[0], &flags[1], "--discovery-insecure-skip-tls-verify"];
+    StartingMember::new(&dir.path().join("a"), "a", port, &flags).wait_until_healthy();
+}
+
+#[test]
 fn members_find_each_other_through_a_discovery_service() {
     // Reference: limits.md 17
     check_start_through_discovery(Server::start(&common::server_under_test(), &[]));

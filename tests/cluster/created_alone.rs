@@ -165,3 +165,22 @@ fn no_client_is_served_while_the_callers_elect_a_leader_and_a_forced_new_cluster
         eventually("the split is reported", || doctor(&servers[0], "").contains(SPLIT));
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_restored_member_only_reports_the_split() {
+    let authority = authority();
+    let mut servers = start_three(Some(&authority));
+    let file = servers[1].dir().join("snapshot.db").display().to_string();
+    run_successfully(&servers[1], &format!("snapshot save {file}"));
+    servers.iter_mut().for_each(Server::kill);
+    wipe(&mut servers[0]);
+    let url = format!("https://127.0.0.1:{}", servers[0].peer_port);
+    let member = format!("--name=n0 --initial-cluster=n0={url} --initial-advertise-peer-urls={url}");
+    let data_dir = format!("--data-dir={}", servers[0].data_dir().display());
+    run_successfully(&servers[0], &format!("snapshot restore {file} {member} {data_dir}"));
+    servers[0].restart();
+    common::start_all(&mut servers[1..]);
+    eventually("the split is reported", || doctor(&servers[0], "").contains(SPLIT));
+    assert_eq!(run_successfully(&servers[0], "get old --print-value-only"), "value\n");
+}

@@ -165,3 +165,30 @@ fn clients_are_served_while_nobody_reads_the_log() {
             .all(|text| String::from_utf8_lossy(&log).contains(text))
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_committed_write_is_answered_after_the_request_timeout() {
+    let server = start(&[]);
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        run_successfully(&server, "limit actor apply state=paused");
+        let write = tokio::spawn(async move { client.put(put("a", "")).await });
+        wait_for_proposals(&server, "slots_used", 1).await;
+        // The request timeout is 7 s.
+        tokio::time::sleep(Duration::from_secs(9)).await;
+        assert!(!write.is_finished());
+        run_successfully(&server, "limit actor apply state=running");
+        write.await.expect("no panic").expect("the write is answered");
+    });
+}
+
+#[test]
+fn the_tool_reads_linearizably_by_default() {
+    let mut servers = common::start_cluster(common::actd(), 2);
+    servers[1].kill();
+    for read in ["get k", "member list"] {
+        run_successfully(&servers[0], &format!("{read} --consistency=s"));
+        assert!(!run(&servers[0], &format!("--command-timeout=1s {read}")).status.success(), "{read}");
+    }
+}

@@ -429,3 +429,18 @@ fn gateway_can_be_turned_off() {
         assert_eq!(body, "404 page not found\n");
     });
 }
+
+#[test]
+fn invalid_json_ends_a_stream_with_an_error() {
+    let server = start_full_duplex();
+    block_on(async {
+        let (requests, body) = create_streamed_body();
+        requests.send(r#"{"ID":"7"}"#).expect("the body is open");
+        let mut lines = ResponseLines::new(send(&server, post_request("/v3/lease/keepalive", body)).await);
+        assert_eq!(lines.next().await.expect("a response")["result"]["ID"], "7");
+        requests.send(r#"{"ID":x}"#).expect("the body is open");
+        let error = lines.next().await.expect("an error").to_string();
+        assert!(error.contains("invalid JSON"), "{error}");
+        assert_eq!(lines.next().await, None);
+    });
+}

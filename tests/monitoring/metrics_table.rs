@@ -269,6 +269,10 @@ async fn metrics_match_the_table() {
     let alarm = AlarmRequest { action: AlarmAction::Activate.into(), member_id: 1, alarm: AlarmType::Corrupt.into() };
     client.maintenance.alarm(alarm).await.expect("the alarm is set");
     let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
+    for name in ["etcd_cluster_version{", "etcd_server_id{", "etcd_server_version{"] {
+        let values = text.lines().filter(|line| line.starts_with(name)).filter_map(|line| line.rsplit(' ').next());
+        assert_eq!(Vec::from_iter(values), ["1"], "{name}");
+    }
     let ours = parse_families(&text);
 
     let absent: BTreeSet<&str> = MISSING_METRICS.iter().flat_map(|(_, names)| names.iter().copied()).collect();

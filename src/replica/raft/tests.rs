@@ -505,3 +505,12 @@ fn stop_channel_closes_when_the_actor_is_dropped() {
     drop(raft);
     assert_eq!(stopped_rx.try_recv(), Err(flume::TryRecvError::Disconnected));
 }
+
+#[test]
+fn only_the_append_of_a_vote_is_urgent() {
+    let mut member = TestMember::new_leader();
+    assert!(member.output.urgent_append.take().is_some());
+    member.propose(b"a");
+    member.run_until_idle();
+    assert_eq!(member.output.urgent_append, None);
+}

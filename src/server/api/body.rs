@@ -363,6 +363,16 @@ mod tests {
         }
     }
 
+    #[test]
+    fn long_events_are_not_compressed() {
+        let response = watch::Response { message: Default::default(), long_events: vec![0; 100_000].into() };
+        let mut encoded = Encoded::default();
+        encoded.push_watch_response(response, true).unwrap();
+        let sent = frames(encoded).concat();
+        assert_eq!(sent[0], 0, "the flag for compression");
+        assert_eq!(sent.len(), MESSAGE_HEAD_BYTES + 100_000);
+    }
+
     #[tokio::test]
     async fn streams_share_a_large_row_until_its_last_frame_is_sent() {
         let clients = Clients::new(1, 100 << 20);

@@ -260,6 +260,7 @@ fn a_new_stream_replaces_the_old_one() {
 
 #[test]
 fn link_heartbeats_are_sent_before_the_read_timeout() {
+    assert_eq!(STREAM_IO_TIMEOUT, Duration::from_secs(5), "the help of --raft-read-timeout names this time");
     run_test(async {
         let a = TestNode::start(1).await;
         a.set_members(&[a.member(), unreachable_member()]).await;
