@@ -1,7 +1,6 @@
 //! Latency of short requests on a connection that also carries large responses, compared with etcd.
 //!
-//! This is how Kubernetes uses its store: it renews leases and writes objects while it lists or watches other objects
-//! on the same connection.
+//! Kubernetes has one connection for each resource, so it writes and gets objects while it lists or watches others of their kind.
 
 use std::{
     net::Ipv4Addr,

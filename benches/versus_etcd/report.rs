@@ -124,18 +124,18 @@ impl Report {
             println!("{summary}");
         }
         if let Some(build) = options.value::<String>("--update-readme") {
-            self.update_readme(&build);
+            self.update_readme(&build, &options.actd);
         }
     }
 
-    fn update_readme(&self, build: &str) {
+    fn update_readme(&self, build: &str, actd: &Path) {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches");
         let page = fs::read_to_string(dir.join("README.md")).expect("read the page");
         let [begin, end] = MARKS;
         let (before, rest) = page.split_once(begin).expect("the page marks where the results begin");
         let (_, after) = rest.split_once(end).expect("the page marks where the results end");
         let date = output_of(Command::new("date").args(["-u", "+%F"]));
-        let commit = output_of(Command::new("git").current_dir(&dir).args(["describe", "--always", "--dirty"]));
+        let commit = version_field(actd, "Git SHA:");
         let results = [
             &format!("{date}, commit {commit}, built with `{build}`."),
             self.settings.trim_end(),
@@ -159,14 +159,19 @@ fn write(path: &Path, text: &str) {
 
 /// Returns for example `actd 0.1.0, fast build` or `etcd 3.7.5`.
 fn version(program: &Path) -> String {
-    let text = output_of(Command::new(program).arg("--version"));
-    let value = |name| text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("unknown").trim();
     // actd has its own version in place of that of Go: `none (actd 0.1.0, Rust, build fast)`.
-    let own = value("Go Version:").strip_prefix("none (").and_then(|rest| rest.split_once(", Rust, build "));
+    let go_version = version_field(program, "Go Version:");
+    let own = go_version.strip_prefix("none (").and_then(|rest| rest.split_once(", Rust, build "));
     match own {
         Some((version, build)) => format!("{version}, {} build", build.trim_end_matches(')')),
-        None => format!("etcd {}", value("etcd Version:")),
+        None => format!("etcd {}", version_field(program, "etcd Version:")),
     }
+}
+
+/// Returns the rest of the line of `--version` that begins with `name`.
+fn version_field(program: &Path, name: &str) -> String {
+    let text = output_of(Command::new(program).arg("--version"));
+    text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("unknown").trim().to_owned()
 }
 
 fn output_of(command: &mut Command) -> String {
