@@ -20,7 +20,7 @@ use actd_client::{
     Client, LeaseGrantRequest, PutRequest,
     pb::etcdserverpb::{MoveLeaderRequest, StatusRequest},
 };
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
@@ -100,7 +100,8 @@ async fn run_cluster(dir: &Path) -> Result<()> {
         print(&format!("  {name}  {endpoint:<22}  pid {}", process.id()))?;
     }
     print(&format!("\nThe dashboard is at {}/dashboard", members[0].endpoint))?;
-    print("One client writes and reads keys below /demo/. Ctrl-C ends the members, and deletes their data.\n")?;
+    print("One client writes keys with a lease below /demo/, and reads them.")?;
+    print("Ctrl-C ends the members, and deletes their data.\n")?;
 
     let client = client.with_timeout(Some(REQUEST_TIMEOUT));
     loop {
@@ -115,6 +116,8 @@ async fn run_cluster(dir: &Path) -> Result<()> {
 /// Succeeds once all members serve, and [`FIRST_LEADER`] leads them.
 async fn choose_leader(members: &[Member]) -> Result<()> {
     for member in members {
+        // Until the member says this, it may be another server that answers on its port.
+        ensure!(member.read_log().contains("ready to serve client requests"), "{} is not ready", member.name);
         member.client.get("/demo/0").await?;
     }
     let status = members[FIRST_LEADER].client.status(StatusRequest {}).await?;
@@ -180,6 +183,8 @@ impl Member {
             .args(["--name", name, "--initial-cluster", &cluster, "--auto-compaction-retention=1h"])
             .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+            // On a small disk, the preallocated logs of three members would leave less than the default reserve.
+            .arg("--disk-reserve-bytes=-1")
             .current_dir(dir)
             .env_clear()
             // In a process group of its own, the member does not get the Ctrl-C of the terminal.
@@ -191,6 +196,10 @@ impl Member {
         end_with_this_process(&mut command);
         let process = command.spawn().with_context(|| format!("cannot start {name}"))?;
         Ok(Self { name, endpoint, client, log, command, process, state: State::Running })
+    }
+
+    fn read_log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
     }
 
     /// Starts the member again some time after it was killed. Fails if it has ended with an error.
@@ -206,7 +215,7 @@ impl Member {
                 print(&format!("{name} has left the cluster."))
             }
             (State::Running, Some(_)) => {
-                let log = fs::read_to_string(&self.log).unwrap_or_default();
+                let log = self.read_log();
                 bail!("{name} has failed. The last line of its log: {}", log.lines().last().unwrap_or_default())
             }
             (State::KilledAt(time), _) if time.elapsed() > RESTART_DELAY => {

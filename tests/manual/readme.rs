@@ -76,3 +76,30 @@ actd 2>server.log &
 eventually 'grep "m1 has failed" demo.log && actdctl endpoint health'
 [[ -z $(actdctl get --prefix "") ]]"#);
 }
+
+#[test]
+#[ignore = "needs namespaces and strace"]
+fn the_demo_leaves_a_server_alone_that_takes_its_ports_while_it_starts() {
+    run(r#"
+# This stops the demo after it has found its ports free.
+strace --daemonize --output=/dev/null --inject=/^mkdir:signal=STOP:when=1 actd demo &>demo.log &
+demo=$!
+eventually '[[ -n $(ls "$TMPDIR") ]]'
+urls=http://127.0.0.1:2379,http://127.0.0.1:22379,http://127.0.0.1:32379
+actd --listen-client-urls=$urls --advertise-client-urls=$urls 2>server.log &
+eventually 'actdctl endpoint health'
+builtin kill -CONT $demo
+if wait $demo; then exit 1; fi
+grep "has failed" demo.log
+[[ $(actdctl lease list) == "found 0 leases" ]]"#);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn the_demo_runs_on_a_disk_that_its_logs_almost_fill() {
+    run(r#"
+mount -t tmpfs -o size=200m tmpfs "$TMPDIR"
+actd demo &>demo.log &
+eventually 'grep -E "^leader|^Error" demo.log'
+grep " 0 failed" demo.log"#);
+}

@@ -36,11 +36,16 @@ cargo() {
     start_demo
 }
 
-# The reader waits until the member is back.
+# The reader waits for the report with the new leader.
 kill() {
     builtin kill "$@"
     eventually 'grep "^leader m[12]" demo.log'
-    eventually 'grep "runs again" demo.log && actdctl endpoint health --cluster'
+}
+
+# After the long pause, the reader sees that the killed member is back.
+sleep() {
+    command sleep "$1"
+    [[ $1 != 25 ]] || eventually 'grep "runs again" demo.log && actdctl endpoint health --cluster'
 }
 
 actdctl() {
