@@ -116,7 +116,7 @@ async fn run_cluster(dir: &Path) -> Result<()> {
 /// Succeeds once all members serve, and [`FIRST_LEADER`] leads them.
 async fn choose_leader(members: &[Member]) -> Result<()> {
     for member in members {
-        // Until the member says this, it may be another server that answers on its port.
+        // Another server may have taken the port. Only the member's own log proves that the member listens there.
         ensure!(member.read_log().contains("ready to serve client requests"), "{} is not ready", member.name);
         member.client.get("/demo/0").await?;
     }
