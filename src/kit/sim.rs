@@ -218,6 +218,8 @@ pub enum Bug {
     AsideWithoutEvidence,
     /// A leader with a stalled disk gives up, although no quorum of others is ahead of this disk.
     StepDownWithoutEvidence,
+    /// A leader whose disk hangs counts on a voter that waits for a snapshot from this disk.
+    LeaderAwaitsHangingSnapshot,
 }
 
 static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();

@@ -1,5 +1,5 @@
 //! Tests clients of other projects with a running server: etcdctl, the npm package `etcd3`, the PyPI package `etcd3gw`
-//! and the Rust crate `etcd-client`. The last three are tested without TLS, and with TLS and a password. Another test
+//! and the Rust crate `etcd-client`. The last three are tested without TLS, and with TLS and a password. One test uses `grpcio`. Another test
 //! uses etcd's Go client and ours at the same time, for the same locks and elections. Two tests run `actdctl bench`.
 //!
 //! The scripts of the clients are in this directory. With `ACTD_UNDER_TEST=/usr/bin/etcd` all tests run against a real
@@ -365,16 +365,35 @@ fn node_client_etcd3_works() {
 #[test]
 #[ignore = "needs python3"]
 fn python_client_etcd3gw_works() {
+    check_client(|| python_script("python"));
+}
+
+/// gRPC's C core, which the clients for Python, C++, Ruby and PHP use, sends its target as the `:authority`.
+#[test]
+#[ignore = "needs python3"]
+fn grpcio_works_with_every_form_of_target() {
+    let mut server = Server::prepare_in(&env::temp_dir(), &common::server_under_test(), &[]);
+    let socket = server.dir().join("client.sock").display().to_string();
+    server.add_flags(&[format!("--listen-client-urls={},unix://{socket}", server.endpoint())]);
+    server.restart();
+    let address = format!("127.0.0.1:{}", server.client_port);
+    let mut script = python_script("grpcio");
+    script.args([format!("ipv4:{address}"), format!("ipv4:{address},{address}"), address]);
+    script.args([format!("unix:{socket}"), format!("unix://{socket}")]);
+    let output = run_command(&mut script, "", COMMAND_TIMEOUT);
+    assert_eq!(output_text(&output), "all checks passed\n");
+}
+
+/// Installs the packages for `tests/clients/NAME/script.py`, and returns the command that runs it.
+fn python_script(name: &str) -> Command {
     let python = common::tool("python3");
     let mut install = Command::new(&python);
     install.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"]);
     install.args(["--upgrade", "--target=packages", "--requirement=requirements.txt"]);
-    let dir = install_packages("python", &["requirements.txt", "script.py"], "requirements.txt", &mut install);
-    check_client(|| {
-        let mut command = Command::new(&python);
-        command.arg("script.py").current_dir(&dir).env("PYTHONPATH", "packages");
-        command
-    });
+    let dir = install_packages(name, &["requirements.txt", "script.py"], "requirements.txt", &mut install);
+    let mut command = Command::new(&python);
+    command.arg("script.py").current_dir(&dir).env("PYTHONPATH", "packages");
+    command
 }
 
 #[test]

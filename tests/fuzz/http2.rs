@@ -12,6 +12,9 @@ const HEAD_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const PING: u8 = 6;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 4;
+const AUTHORITY_NAMES: [&[u8]; 4] = [b"\x41", b"\x01", b"\x40\x0a:authority", b"\x7e"];
 /// Encoded values of `:authority`. The last one is `http://127.0.0.1:2379` in the Huffman code.
 const AUTHORITIES: [&[u8]; 3] =
     [b"\x06a:2379", b"\x08http://a", b"\x8f\x9d\x29\xae\xe3\x0c\x04\x4e\xae\x05\xc0\xb8\x6e\x09\x97\x5f"];
@@ -29,14 +32,15 @@ impl Frame {
         let other_kind = input.below(10) as u8;
         let kind = input.choose(&[DATA, DATA, DATA, HEADERS, PING, PING, other_kind]);
         let mut payload = match kind {
-            HEADERS => [&[0x83, 0x86, input.choose(&[0x41, 0x01])][..], input.choose(&AUTHORITIES)].concat(),
+            HEADERS => [&[0x83, 0x86][..], input.choose(&AUTHORITY_NAMES), input.choose(&AUTHORITIES)].concat(),
             _ if input.one_in(50) => vec![7; (16 << 10) + 2 - input.below(20)],
             _ => input.bytes(10),
         };
         if input.one_in(4) {
             input.damage(&mut payload);
         }
-        let flags = if input.one_in(4) { input.below(64) as u8 } else { 0 };
+        let usual_flags = if kind == HEADERS { END_HEADERS } else { 0 };
+        let flags = if input.one_in(4) { input.below(64) as u8 } else { usual_flags };
         Self { kind, flags, stream: [0, 0, 0, input.choose(&[1, 1, 1, 3])], payload }
     }
 
@@ -113,11 +117,17 @@ pub fn filter_frames(input: &mut Input) -> &'static str {
     assert_eq!((frames.len(), rest), (sent_frames.len(), sent_rest));
     let mut result = if received == sent { "unchanged" } else { "joined" };
     for (frame, sent) in frames.iter().zip(&sent_frames).filter(|(frame, sent)| frame != sent) {
-        assert_eq!(frame.kind, HEADERS, "{sent:?} has become {frame:?}");
-        assert_eq!(frame.encode()[..HEAD_BYTES], sent.encode()[..HEAD_BYTES]);
-        // The new authority consists of the letter x, and has no flag for the Huffman code.
-        let is_expected = |(new, old): (&u8, &u8)| [*old, old & 0x7f, b'x'].contains(new);
-        assert!(frame.payload.iter().zip(&sent.payload).all(is_expected), "{sent:?} has become {frame:?}");
+        assert!(matches!(frame.kind, HEADERS | CONTINUATION), "{sent:?} has become {frame:?}");
+        assert_eq!(frame.encode()[3..HEAD_BYTES], sent.encode()[3..HEAD_BYTES]);
+        assert!(frame.payload.len() <= sent.payload.len(), "{sent:?} has become {frame:?}");
+        if frame.kind == HEADERS && frame.flags & END_HEADERS != 0 {
+            let is_replaced_at = |start| {
+                let (before, after) = frame.payload.split_at(start);
+                sent.payload.starts_with(before)
+                    && after.strip_prefix(b"\x01x").is_some_and(|after| sent.payload.ends_with(after))
+            };
+            assert!((0..frame.payload.len()).any(is_replaced_at), "{sent:?} has become {frame:?}");
+        }
         result = "authority replaced";
     }
     result

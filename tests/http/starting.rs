@@ -1,8 +1,19 @@
-//! What a member answers before it has data.
+//! What a member answers before it has data, and before it has joined its cluster.
 
-use std::process::{Command, Stdio};
+use std::{
+    io::{ErrorKind, Read, Write},
+    net::TcpStream,
+    process::{Command, Stdio},
+};
 
-use common::{Server, eventually, http_get, http_response, tls::Authority};
+use common::{
+    Server,
+    calls::TIMEOUT,
+    eventually,
+    frames::{self, SETTINGS},
+    http_get, http_response,
+    tls::Authority,
+};
 
 use crate::support::{doctor, run};
 
@@ -46,6 +57,63 @@ fn a_member_that_waits_for_others_says_so_and_keeps_its_clients_waiting() {
     for write in writes {
         assert_eq!(write.wait_with_output().expect("the tool ends").stdout, b"OK\n");
     }
+}
+
+/// Returns two members, of which only the first runs. It has data, but no quorum. Its client port also accepts TLS.
+fn restart_without_quorum(authority: &Authority, flags: &[String]) -> Vec<Server> {
+    authority.sign("server");
+    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), common::actd(), 2);
+    servers[0].accept_tls(&authority.server_flags("server"));
+    common::start_all(&mut servers);
+    servers.iter_mut().for_each(Server::kill);
+    servers[0].add_flags(flags);
+    servers[0].spawn();
+    servers
+}
+
+/// gRPC clients send their calls to other members as long as they get no SETTINGS.
+#[test]
+fn the_handshake_of_grpc_waits_until_the_member_has_joined() {
+    for has_http_port in [false, true] {
+        let authority = Authority::generate();
+        let [other_port] = common::free_ports();
+        let flag = has_http_port.then(|| format!("--listen-client-http-urls=http://127.0.0.1:{other_port}"));
+        let mut servers = restart_without_quorum(&authority, flag.as_slice());
+        let http_port = if has_http_port { other_port } else { servers[0].client_port };
+        eventually("metrics", || http_get(http_port, "/metrics"));
+
+        let mut socket = TcpStream::connect(("127.0.0.1", servers[0].client_port)).unwrap();
+        let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &frames::encode_frame(SETTINGS, 0, 0, b"")[..]].concat();
+        socket.write_all(&preface).unwrap();
+        assert!(http_get(http_port, "/dashboard").is_some() && http_get(http_port, "/livez").is_some());
+        eventually("the member misses its quorum", || servers[0].log().contains("not serving clients yet: No quorum"));
+        let mut frame_head = [0; 9];
+        socket.set_nonblocking(true).unwrap();
+        assert_eq!(socket.peek(&mut frame_head).map_err(|e| e.kind()), Err(ErrorKind::WouldBlock));
+
+        servers[1].restart();
+        socket.set_nonblocking(false).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket.read_exact(&mut frame_head).expect("the same connection is served");
+        assert_eq!(frame_head[3], SETTINGS);
+    }
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn a_member_that_has_not_joined_answers_operators_with_tls() {
+    let authority = Authority::generate();
+    let servers = restart_without_quorum(&authority, &[]);
+    eventually("metrics", || http_get(servers[0].client_port, "/metrics"));
+    let (endpoint, ca) = (servers[0].tls_endpoint(), authority.file("ca", "crt"));
+    for path in ["/livez", "/metrics", "/dashboard"] {
+        // Like a browser, curl offers both versions of HTTP.
+        let mut curl = Command::new(common::tool("curl"));
+        curl.args(["-sSf", "--http2", "--max-time", "20", "--cacert"]).arg(&ca).arg(format!("{endpoint}{path}"));
+        common::run_with_input(&mut curl, "").expect(path);
+    }
+    let flags = format!("--endpoints={endpoint} --cacert={} ", ca.display());
+    eventually("doctor names the cause", || doctor(&servers[0], &flags).contains("No quorum"));
 }
 
 #[test]

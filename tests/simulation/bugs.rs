@@ -60,6 +60,7 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (HandOverOnOldReport, Links, &["a needless election"]),
     (AsideWithoutEvidence, SickDisks, &["the wrong members are aside"]),
     (StepDownWithoutEvidence, SickDisks, &["a needless election"]),
+    (LeaderAwaitsHangingSnapshot, SickDisks, &["a write at m"]),
     (ProgressOvertakesEvents, Watches, &["reported before event"]),
     (HintOvertakesEvents, Watches, &["reported before event", "before the start", "reported after events"]),
     (HeaderOvertakesEvents, Watches, &["resumes from the header"]),

@@ -39,6 +39,8 @@ pub struct State {
     /// The longest delay of a turn, by machine and actor.
     pub slow_actors: BTreeMap<(usize, &'static str), Duration>,
     pub stalled_logs: BTreeMap<usize, Stall>,
+    /// Until when the reads for snapshots hang, by machine.
+    pub hanging_reads: BTreeMap<usize, Duration>,
     /// When the last delayed turn of a log writer is due. That can be long after its fault has ended.
     pub log_delayed_until: Duration,
     /// When each follower has last responded to each leader, by their site and ids. A twin has the same ids.
@@ -62,6 +64,7 @@ pub fn delays() -> MutexGuard<'static, State> {
             settings,
             slow_actors,
             stalled_logs,
+            hanging_reads: BTreeMap::new(),
             log_delayed_until,
             responded_at,
             silence,
@@ -92,6 +95,9 @@ impl State {
         let stall = self.stalled_logs.get(&machine).filter(|stall| !stall.waits_for_conflict && now() < stall.end);
         if let Some(stall) = stall.filter(|_| actor == "wal") {
             return Some(stall.end - now());
+        }
+        if actor == "snapshot_reads" {
+            return self.hanging_reads.get(&machine)?.checked_sub(now());
         }
         if actor == "disk_reads" {
             return self.chance(10, LATE_READ).then(|| self.up_to(ms(200)));

@@ -251,7 +251,7 @@ fn a_cluster_works_around_one_broken_link() {
 
 #[test]
 fn a_member_with_a_sick_disk_serves_or_steps_aside() {
-    let count = if is_full_run() { setting("SIM_SEEDS").unwrap_or(5 * sick_disks::SEED_COUNT) } else { 2 };
+    let count = if is_full_run() { setting("SIM_SEEDS").unwrap_or(5 * sick_disks::SEED_COUNT) } else { 3 };
     expect_to_pass((0..count).map(|n| sick_disks::FIRST_SEED + n));
 }
 

@@ -26,11 +26,32 @@ enum Case {
     /// Its connections also break once, so that it gets no more entries.
     FollowerStalls,
     LeaderStalls,
+    /// A follower that needs a snapshot returns while the leader's log stalls. The quorum needs this follower.
+    Snapshot(SnapshotFault),
 }
 
-const CASES: [Case; 8] = {
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum SnapshotFault {
+    LeaderHangs,
+    AllHang,
+    SlowLink,
+}
+
+const CASES: [Case; 11] = {
     use Case::*;
-    [FollowerIsFull, AllStall(3), AllStall(6), AllStall(14), LeaderIsFull, MajorityIsFull, FollowerStalls, LeaderStalls]
+    [
+        FollowerIsFull,
+        AllStall(3),
+        Snapshot(SnapshotFault::LeaderHangs),
+        Snapshot(SnapshotFault::AllHang),
+        Snapshot(SnapshotFault::SlowLink),
+        AllStall(6),
+        AllStall(14),
+        LeaderIsFull,
+        MajorityIsFull,
+        FollowerStalls,
+        LeaderStalls,
+    ]
 };
 /// So many seeds have each case in both sizes of a cluster.
 pub const SEED_COUNT: u64 = 2 * CASES.len() as u64;
@@ -44,6 +65,9 @@ impl World {
         let number = (seed - FIRST_SEED) as usize;
         let case = CASES[number % CASES.len()];
         let size = [3, 5][number / CASES.len() % 2];
+        if let Case::Snapshot(_) = case {
+            self.flags.extend([("snapshot-count", "10".to_owned()), ("snapshot-catchup-entries", "5".to_owned())]);
+        }
         self.start_healthy(size, Duration::ZERO);
         self.ticks_per_write = 4;
         self.pause_monitors_at_random();
@@ -79,13 +103,14 @@ impl World {
                 self.expect_service(secs(190), None);
             }
             Case::AllStall(seconds) => self.stall_all(secs(seconds)),
+            Case::Snapshot(fault) => self.stall_before_snapshot(leader, fault),
         }
         self.machines.iter().for_each(|machine| lock(&machine.disk_faults).free_bytes = None);
         self.run_for(secs(7));
         self.expect_service(secs(2), None);
         assert_eq!(
             self.leader_and_term().1 - term,
-            u64::from(case == Case::LeaderIsFull),
+            u64::from(matches!(case, Case::LeaderIsFull | Case::Snapshot(SnapshotFault::LeaderHangs))),
             "a needless election, or none"
         );
     }
@@ -112,6 +137,37 @@ impl World {
         // Earlier ones have timed out.
         self.begun_writes.retain(|(.., began_at)| *began_at + secs(6) > quorum_at);
         self.expect_begun_writes(quorum_at);
+    }
+
+    fn stall_before_snapshot(&mut self, leader: usize, fault: SnapshotFault) {
+        let size = self.machines.len();
+        let away = Vec::from_iter((1..=size / 2).map(|n| (leader + n) % size));
+        away.iter().for_each(|machine| self.kill(*machine));
+        self.run_for(secs(8));
+        let end = now() + secs(16);
+        for machine in (0..size).map(|n| (leader + n) % size) {
+            if machine == leader || fault == SnapshotFault::AllHang {
+                stall(machine, end);
+                self.run_between(0, 100);
+            }
+        }
+        match fault {
+            SnapshotFault::SlowLink => network().snapshot_time = Some(secs(10)),
+            _ => _ = delays().hanging_reads.insert(leader, end),
+        }
+        self.run_for(secs(1));
+        self.start(away[0]);
+        self.run_for(secs(10));
+        if fault == SnapshotFault::LeaderHangs {
+            self.begun_writes.clear();
+            self.run_for(secs(2));
+            self.begun_writes.retain(|(_, machine, _)| *machine != leader);
+            self.expect_begun_writes(Duration::ZERO);
+        }
+        self.run_for(end - now());
+        network().snapshot_time = None;
+        away[1..].iter().for_each(|machine| self.start(*machine));
+        assert!(self.run_until(secs(20), World::is_healthy), "the cluster does not become healthy");
     }
 
     /// Checks that exactly this member is aside for the whole time.

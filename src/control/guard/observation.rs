@@ -15,6 +15,7 @@ pub struct Observation {
     /// Id of the leader, or 0 if no leader is known.
     pub leader: u64,
     pub commit: u64,
+    pub last_index: u64,
     /// Whether a write of the log has taken an election timeout so far.
     pub is_disk_stalled: bool,
     /// Includes this member.
@@ -28,6 +29,8 @@ pub struct Observation {
     /// The same for a sync of the store, and for a batch of the applier.
     pub store_sync_time: Duration,
     pub apply_time: Duration,
+    /// Set while the store is read for another member's snapshot. It changes unless that read hangs.
+    pub snapshot_read_step: Option<u64>,
     /// Whether the applier waits, because the store's memory for changes is used up.
     pub is_store_full: bool,
     /// Whether the store waits for disk space for a large checkpoint.
@@ -51,6 +54,8 @@ pub struct MemberObservation {
     pub matched: Option<u64>,
     /// Whether it has not answered this leader for an election timeout.
     pub is_unheard: bool,
+    /// Whether it gets no entries from this leader until a snapshot has arrived.
+    pub needs_snapshot: bool,
     /// The members that this one reaches, and that reach it. `None` if that is unknown.
     pub reaches: Option<Vec<u64>>,
     /// The member's last report is at most this old. The next fields are from there.

@@ -5,7 +5,7 @@
 //! |---|---|---|---|
 //! | stops | any | none | `actd_server::node::leave` |
 //! | has a log that stands still | has the committed entries | a minute | raft |
-//! | has such a log, and has lost a link | reaches a quorum without it | none | `unfit_leader` |
+//! | has such a log, and has lost a link or cannot read a snapshot | reaches a quorum without it | none | `unfit_leader` |
 //! | has a full disk, or its applier hangs | has caught up; at worst its store is damaged | none | `unfit_leader`, `slow_leader` |
 //! | has a damaged store | has caught up; at worst its disk is slow | a minute after a failed attempt | `unfit_leader` |
 //! | is slow, or has lost a link | has caught up, and is much faster, or reaches more | ten minutes, for the whole cluster | `slow_leader`, `broken_link` |

@@ -38,6 +38,7 @@ impl Inspection {
                 ProgressState::Replicate => "StateReplicate",
                 ProgressState::Snapshot => "StateSnapshot",
             },
+            needs_snapshot: progress.state == ProgressState::Snapshot,
             silent_ticks: silence.ticks_of(*id, raft.term).silent,
             is_unheard: silence.ticks_of(*id, raft.term).silent >= raft.election_timeout() as u64,
             stalled_ticks: silence.ticks_of(*id, raft.term).stalled,
@@ -92,6 +93,8 @@ pub struct Progress {
     /// Index of the next entry that the leader sends to the member.
     pub next: u64,
     pub state: &'static str,
+    /// Whether the member gets no entries until a snapshot has arrived.
+    pub needs_snapshot: bool,
     /// Ticks since the member's last response, or since the leader's election if there was none.
     pub silent_ticks: u64,
     /// Whether these are an election timeout.

@@ -25,7 +25,10 @@ use std::{
 use actd_kit::actor::{self, Actor, Inbox, Sender, Turn, shell::Flow, stats::Refusal, turn::NO_TIMEOUT};
 use arc_swap::ArcSwapOption;
 
-use super::jobs::{Job, JobKind, JobQueue};
+use super::{
+    jobs::{Job, JobKind, JobQueue},
+    store_reads::StoreReads,
+};
 
 /// The actor takes messages from its inbox at once, so usually at most one waits.
 const INBOX_MESSAGES_MAX: usize = 128;
@@ -55,6 +58,7 @@ pub struct Snapshotter {
     sender: Sender<Message, ()>,
     /// Set if this member had no room for the last snapshot from the leader.
     pub(super) last_refusal: Arc<ArcSwapOption<RefusedSnapshot>>,
+    pub store_reads: Arc<StoreReads>,
 }
 
 pub(super) struct RefusedSnapshot {
@@ -68,7 +72,7 @@ impl Snapshotter {
     /// Creates the inbox of the actor, which [`super::start`] needs.
     pub fn new() -> (Self, SnapshotterInbox) {
         let (sender, inbox) = Inbox::new("snapshotter", INBOX_MESSAGES_MAX, usize::MAX);
-        (Self { sender, last_refusal: Arc::default() }, inbox)
+        (Self { sender, last_refusal: Arc::default(), store_reads: Arc::default() }, inbox)
     }
 
     /// Returns why this member has no room for the snapshots that the leader sends.

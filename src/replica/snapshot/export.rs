@@ -34,7 +34,7 @@ pub const CONF_STATE: &[u8] = b"confState";
 pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 
 /// Number of rows after which the export checks again whether the receiver is still connected.
-const ROWS_BETWEEN_CHECKS: u32 = 1 << 12;
+const ROWS_BETWEEN_CHECKS: u32 = 64;
 
 /// A consistent snapshot of the state. While it exists, its rows stay on disk, even if they are deleted.
 pub struct Export {

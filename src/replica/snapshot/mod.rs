@@ -22,6 +22,7 @@ pub mod jobs;
 mod records;
 pub mod restore;
 pub mod rewrite;
+mod store_reads;
 #[cfg(test)]
 mod tests;
 pub mod transfer;

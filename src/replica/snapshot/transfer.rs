@@ -44,7 +44,9 @@ use super::{
     export::Export,
     import::{self, ExpectedSnapshot, Input},
     jobs::Job,
-    records, v2_member_tree,
+    records,
+    store_reads::StoreReads,
+    v2_member_tree,
 };
 use crate::{
     metrics::Metrics,
@@ -117,7 +119,8 @@ impl DatabaseSnapshots for StoreTransfers {
             tokio::time::timeout(APPLY_TIMEOUT, applied).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             let (prepared_sender, prepared) = oneshot::channel();
             let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-            snapshotter.run(Job::Send(Box::new(SendJob { message, format, view, prepared_sender, chunks })));
+            let reads = snapshotter.store_reads.clone();
+            snapshotter.run(Job::Send(Box::new(SendJob { message, format, view, reads, prepared_sender, chunks })));
             let no_answer = |_| io::Error::other("the snapshotter could not read the store");
             let (message, length) = prepared.await.map_err(no_answer)??;
             Ok((message, Database { length, chunks: receiver }))
@@ -142,6 +145,7 @@ pub struct SendJob {
     message: Message,
     format: Format,
     view: ViewCell,
+    reads: Arc<StoreReads>,
     prepared_sender: oneshot::Sender<io::Result<(Message, Option<u64>)>>,
     chunks: mpsc::Sender<io::Result<Bytes>>,
 }
@@ -176,14 +180,18 @@ enum Content {
 /// Sends the store to `chunks`. Before the first chunk, adds the index, term and members
 /// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
 pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
-    let SendJob { mut message, format, view, prepared_sender, chunks } = job;
+    let SendJob { mut message, format, view, reads, prepared_sender, chunks } = job;
+    let mut reading = Some(reads.begin());
     // Load the view first, because its key index must not be newer than the rows.
     let view = (format == Format::Records).then(|| view.load_full());
     let prepare = || -> Result<_, Error> {
         let export = Export::take(storage)?;
         let content = match view {
             Some(view) => Content::Records(view),
-            None => Content::File(export.measure(&mut || !prepared_sender.is_closed())?),
+            None => Content::File(export.measure(&mut || {
+                reads.count_step();
+                !prepared_sender.is_closed()
+            })?),
         };
         Ok((export, content))
     };
@@ -210,11 +218,13 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
         return;
     }
     let sink = &mut |mut chunk: Bytes| {
+        drop(reading.take());
         while !chunk.is_empty() {
             let length = if rate.value() == UNLIMITED { chunk.len() } else { chunk.len().min(LIMITED_CHUNK_BYTES) };
             rate.sleep_for(length);
             block_on(chunks.send(Ok(chunk.split_to(length)))).map_err(|_| Error::Disconnected)?;
         }
+        reading = Some(reads.begin());
         Ok(())
     };
     let sent = match content {
@@ -227,6 +237,7 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
             index_sent.and_then(|()| writer.write_rows(&export))
         }
     };
+    drop(reading);
     match sent {
         Ok(()) | Err(Error::Disconnected) => {}
         Err(e) => {

@@ -1,20 +1,21 @@
 //! Accepts requests with any `:authority`, as etcd does.
 //!
-//! Go clients of etcd send invalid authorities, which they take from the configured endpoint: a URL
-//! (`http://10.0.0.1:2379`), an address with a trailing slash, or the path of a Unix socket. gRPC does not use the
+//! gRPC clients send invalid authorities, which they take from the configured target: a URL (`http://10.0.0.1:2379`), an
+//! address with a trailing slash, a list of endpoints, or the path of a Unix socket. gRPC does not use the
 //! value, but the HTTP/2 library resets streams with an invalid authority, and has no option to accept them
 //! (hyperium/h2#487). [`AuthorityFilter`] therefore checks the first request of each connection. If its authority is
-//! valid, later requests are not checked. Otherwise every invalid authority on this connection is overwritten before
+//! valid, later requests are not checked. Otherwise every invalid authority on this connection is replaced before
 //! the library reads it.
 //!
-//! The new value has exactly as many encoded bytes as the old one, so frames keep their length and no HPACK encoder is
-//! needed. Once decoded, the new value is never longer than the old one. This is important, because the client and the
+//! The new value has one character, so it is never longer than the old one. This is important, because the client and the
 //! library each keep recent headers in a dynamic table, and remove the oldest ones when it is full. With shorter
 //! headers, the library's table still has all headers that the client refers to. It may also have older ones, but these
 //! do no harm, because HPACK counts indices from the newest header.
 
 use std::{
+    borrow::Cow,
     io, mem,
+    ops::Range,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -23,7 +24,7 @@ use bytes::{Buf, BytesMut};
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-use super::pings::{FRAME_HEAD_BYTES, HEADERS, PREFACE};
+use super::pings::{CONTINUATION, END_HEADERS, FRAME_HEAD_BYTES, HEADERS, PREFACE};
 
 /// Flags of a HEADERS frame.
 const PADDED: u8 = 0x8;
@@ -31,10 +32,14 @@ const PRIORITY: u8 = 0x20;
 /// The largest frame that the HTTP/2 library accepts. This is the default of SETTINGS_MAX_FRAME_SIZE, which the server
 /// does not change.
 pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
+/// The frames with the headers of a request are collected until they have this size. `:authority` is among the first headers.
+const COLLECTED_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
-/// Maximum length of an `:authority` that is overwritten. Host names and socket paths are shorter than this limit.
-const AUTHORITY_BYTES_MAX: usize = 512;
+/// Index of the newest header in HPACK's dynamic table.
+const FIRST_DYNAMIC_INDEX: usize = 62;
+/// A valid authority as an encoded string.
+const REPLACEMENT: &[u8] = b"\x01x";
 /// Maximum size of one read from the socket. The HTTP/1.1 library doubles its buffer when a read fills it, and keeps the
 /// buffer as long as the connection is open.
 const READ_BYTES_MAX: u64 = 16 << 10;
@@ -55,15 +60,17 @@ enum State {
     PassThrough,
 }
 
-/// Checks the bytes that a client sends on one connection, and overwrites invalid authorities in them.
+/// Checks the bytes that a client sends on one connection, and replaces invalid authorities in them.
 #[derive(Default)]
 pub(crate) struct AuthorityFilter {
     state: State,
-    /// Received bytes that the HTTP/2 library has not read yet: at most one frame, and the bytes of the last read from
-    /// the socket.
-    pending: BytesMut,
-    /// Number of pending bytes that have been checked.
-    checked_bytes: usize,
+    /// Received bytes: an incomplete frame, or the incomplete headers of a request.
+    unchecked: BytesMut,
+    /// Bytes that the HTTP/2 library may read.
+    checked: BytesMut,
+    /// Bit `n` is set if the header at position `n` of the dynamic table is an `:authority`. The table has 4,096 bytes, and so at
+    /// most 128 headers.
+    authorities_in_table: u128,
 }
 
 impl AuthorityFilter {
@@ -92,118 +99,217 @@ impl AuthorityFilter {
     }
 
     fn receive(&mut self, bytes: &[u8]) {
-        self.pending.extend_from_slice(bytes);
-        while self.state != State::PassThrough {
-            let Some((length, state)) = self.check_next() else { return };
-            self.checked_bytes += length;
-            self.state = state;
-        }
-        self.checked_bytes = self.pending.len();
+        self.unchecked.extend_from_slice(bytes);
+        while self.state != State::PassThrough && self.check_next().is_some() {}
     }
 
-    /// Checks the preface or the next frame if it is complete. Returns its length and the next state.
-    fn check_next(&mut self) -> Option<(usize, State)> {
-        let bytes = &mut self.pending[self.checked_bytes..];
+    /// Checks the preface, the next frame, or the frames with the headers of a request. Returns `None` if they are incomplete.
+    fn check_next(&mut self) -> Option<()> {
         if self.state == State::Preface {
-            return match bytes.get(..PREFACE.len()) {
-                Some(preface) if preface == PREFACE => Some((PREFACE.len(), State::FirstRequest)),
-                None if PREFACE.starts_with(bytes) => None,
-                _ => Some((0, State::PassThrough)),
-            };
+            if self.unchecked.starts_with(PREFACE) {
+                self.state = State::FirstRequest;
+                self.pass_on(PREFACE.len());
+            } else if PREFACE.starts_with(&self.unchecked) {
+                return None;
+            } else {
+                self.stop_checking();
+            }
+            return Some(());
         }
-        let (head, rest) = bytes.split_at_mut_checked(FRAME_HEAD_BYTES)?;
-        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Some((0, State::PassThrough));
+        match Frame::parse(&self.unchecked) {
+            Ok(frame) if frame.kind() == HEADERS => return self.check_request(),
+            Ok(frame) => self.pass_on(frame.0.len()),
+            Err(NoFrame::Incomplete) => return None,
+            // The library closes the connection.
+            Err(NoFrame::TooLong) => self.stop_checking(),
         }
-        let payload = rest.get_mut(..length)?;
-        let (kind, flags) = (head[3], head[4]);
-        let state = match kind {
-            HEADERS if replace_invalid_authority(flags, payload).is_some() => State::Replacing,
-            HEADERS if self.state == State::FirstRequest => State::PassThrough,
-            _ => self.state,
-        };
-        Some((FRAME_HEAD_BYTES + length, state))
+        Some(())
     }
 
-    /// Called when the client has closed its side of the connection. Passes an incomplete frame to the HTTP/2 library,
-    /// which reports the error.
+    fn check_request(&mut self) -> Option<()> {
+        let frames = header_frames(&self.unchecked)?;
+        let length = frames.iter().map(|frame| frame.0.len()).sum();
+        let mut block = frames.iter().map(|frame| &frame.0[frame.headers()]).collect::<Vec<_>>().concat();
+        let invalid = find_invalid_authority(&block, &mut self.authorities_in_table);
+        if !frames.last().is_some_and(Frame::ends_headers) {
+            // The remaining headers are not checked, and may move those in the table.
+            self.authorities_in_table = 0;
+        }
+        match invalid {
+            Some(string) => {
+                block.splice(string, REPLACEMENT.iter().copied());
+                let mut rest = &block[..];
+                frames.iter().for_each(|frame| frame.write_with_headers(&mut rest, &mut self.checked));
+                self.unchecked.advance(length);
+                self.state = State::Replacing;
+            }
+            None if self.state == State::FirstRequest => self.stop_checking(),
+            None => self.pass_on(length),
+        }
+        Some(())
+    }
+
+    fn pass_on(&mut self, length: usize) {
+        self.checked.unsplit(self.unchecked.split_to(length));
+    }
+
+    /// Passes all bytes to the HTTP/2 library from now on. It reports the error if they end with an incomplete frame.
     fn stop_checking(&mut self) {
         self.state = State::PassThrough;
-        self.checked_bytes = self.pending.len();
+        self.checked.unsplit(mem::take(&mut self.unchecked));
     }
 
     /// Moves checked bytes into `buf`. Returns false if there are none.
     fn read(&mut self, buf: &mut ReadBuf<'_>) -> bool {
-        let length = self.checked_bytes.min(buf.remaining());
-        buf.put_slice(&self.pending[..length]);
-        self.pending.advance(length);
-        self.checked_bytes -= length;
-        if self.pending.is_empty() && self.state == State::PassThrough {
-            drop(mem::take(&mut self.pending));
+        let length = self.checked.len().min(buf.remaining());
+        if length == 0 {
+            return false;
         }
-        length > 0
+        buf.put_slice(&self.checked[..length]);
+        self.checked.advance(length);
+        if self.checked.is_empty() {
+            // Idle connections must not keep a buffer.
+            self.checked = BytesMut::new();
+        }
+        true
     }
 }
 
-/// Overwrites the `:authority` in a HEADERS frame with a valid one if the HTTP/2 library would refuse it. Returns
-/// `None` if nothing was changed.
-///
-/// Finds the name `:authority` only if it is encoded as an index into the static table, as Go clients encode it.
-/// Ignores CONTINUATION frames, because `:authority` comes before the other headers.
-fn replace_invalid_authority(flags: u8, payload: &mut [u8]) -> Option<()> {
-    let is_set = |flag| usize::from(flags & flag != 0);
-    let padding = if flags & PADDED != 0 { usize::from(*payload.first()?) } else { 0 };
-    // The headers follow the length of the padding (1 byte) and the priority (5 bytes), if the frame has them.
-    let begin = is_set(PADDED) + 5 * is_set(PRIORITY);
-    let block = payload.get_mut(begin..payload.len().checked_sub(padding)?)?;
+/// A complete frame, with its head.
+struct Frame<'a>(&'a [u8]);
 
+enum NoFrame {
+    Incomplete,
+    TooLong,
+}
+
+impl<'a> Frame<'a> {
+    fn parse(bytes: &'a [u8]) -> Result<Self, NoFrame> {
+        let head = bytes.get(..FRAME_HEAD_BYTES).ok_or(NoFrame::Incomplete)?;
+        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
+        if length > FRAME_BYTES_MAX {
+            return Err(NoFrame::TooLong);
+        }
+        bytes.get(..FRAME_HEAD_BYTES + length).map(Self).ok_or(NoFrame::Incomplete)
+    }
+
+    fn kind(&self) -> u8 {
+        self.0[3]
+    }
+
+    fn ends_headers(&self) -> bool {
+        self.0[4] & END_HEADERS != 0
+    }
+
+    /// Returns the position of the encoded headers in a HEADERS or CONTINUATION frame. It is empty if the frame is too short.
+    fn headers(&self) -> Range<usize> {
+        let has = |flag| self.kind() == HEADERS && self.0[4] & flag != 0;
+        let padding = self.0.get(FRAME_HEAD_BYTES).filter(|_| has(PADDED)).map_or(0, |bytes| usize::from(*bytes));
+        // The headers follow the length of the padding (1 byte) and the priority (5 bytes), if the frame has them.
+        let start = (FRAME_HEAD_BYTES + usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))).min(self.0.len());
+        start..self.0.len().saturating_sub(padding).max(start)
+    }
+
+    /// Writes this frame with other headers, which it takes from the start of `block`. The frame does not grow.
+    fn write_with_headers(&self, block: &mut &[u8], output: &mut BytesMut) {
+        let old = self.headers();
+        let (new, rest) = block.split_at(old.len().min(block.len()));
+        *block = rest;
+        let length = (self.0.len() - FRAME_HEAD_BYTES - old.len() + new.len()) as u32;
+        for part in [&length.to_be_bytes()[1..], &self.0[3..old.start], new, &self.0[old.end..]] {
+            output.extend_from_slice(part);
+        }
+    }
+}
+
+/// Returns the HEADERS frame at the start of `bytes` with its CONTINUATION frames, or `None` if more of them must arrive.
+fn header_frames(bytes: &[u8]) -> Option<Vec<Frame<'_>>> {
+    let mut frames = Vec::new();
+    let mut length = 0;
+    while length < COLLECTED_BYTES_MAX && !frames.last().is_some_and(Frame::ends_headers) {
+        match Frame::parse(&bytes[length..]) {
+            Ok(frame) if frames.is_empty() || frame.kind() == CONTINUATION => {
+                length += frame.0.len();
+                frames.push(frame);
+            }
+            Err(NoFrame::Incomplete) => return None,
+            // The library closes the connection.
+            Ok(_) | Err(NoFrame::TooLong) => break,
+        }
+    }
+    Some(frames)
+}
+
+/// Returns the position of the encoded `:authority` in the headers of a request, if the HTTP/2 library would refuse it. Notes the
+/// headers that are added to the dynamic table, because later requests can take their name from there.
+fn find_invalid_authority(block: &[u8], authorities_in_table: &mut u128) -> Option<Range<usize>> {
     let mut position = 0;
-    loop {
-        // The first byte of a header field shows its encoding. The cases are: the index of a complete field, a literal
-        // that is added to the dynamic table, a new size of the dynamic table, and a literal that is not added to it.
-        let (bits, is_literal) = match *block.get(position)? {
-            0x80.. => (7, false),
-            0x40.. => (6, true),
-            0x20.. => (5, false),
-            _ => (4, true),
-        };
-        let name_index = read_integer(block, &mut position, bits)?;
-        if !is_literal {
-            continue;
-        }
-        if name_index == 0 {
-            skip_string(block, &mut position)?;
-        }
-        let string_start = position;
-        let length = skip_string(block, &mut position)?;
-        if name_index == AUTHORITY_INDEX {
-            return replace_if_invalid(&mut block[string_start..position], length);
+    let mut invalid = None;
+    while let Some(field) = read_field(block, &mut position, authorities_in_table) {
+        if let Field::Authority(value) = field
+            && !value.bytes.is_empty()
+            && value.decode().is_none_or(|text| Authority::try_from(&*text).is_err())
+        {
+            invalid = Some(value.position);
         }
     }
+    invalid
 }
 
-/// Overwrites an authority that the HTTP/2 library would refuse. `string` is the encoded authority: its length, then a
-/// value of `length` bytes.
-fn replace_if_invalid(string: &mut [u8], length: usize) -> Option<()> {
-    let (head, value) = string.split_at_mut(string.len() - length);
-    if value.is_empty() || value.len() > AUTHORITY_BYTES_MAX {
-        return None;
+enum Field<'a> {
+    /// An `:authority` whose value is not taken from a table.
+    Authority(EncodedString<'a>),
+    Other,
+}
+
+/// Reads the header field at `position`, and moves `position` to its end. Returns `None` if it is incomplete.
+fn read_field<'a>(block: &'a [u8], position: &mut usize, authorities_in_table: &mut u128) -> Option<Field<'a>> {
+    let (index_bits, is_added_to_table) = match *block.get(*position)? {
+        // The index of a complete field.
+        0x80.. => return read_integer(block, position, 7).map(|_| Field::Other),
+        0x40.. => (6, true),
+        // A new size of the dynamic table.
+        0x20.. => return read_integer(block, position, 5).map(|_| Field::Other),
+        _ => (4, false),
+    };
+    let is_authority = match read_integer(block, position, index_bits)? {
+        0 => EncodedString::read(block, position)?.decode().as_deref() == Some(b":authority"),
+        index @ ..FIRST_DYNAMIC_INDEX => index == AUTHORITY_INDEX,
+        index => authorities_in_table.unbounded_shr((index - FIRST_DYNAMIC_INDEX) as u32) & 1 == 1,
+    };
+    let value = EncodedString::read(block, position)?;
+    if is_added_to_table {
+        *authorities_in_table = *authorities_in_table << 1 | u128::from(is_authority);
     }
-    let decoded = if head[0] & IS_HUFFMAN != 0 { huffman_decode(value)? } else { value.to_vec() };
-    // The new value has `length` bytes, and must not be longer than the decoded old one. The module's comment explains
-    // why.
-    if Authority::try_from(&decoded[..]).is_ok() || decoded.len() < value.len() {
-        return None;
+    Some(if is_authority { Field::Authority(value) } else { Field::Other })
+}
+
+struct EncodedString<'a> {
+    /// Includes the length, which comes before `bytes`.
+    position: Range<usize>,
+    is_huffman: bool,
+    bytes: &'a [u8],
+}
+
+impl<'a> EncodedString<'a> {
+    /// Reads the string at `position`, and moves `position` to its end.
+    fn read(block: &'a [u8], position: &mut usize) -> Option<Self> {
+        let start = *position;
+        let length = read_integer(block, position, 7)?;
+        let bytes = block.get(*position..*position + length)?;
+        *position += length;
+        Some(Self { position: start..*position, is_huffman: block[start] & IS_HUFFMAN != 0, bytes })
     }
-    head[0] &= !IS_HUFFMAN;
-    value.fill(b'x');
-    Some(())
+
+    /// Returns `None` for some strings that are no valid authority, see [`huffman_decode`].
+    fn decode(&self) -> Option<Cow<'a, [u8]>> {
+        if self.is_huffman { huffman_decode(self.bytes).map(Cow::Owned) } else { Some(self.bytes.into()) }
+    }
 }
 
 /// Reads the HPACK integer at `position`, and moves `position` to its end. The integer begins in the last `prefix_bits`
-/// bits of the first byte. Returns `None` if the integer is incomplete or longer than four bytes. No length in a frame
-/// needs more.
+/// bits of the first byte. Returns `None` if the integer is incomplete or longer than five bytes, which the library
+/// refuses, too.
 fn read_integer(block: &[u8], position: &mut usize, prefix_bits: u32) -> Option<usize> {
     let mut next = || {
         let byte = usize::from(*block.get(*position)?);
@@ -215,7 +321,7 @@ fn read_integer(block: &[u8], position: &mut usize, prefix_bits: u32) -> Option<
     if value < first_max {
         return Some(value);
     }
-    for shift in [0, 7, 14] {
+    for shift in [0, 7, 14, 21] {
         let byte = next()?;
         value += (byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
@@ -223,13 +329,6 @@ fn read_integer(block: &[u8], position: &mut usize, prefix_bits: u32) -> Option<
         }
     }
     None
-}
-
-/// Moves `position` from the beginning of an encoded string to its end. Returns the length of the string's value.
-fn skip_string(block: &[u8], position: &mut usize) -> Option<usize> {
-    let length = read_integer(block, position, 7)?;
-    *position += length;
-    (*position <= block.len()).then_some(length)
 }
 
 /// HPACK's Huffman code for visible ASCII characters except the backslash. Each line has a code length in bits, and the
@@ -346,8 +445,8 @@ mod tests {
         let host = literal_field(0x41, 0, b"127.0.0.1:2379");
         let no_authority = [0x83, 0x86, 0x84];
         let incomplete_header = &literal_field(0x41, 0, b"http://a")[..5];
-        let second_authority = [&host[..], &literal_field(0x41, 0, b"http://a")].concat();
-        for block in [&host, &no_authority[..], incomplete_header, &second_authority] {
+        let other_header = [&host[..], b"\x40\x01a\x08http://a"].concat();
+        for block in [&host, &no_authority[..], incomplete_header, &other_header] {
             let bytes = connection_bytes(4, block);
             assert_eq!(filter_in_chunks(&bytes, 1000), (bytes, State::PassThrough));
         }
@@ -356,32 +455,68 @@ mod tests {
         }
     }
 
+    /// Splits headers into a HEADERS frame with padding and a priority, and a CONTINUATION frame.
+    fn split_headers(block: &[u8], at: usize) -> Vec<u8> {
+        let (first, second) = block.split_at(at.min(block.len()));
+        let padded = [&[3, 0, 0, 0, 0, 9], first, &[0; 3]].concat();
+        [frame(HEADERS, PADDED | PRIORITY, &padded), frame(CONTINUATION, END_HEADERS, second)].concat()
+    }
+
     #[test]
-    fn overwritten_authorities_keep_their_length() {
-        let before = [&[0x3f, 0xe1, 0x1f, 0x83, 0x86][..], &literal_field(0x04, 0, b"/v"), b"\x00\x01a\x01b"].concat();
-        let cases: [(u8, &[u8]); 5] =
-            [(0x80, &HUFFMAN_URL), (0, b"http://a"), (0, b"127.0.0.1:2379/"), (0, b"/tmp/a.sock:1"), (0, b"unix://x")];
-        for (huffman, value) in cases {
-            for first in [0x41, 0x01, 0x11] {
-                let block = [&before[..], &literal_field(first, huffman, value), &[0x88]].concat();
-                let expected = [&before[..], &literal_field(first, 0, &vec![b'x'; value.len()]), &[0x88]].concat();
-                let padded = |block: &[u8]| [&[3, 0, 0, 0, 0, 9], block, &[0; 3]].concat();
-                for (flags, block, expected) in
-                    [(4, block.clone(), expected.clone()), (0x2c, padded(&block), padded(&expected))]
-                {
-                    // The second request repeats the literal instead of using an index, as if the client had removed
-                    // the header from its dynamic table.
-                    let twice = |block: &[u8]| [connection_bytes(flags, block), frame(HEADERS, flags, block)].concat();
-                    for size in [1, 7, 10_000] {
-                        assert_eq!(
-                            filter_in_chunks(&twice(&block), size),
-                            (twice(&expected), State::Replacing),
-                            "{value:?}"
-                        );
-                    }
-                }
+    fn an_invalid_authority_is_replaced_in_every_encoding() {
+        let before = [&[0x3f, 0xe1, 0x1f, 0x83, 0x86][..], &literal_field(0x04, 0, b"/v")].concat();
+        let names: [&[u8]; 7] = [
+            b"\x41",
+            b"\x01",
+            b"\x11",
+            b"\x40\x0a:authority",
+            b"\x00\x0a:authority",
+            b"\x10\x0a:authority",
+            // In the Huffman code.
+            b"\x40\x88\xb8\x3b\x53\x39\xec\x32\x7d\x7f",
+        ];
+        let many_endpoints = [&b"\x7f\xe9\x06"[..], &b"a:1,".repeat(250)].concat();
+        let values: [&[u8]; 6] = [
+            &literal_field(0, IS_HUFFMAN, &HUFFMAN_URL)[1..],
+            b"\x0f127.0.0.1:2379/",
+            b"\x0ftmp%2Fetcd.sock",
+            // A backslash, which is longer in the Huffman code.
+            b"\x83\xff\xfe\x1f",
+            b"\x01/",
+            &many_endpoints,
+        ];
+        for (name, value) in names.iter().flat_map(|name| values.map(|value| (name, value))) {
+            let [block, expected] =
+                [value, REPLACEMENT].map(|value| [&before, *name, value, b"\x00\x01a\x01b"].concat());
+            // The second request repeats the literal, as if the client had removed the header from its dynamic table.
+            let twice = |block: &[u8], at| [connection_bytes(END_HEADERS, block), split_headers(block, at)].concat();
+            for (at, size) in (0..block.len().min(50)).zip([1, 7, 10_000].into_iter().cycle()) {
+                let filtered = filter_in_chunks(&twice(&block, at), size);
+                assert_eq!(filtered, (twice(&expected, at), State::Replacing), "{name:?} {value:?}");
             }
         }
+    }
+
+    #[test]
+    fn the_name_can_come_from_the_dynamic_table() {
+        let requests = |first: &[u8], second: &[u8]| {
+            // Afterwards, `a` has the index 62, and `:authority` has 63.
+            let first = connection_bytes(END_HEADERS, &[b"\x41", first, b"\x40\x01a\x01b"].concat());
+            [first, frame(HEADERS, END_HEADERS, &[b"\x0f\x30", second, b"\x0f\x2f\x02//"].concat())].concat()
+        };
+        assert_eq!(filter_in_chunks(&requests(b"\x02a/", b"\x02b/"), 5).0, requests(REPLACEMENT, REPLACEMENT));
+    }
+
+    #[test]
+    fn very_long_headers_are_not_collected() {
+        let request = |authority: &[u8]| {
+            let mut bytes = connection_bytes(0, &[b"\x41", authority, b"\x00\x01a\x7f\xff\xff\x10"].concat());
+            bytes.truncate(bytes.len() - FRAME_HEAD_BYTES - 300);
+            [bytes, frame(CONTINUATION, 0, &[b'a'; FRAME_BYTES_MAX]).repeat(3)].concat()
+        };
+        let mut filter = AuthorityFilter::default();
+        filter.receive(&request(b"\x01/"));
+        assert_eq!(filter.checked, request(REPLACEMENT));
     }
 
     #[test]
@@ -398,7 +533,7 @@ mod tests {
                 bytes[index] = rng.random();
             }
             let (unchunked, _) = filter_in_chunks(&bytes, bytes.len());
-            assert_eq!(unchunked.len(), bytes.len());
+            assert!(unchunked.len() <= bytes.len());
             assert_eq!(filter_in_chunks(&bytes, 1).0, unchunked);
         }
     }

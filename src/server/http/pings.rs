@@ -17,11 +17,11 @@ pub(crate) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
-const CONTINUATION: u8 = 9;
+pub(crate) const CONTINUATION: u8 = 9;
 // Flags of HTTP/2 frames.
 const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
-const END_HEADERS: u8 = 4;
+pub(crate) const END_HEADERS: u8 = 4;
 /// The error code in a GOAWAY frame.
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// Number of early pings that are tolerated.

@@ -103,6 +103,12 @@ pub(crate) enum ServedEndpoints {
     Metrics,
 }
 
+impl ServedEndpoints {
+    fn has_grpc(self) -> bool {
+        matches!(self, Self::GrpcAndHttp | Self::Grpc)
+    }
+}
+
 /// HTTP/2 limits from the configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct Http2Limits {
@@ -336,7 +342,9 @@ async fn serve_socket(
     let Some(tls) = tls else {
         return serve_or_refuse(socket, connection, routes, endpoints, settings).await;
     };
-    let prefers_http1 = is_aside(&routes, endpoints);
+    // Browsers and curl offer both versions of HTTP, and must get an answer.
+    let prefers_http1 =
+        is_aside(&routes, endpoints) || endpoints.has_grpc() && must_wait_for_join(&routes.handler().node);
     let common_name_is_user = tls.common_name_is_user;
     let handshake = HANDSHAKES.spawn(async move { tls.accept(socket, address, prefers_http1).await });
     connection.client().add_task(handshake.abort_handle());
@@ -387,21 +395,29 @@ async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
+    let node = routes.handler().node.clone();
+    let may_serve = async move {
+        if endpoints.has_grpc() {
+            wait_until_joined(&node).await;
+        }
+    };
     let routes = Arc::new(routes);
     let handle = move |request| {
         let (routes, allow_lists) = (routes.clone(), allow_lists.clone());
         // Boxed, because the HTTP library moves this large future several times.
         Box::pin(async move { handle(&routes, &allow_lists, endpoints, is_tls, request).await })
     };
-    serve_with_handler(socket, connection, endpoints, &limits, handle).await
+    serve_with_handler(socket, connection, endpoints, &limits, may_serve, handle).await
 }
 
-/// Serves an HTTP/1.1 or HTTP/2 connection. `handle` responds to its requests.
+/// Serves an HTTP/1.1 or HTTP/2 connection. `handle` responds to its requests. The handshake of HTTP/2 is completed only when
+/// `may_serve` has ended.
 pub(crate) async fn serve_with_handler<S, F>(
     socket: S,
     connection: Connection,
     endpoints: ServedEndpoints,
     limits: &Http2Limits,
+    may_serve: impl Future<Output = ()> + Send,
     handle: impl Fn(Request<Incoming>) -> F + Send + 'static,
 ) -> Result<(), BoxError>
 where
@@ -409,7 +425,6 @@ where
     F: Future<Output = Response<Body>> + Send + 'static,
 {
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    let serves_grpc = matches!(endpoints, ServedEndpoints::GrpcAndHttp | ServedEndpoints::Grpc);
     if endpoints == ServedEndpoints::Grpc {
         // This port serves only gRPC, so HTTP/1 connections are closed.
         builder = builder.http2_only();
@@ -430,7 +445,7 @@ where
         .http2()
         .timer(TokioTimer::new())
         // gRPC responses have no date header. The setting applies to all HTTP/2 responses of a listener.
-        .auto_date_header(!serves_grpc)
+        .auto_date_header(!endpoints.has_grpc())
         .max_concurrent_streams(streams_max)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -457,7 +472,7 @@ where
             })
         })
     });
-    let buffered_socket = BufferedSocket::new(http_socket);
+    let buffered_socket = BufferedSocket::new(http_socket, endpoints == ServedEndpoints::Grpc);
     let socket = TokioIo::new(buffered_socket.clone());
     // `serve_connection_with_upgrades` would accept HTTP/1 in spite of `http2_only`.
     let mut served: Pin<Box<dyn GracefulConnection<Error = BoxError, Output = Result<(), BoxError>> + Send>> =
@@ -467,9 +482,14 @@ where
         };
     let mut is_ending = false;
     let mut at_stream_limit = None;
+    let mut may_serve = Box::pin(may_serve).fuse();
     poll_fn(|cx| {
+        if may_serve.poll_unpin(cx).is_ready() {
+            buffered_socket.release();
+        }
         if client.must_end(cx.waker()) && !is_ending {
             is_ending = true;
+            buffered_socket.release();
             served.as_mut().graceful_shutdown();
         }
         let polled = (served.as_mut().poll(cx), buffered_socket.poll_send(cx));
@@ -512,10 +532,14 @@ pub(crate) fn is_about_state(path: &str) -> bool {
     pages.contains(&first_part)
 }
 
-/// Waits until the member has joined its cluster. A member whose disk is almost full, or that is aside, may never join, so its
-/// requests do not wait. It refuses writes and serializable reads (`node::read`) instead.
+/// Returns whether requests wait until the member has joined its cluster. A member whose disk is almost full, or that is aside, may
+/// never join, so its requests do not wait. It refuses writes and serializable reads (`node::read`) instead.
+fn must_wait_for_join(node: &Node) -> bool {
+    !node.has_joined.initialized() && !node.replica.is_disk_full() && node.replica.refusal().is_none()
+}
+
 async fn wait_until_joined(node: &Node) {
-    while !node.has_joined.initialized() && !node.replica.is_disk_full() && node.replica.refusal().is_none() {
+    while must_wait_for_join(node) {
         let _ = tokio::time::timeout(JOIN_CHECK_INTERVAL, node.has_joined.wait()).await;
     }
 }
@@ -535,8 +559,7 @@ async fn handle(
         wait_until_joined(node).await;
     }
     let is_http2 = request.version() == http::Version::HTTP_2;
-    let serves_grpc = matches!(endpoints, ServedEndpoints::GrpcAndHttp | ServedEndpoints::Grpc);
-    if is_http2 && serves_grpc {
+    if is_http2 && endpoints.has_grpc() {
         let content_type = request.headers().get(http::header::CONTENT_TYPE);
         if content_type.is_some_and(|v| v.as_bytes().starts_with(b"application/grpc")) {
             if *SHOW_AUTHORITY {
@@ -653,6 +676,7 @@ mod tests {
                     Connection::new(Client::unlimited(), ()),
                     ServedEndpoints::GrpcAndHttp,
                     &limits,
+                    async {},
                     handle,
                 )
                 .await
@@ -707,7 +731,7 @@ mod tests {
                 Response::new(Body::empty())
             };
             let connection = Connection::new(Client::unlimited(), ());
-            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, handle).await
+            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, async {}, handle).await
         });
         let mut client = FrameClient { socket, received: Vec::new() };
         client.socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
@@ -739,7 +763,7 @@ mod tests {
         tokio::spawn(async move {
             let handle = async |_| Response::new(Body::new(Full::from(vec![0; 3000])));
             let connection = Connection::new(Client::unlimited(), ());
-            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, handle).await
+            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, async {}, handle).await
         });
         let mut client = FrameClient { socket, received: Vec::new() };
         client.socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();

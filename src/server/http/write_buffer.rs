@@ -3,6 +3,9 @@
 //! The HTTP/2 library writes a message of more than 1 KiB in two parts, and flushes the socket before the next frame. So a
 //! typical Kubernetes object would need two or three system calls, each with a TCP packet and a TLS record of its own. This
 //! module ignores those flushes. Instead, the task of the connection flushes once, when it has nothing else to do.
+//!
+//! The buffer also holds back the server's SETTINGS while the member has not joined its cluster. gRPC clients send no calls
+//! before that frame, so they use the other members meanwhile, as with etcd.
 
 use std::{
     io,
@@ -30,6 +33,10 @@ pub(crate) struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
 struct State<S> {
     socket: HttpSocket<S>,
     unsent: Vec<u8>,
+    /// Whether nothing may be sent to an HTTP/2 client yet.
+    is_held: bool,
+    /// Whether the port serves only HTTP/2. The library then writes its SETTINGS before it has read anything.
+    is_http2_only: bool,
 }
 
 impl<S> Clone for BufferedSocket<S> {
@@ -39,8 +46,14 @@ impl<S> Clone for BufferedSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
-    pub(crate) fn new(socket: HttpSocket<S>) -> Self {
-        Self(Arc::new(Mutex::new(State { socket, unsent: Vec::new() })))
+    /// Sends nothing to an HTTP/2 client until [`Self::release`] is called.
+    pub(crate) fn new(socket: HttpSocket<S>, is_http2_only: bool) -> Self {
+        Self(Arc::new(Mutex::new(State { socket, unsent: Vec::new(), is_held: true, is_http2_only })))
+    }
+
+    /// The HTTP library must be polled afterwards.
+    pub(crate) fn release(&self) {
+        self.state().is_held = false;
     }
 
     /// Writes the buffer and flushes the socket. Must be called after each poll of the HTTP library.
@@ -48,7 +61,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
     /// HTTP/1.1 is not buffered, because a WebSocket moves to another task, which would not call this function.
     pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
-        if !state.socket.is_http2() {
+        if !state.is_buffered() || state.is_held {
             return Poll::Ready(Ok(()));
         }
         ready!(state.poll_write_unsent(cx))?;
@@ -61,6 +74,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
+    fn is_buffered(&self) -> bool {
+        self.is_http2_only || self.socket.is_http2()
+    }
+
     fn poll_write_unsent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.unsent))? {
@@ -84,7 +101,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedSocket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let state = &mut *self.state();
-        if !state.socket.is_http2() {
+        if !state.is_buffered() {
             return Pin::new(&mut state.socket).poll_write(cx, buf);
         }
         if state.unsent.len() >= FULL_BYTES {
@@ -117,8 +134,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let socket = &mut self.state().socket;
-        if socket.is_http2() { Poll::Ready(Ok(())) } else { Pin::new(socket).poll_flush(cx) }
+        let state = &mut *self.state();
+        if state.is_buffered() { Poll::Ready(Ok(())) } else { Pin::new(&mut state.socket).poll_flush(cx) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -171,7 +171,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let (node, threads) = (&actors.node, &mut actors.actor_threads);
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
-    // (G-14), so that operators can observe a member that cannot join.
+    // (G-14), so that operators can observe a member that cannot join. gRPC connections wait in their handshake.
     let limits = wiring::http_limits(config, node.replica.metrics());
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, AllowLists::new(config)));
     drop(waiting);

@@ -271,6 +271,7 @@ impl Replica {
                 round_trip: self.member_connections.latency(id).last_round_trip(),
                 matched: progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched),
                 is_unheard: id != own_id && progress.iter().any(|progress| progress.id == id && progress.is_unheard),
+                needs_snapshot: progress.iter().any(|progress| progress.id == id && progress.needs_snapshot),
                 reaches: self.reached_by(id),
                 report_age: report.asked_at.map(|at| now - at),
                 speed: report.speed,
@@ -285,6 +286,7 @@ impl Replica {
             own_id,
             leader: raft.leader,
             commit: raft.commit,
+            last_index: raft.last_index,
             is_disk_stalled: raft.is_disk_stalled,
             members,
             ..Default::default()

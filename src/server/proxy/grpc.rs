@@ -523,8 +523,8 @@ async fn accept<F>(
                     if is_http2 { hold_response(&client, response, None) } else { response }
                 }
             };
-            if let Err(e) = serve_with_handler(socket, connection, ServedEndpoints::GrpcAndHttp, &limits, handle).await
-            {
+            let endpoints = ServedEndpoints::GrpcAndHttp;
+            if let Err(e) = serve_with_handler(socket, connection, endpoints, &limits, async {}, handle).await {
                 tracing::debug!("connection ended: {e}");
             }
         });

@@ -119,6 +119,7 @@ async fn observe(node: &Node) -> Observation {
         log_write_time: node.turn_time("wal", now),
         store_sync_time: node.maintenance.store_writer.write_time(now),
         apply_time: node.turn_time("apply", now),
+        snapshot_read_step: node.snapshotter.store_reads.current_step(),
         is_store_full: store.backlog() == Backlog::Full,
         is_store_overflowing: store.backlog() == Backlog::Overflow,
         is_store_damaged: store.damage().is_some(),
