@@ -301,7 +301,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 async fn slow_clients_do_not_block_long_reads_of_others() {
     const CLIENTS: usize = 80;
     const KEYS: usize = 128;
-    let server = start();
+    // Large chunks can then use 72 MiB.
+    let server = Server::start(&common::server_under_test(), &["--max-client-memory-bytes=268435456"]);
     let mut client = Client::connect(&server).await;
     put_keys(&mut client, KEYS, 64 << 10).await;
     let before = read_memory_kib(&server, "VmRSS");
@@ -316,9 +317,9 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
         unread_parts.push(kv.range_stream(get_all()).await.expect("the stream opens").into_inner());
     }
     eventually_async(async || {
-        ({ gate_metric(&server, "answer_chunks", "actd_gate_bytes_used") > 60 << 20 })
+        ({ gate_metric(&server, "answers_unread", "actd_gate_bytes_used") > 70 << 20 })
             .then_some(())
-            .ok_or("the memory for chunks is used up")
+            .ok_or("the memory for large chunks is used up")
     })
     .await;
 
@@ -351,7 +352,7 @@ async fn slow_clients_do_not_block_long_reads_of_others() {
         assert_eq!(keys, KEYS);
     }
     eventually_async(async || {
-        (gate_metric(&server, "answer_chunks", "actd_gate_bytes_used") == 0)
+        (gate_metric(&server, "answers_unread", "actd_gate_bytes_used") == 0)
             .then_some(())
             .ok_or("the memory is released")
     })

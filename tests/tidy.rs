@@ -78,10 +78,10 @@ type Exception = (&'static str, usize, &'static str);
 #[rustfmt::skip]
 const LOCKS: &[Exception] = &[
     // The kit. Actors are built from it, so it cannot use them.
-    ("kit/actor/disk_reader.rs", 2, "each read from the disk notes its start, so that a hanging one shows"),
     ("kit/actor/gate.rs", 2, "the fair queue of a gate, which is locked only while callers wait"),
     ("kit/actor/jobs.rs", 1, "a worker runs one job at a time"),
     ("kit/actor/owner.rs", 2, "lists and new watchers vote for their owner's main prefix, and failed calls are counted in a map"),
+    ("kit/actor/reader.rs", 2, "each read notes when it is queued and when it begins, so that a hanging one shows"),
     ("kit/actor/registry.rs", 1, "the list of actors, gates and threads, to which peers are added at runtime"),
     ("kit/logs.rs", 5, "each thread writes whole lines to the outputs; log limits keep a list of causes; tests log to memory"),
     ("kit/metrics/times.rs", 1, "finds or creates the histogram for a set of labels; a sample takes no lock"),
@@ -127,9 +127,9 @@ const LOCKS: &[Exception] = &[
 #[rustfmt::skip]
 const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
-    ("kit/actor/disk_reader.rs", 1, "a request waits while the pool reads its rows"),
     ("kit/actor/jobs.rs", 11, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
+    ("kit/actor/reader.rs", 3, "a request waits while the pool reads its rows"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
     ("kit/actor/threads.rs", 1, "an empty task measures how long a thread lets new work wait"),
     ("kit/logs/file_writer.rs", 1, "writes the log to a file, whose disk may hang; the log starts before the actors"),
@@ -154,12 +154,12 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/http/runtime.rs", 6, "the RPC threads (tasks in the simulation), each with a task for answers and its hub; the threads for handshakes; a task for each connection and TLS handshake"),
     ("server/http/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
     ("server/admin/pprof.rs", 2, "a request waits while the thread pool finishes a profile or looks up symbols"),
-    ("server/api/long_response.rs", 2, "reads a long answer in the thread pool, and releases its permit"),
     ("server/api/metered.rs", 1, "waits for the interrupt of a stream that hyper may no longer poll"),
     ("server/api/watch.rs", 1, "reads the requests of a watch stream until it ends"),
     ("server/gateway/request.rs", 1, "a request waits while the thread pool converts long JSON"),
     ("server/gateway/websocket.rs", 1, "serves a WebSocket after its HTTP request has ended"),
     ("server/node/pending_write.rs", 1, "records the author of a write whose client has disconnected"),
+    ("server/node/read/list.rs", 1, "releases the permit of a chunk that its client does not read"),
     ("server/node/recipes/election.rs", 1, "feeds the stream of an election's observer until it is closed"),
     ("server/node/recipes/cleanup.rs", 1, "deletes the key of a cancelled request for a lock or an election"),
     ("server/v2_api/keys.rs", 1, "a request waits while the thread pool reads many v2 keys"),

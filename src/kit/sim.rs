@@ -220,6 +220,8 @@ pub enum Bug {
     StepDownWithoutEvidence,
     /// A leader whose disk hangs counts on a voter that waits for a snapshot from this disk.
     LeaderAwaitsHangingSnapshot,
+    /// Each chunk of a list is read at the revision of its own view.
+    ChunkAtNewerRevision,
 }
 
 static ENABLED_BUG: OnceLock<Bug> = OnceLock::new();

@@ -402,7 +402,7 @@ fn cancelled_calls_do_not_affect_their_connection() {
         tokio::task::yield_now().await;
     });
     drop(rt);
-    for gate in ["proposals", "reads", "answer_chunks", "answers_whole"] {
+    for gate in ["proposals", "reads", "lists", "answers_whole"] {
         wait_for_metric(&server, &format!("actd_gate_slots_used{{gate=\"{gate}\"}}"), 0.0);
     }
     wait_for_metric(&server, "etcd_mvcc_db_open_read_transactions", 0.0);

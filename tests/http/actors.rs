@@ -75,7 +75,7 @@ fn actors_and_gates_are_shown() {
     let names: Vec<&str> =
         all["actors"].as_array().expect("actors").iter().filter_map(|a| a["name"].as_str()).collect();
     let expected = ["raft", "wal", "apply", "snapshotter", "lease_expirer", "membership", "monitor", "verifier"];
-    for name in expected.into_iter().chain(["store_writer", "peers", "rpc", "watch_hub"]) {
+    for name in expected.into_iter().chain(["store_writer", "peers", "rpc", "watch_hub", "reader"]) {
         assert!(names.contains(&name), "{name} is not in {names:?}");
     }
     let apply = get(&server, "/actors/apply");

@@ -48,6 +48,7 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (ManifestLacksDeadRows, Compaction, &["the key index does not match", "found data inconsistency"]),
     (RewrittenPieceComesLast, Compaction, &["refusing to write a manifest"]),
     (OutdatedIndexIsUsed, Compaction, &["has wrong keys", "cannot read its keys", "found data inconsistency"]),
+    (ChunkAtNewerRevision, Compaction, &["wrong response to"]),
     (SnapshotKeepsOldUsers, Snapshots, &["has wrong users"]),
     (EntriesAppliedTwice, Snapshots, &["out of range", "gap in the committed log"]),
     (InstallKeepsOldStore, Snapshots, &["cannot read its keys"]),

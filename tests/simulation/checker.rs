@@ -93,7 +93,7 @@ pub struct State {
     term: u64,
     data: Bytes,
     pub revision: i64,
-    compacted: i64,
+    pub compacted: i64,
     pub users: Rc<Users>,
     pub members: Rc<Membership>,
     /// With their times to live.
@@ -399,6 +399,13 @@ impl Checker {
             );
             self.last_completed = self.last_completed.max(index);
         }
+    }
+
+    /// A read has failed because of `what`. So `value` must have changed while its member applied these entries.
+    pub fn check_change_during(&self, applied: Span, what: &str, value: fn(&State) -> i64) {
+        let states = self.states(applied.clone());
+        let has_changed = states.iter().any(|state| value(state) != value(&states[0]));
+        assert!(has_changed, "a read has failed because of {what}, but there was none in {applied:?}");
     }
 
     /// The revision of the request must really be compacted, or in the future.

@@ -99,7 +99,7 @@ impl State {
         if actor == "snapshot_reads" {
             return self.hanging_reads.get(&machine)?.checked_sub(now());
         }
-        if actor == "disk_reads" {
+        if actor == "reader" {
             return self.chance(10, LATE_READ).then(|| self.up_to(ms(200)));
         }
         let slow = self.slow_actors.iter().find(|(key, _)| **key == (machine, actor)).map(|(_, max)| *max);

@@ -233,7 +233,9 @@ impl Mix {
             ("compaction-sleep-interval", &["0s", "0s", "1ms", "20ms"]),
         ];
         self.flags.extend(flags.map(|(name, values)| (name, one_of(rng, values).to_owned())));
-        let constants: [(_, &[_]); 9] = [
+        let constants: [(_, &[_]); 11] = [
+            ("short_read_keys", &[0, 3, 1000]),
+            ("chunk_bytes", &[1, 300, 1 << 20]),
             ("segment_bytes", &[2000, 8000, 32_000]),
             ("piece_bytes", &[2000, 8000, 8 << 20]),
             ("store_memory_bytes", &[1, 64 << 20]),
@@ -314,6 +316,7 @@ impl Mix {
                 }
             }
             Focus::Compaction => {
+                self.constants.extend([("short_read_keys", 1), ("chunk_bytes", one_of(rng, &[1, 300]))]);
                 self.requests = vec![(Put, 40), (Get, 20), (Delete, one_of(rng, &[20, 80])), (Txn, 10), (Compact, 20)];
                 self.set_flags([("compaction-batch-limit", "1"), ("compaction-sleep-interval", "20ms")]);
                 self.set_flags([("snapshot-count", "1"), ("snapshot-catchup-entries", one_of(rng, &["1", "5000"]))]);

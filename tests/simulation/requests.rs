@@ -6,8 +6,8 @@ use actd_client::pb::etcdserverpb::{
     AlarmRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserListRequest, AuthenticateRequest, CompactionRequest,
     Compare, DefragmentRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
-    MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, StatusRequest,
-    TxnRequest, compare::TargetUnion, range_request::SortOrder, request_op,
+    MemberRemoveRequest, MemberUpdateRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
+    StatusRequest, TxnRequest, compare::TargetUnion, range_request::SortOrder, request_op, response_op,
 };
 use actd_kit::sim::count_branch;
 use actd_server::node::{self, Caller, Node};
@@ -15,10 +15,11 @@ use actd_store::{
     apply::{Error, Response},
     auth,
     cluster::Refusal,
-    mvcc::hash::HashKv,
+    mvcc::{hash::HashKv, txn},
     request::Request,
 };
 use bytes::Bytes;
+use prost::Message;
 use rand::{RngExt, rngs::StdRng, seq::IndexedRandom};
 
 use crate::{
@@ -27,6 +28,7 @@ use crate::{
     },
     leases::renew,
     log::detail,
+    mix::Focus,
     system_calls::now,
     users::{PASSWORDS, RequiredPermission, User, changes_users},
     world::{ms, secs},
@@ -117,7 +119,13 @@ impl Client {
                 // The keys of locks and of `history.rs` begin with a capital letter.
                 DeleteRangeRequest { key: key.max("a".into()), range_end, prev_kv: all.rng.random_bool(0.3) }.into()
             }
-            Kind::Txn => self.random_txn(all.rng.random_range(1..=3), &mut Vec::new(), all).into(),
+            Kind::Txn => loop {
+                let txn = self.random_txn(all.rng.random_range(1..=3), &mut Vec::new(), all);
+                // Such a transaction does not go into the log. `read` sends them.
+                if !txn::is_read_only(&txn) {
+                    break txn.into();
+                }
+            },
             Kind::Compact => {
                 let age_max = *[0, 3, 30].choose(&mut all.rng).unwrap();
                 let revision = all.rng.random_range((self.revision - age_max).max(1)..=self.revision);
@@ -238,6 +246,10 @@ async fn execute(node: &Node, caller: &Caller, request: Request) -> Result<Respo
     macro_rules! dispatch {
         ($($kind:ident => $part:ident.$operation:ident,)* ; $($change:ident => $method:ident,)*) => {
             match request {
+                Request::DeleteRange(request) => {
+                    Response::DeleteRange(node.keys.delete_range(caller, request).await?.collect().await?)
+                }
+                Request::Txn(request) => Response::Txn(node.keys.txn(caller, request).await?.collect().await?),
                 $(Request::$kind(request) => Response::$kind(node.$part.$operation(caller, request).await?),)*
                 $(Request::$change(request) => node.users.$method(caller, request).await.map(|_| Response::$change(()))?,)*
                 other => unreachable!("clients do not send {other:?}"),
@@ -245,7 +257,7 @@ async fn execute(node: &Node, caller: &Caller, request: Request) -> Result<Respo
         };
     }
     let mut response = dispatch! {
-        Put => keys.put, DeleteRange => keys.delete_range, Txn => keys.txn, Compaction => keys.compact,
+        Put => keys.put, Compaction => keys.compact,
         LeaseGrant => leases.lease_grant, LeaseRevoke => leases.lease_revoke, Alarm => maintenance.alarm,;
         AuthEnable => auth_enable, AuthDisable => auth_disable, AuthUserAdd => user_add, AuthUserDelete => user_delete,
         AuthUserChangePassword => user_change_password, AuthUserGrantRole => user_grant_role,
@@ -382,22 +394,80 @@ pub async fn write(
     Some(outcome)
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum ReadCall {
+    Range,
+    Stream,
+    Txn,
+}
+
+/// Takes the chunks of a response, with a pause after each. Meanwhile the keys and the users change, and compactions run.
+async fn receive_slowly(answer: node::Answer<RangeResponse>, pause: Duration) -> Result<RangeResponse, node::Error> {
+    let node::Answer::Chunks(mut list) = answer else { return answer.collect().await };
+    let (announced_bytes, mut encoded) = (list.message_bytes(), Vec::new());
+    while let Some((chunk, rest)) = list.next().await? {
+        (!encoded.is_empty()).then(|| count_branch("a list has several chunks"));
+        chunk.rows.encode_raw(&mut encoded);
+        list = rest;
+        if !pause.is_zero() {
+            tokio::time::sleep(pause).await;
+        }
+    }
+    // The checks run later, because the server would take a panic here for its own.
+    let is_valid = announced_bytes.is_none_or(|bytes| bytes == encoded.len());
+    let decoded = RangeResponse::decode(&encoded[..]).ok().filter(|_| is_valid);
+    decoded.ok_or(node::Error::Storage("the chunks of a list are no valid message".to_owned()))
+}
+
 /// Returns the revision in the response, if the read has succeeded.
 pub async fn read(machine: usize, user: &User, timeout: Duration, request: RangeRequest) -> Option<i64> {
+    let is_plain = request.sort_order == 0 && request.min_create_revision == 0 && request.max_create_revision == 0;
+    // Learners serve only the call `Range`. In failovers, no call may time out.
+    let is_varied = !request.range_end.is_empty() && clients().mix.focus != Focus::Failover;
+    let read_call = match () {
+        () if is_varied && is_plain && chance(30) => ReadCall::Stream,
+        () if is_varied && chance(20) => ReadCall::Txn,
+        () => ReadCall::Range,
+    };
+    let pause = if is_varied && !is_ending() && chance(30) { time_between(ms(1), ms(200)) } else { Duration::ZERO };
     let sent = request.clone();
-    let answer = call(machine, user, timeout, async |node, caller| {
-        let hinted_key = (!sent.serializable && sent.range_end.is_empty()).then(|| sent.key.clone());
-        let mut response = node.keys.range(caller, sent).await?;
-        hinted_key.inspect(|key| node.watches.on_get(key, response.header.unwrap().revision));
+    let answer = call(machine, user, timeout, async move |node, caller| {
+        let mut response = match read_call {
+            ReadCall::Range => receive_slowly(node.keys.range(caller, &sent).await?, pause).await?,
+            ReadCall::Stream => receive_slowly(node.keys.range_stream(caller, &sent).await?, pause).await?,
+            ReadCall::Txn => {
+                let success = vec![RequestOp { request: Some(request_op::Request::RequestRange(sent)) }];
+                let txn = TxnRequest { success, ..Default::default() };
+                let mut response = node.keys.txn(caller, txn).await?.collect().await?;
+                match response.responses.pop().and_then(|op| op.response) {
+                    Some(response_op::Response::ResponseRange(range)) => range,
+                    _ => RangeResponse::default(),
+                }
+            }
+        };
         keep_only_revision(&mut response.header);
         Ok(response)
     })
     .await;
     detail(|| format!("{user:?} at m{machine} since {:?}: {request:?}: {:?}", answer.began_at, answer.value));
     let clients = &mut *clients();
-    if let Some(Err(node::Error::Request(e @ (Error::Compacted | Error::FutureRev)))) = &answer.value {
-        clients.checker.check_read_error(&request, answer.completed_before, e);
-        return None;
+    let applied = answer.applied.clone();
+    match &answer.value {
+        Some(Err(node::Error::Request(Error::Compacted))) if read_call != ReadCall::Txn && request.revision == 0 => {
+            count_branch("a compaction ends a stream");
+            clients.checker.check_change_during(applied, "a compaction", |state| state.compacted);
+            return None;
+        }
+        Some(Err(node::Error::Request(e @ (Error::Compacted | Error::FutureRev)))) => {
+            clients.checker.check_read_error(&request, answer.completed_before, e);
+            return None;
+        }
+        Some(Err(node::Error::Request(Error::Auth(auth::Error::OldRevision)))) if user.token.is_none() => {
+            count_branch("a change of users ends a list");
+            clients.checker.check_change_during(applied, "a change of users", |state| state.users.revision as i64);
+            return None;
+        }
+        _ => {}
     }
     let response = clients.check_query(
         &answer,

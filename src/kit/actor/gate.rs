@@ -33,7 +33,7 @@ use super::{
 
 /// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of the
 /// queue.
-const WAITING_MAX: usize = 10_000;
+pub(super) const WAITING_MAX: usize = 10_000;
 /// The fixed cost that a request's owner is charged, in addition to its size in bytes.
 const REQUEST_COST: u64 = 4 << 10;
 

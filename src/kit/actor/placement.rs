@@ -19,6 +19,8 @@ pub enum Thread {
     Shared,
     /// The threads that serve RPCs. [`ActorThreads`] does not start them.
     Rpc,
+    /// The pool of [`Reader`](super::Reader), which starts its threads itself.
+    Reader,
 }
 
 impl Thread {
@@ -108,6 +110,16 @@ pub const ACTORS: &[ActorInfo] = &[
         ..DEFAULT_INFO
     },
     ActorInfo { kind: "watch_hub", task: "sends changes to watchers", thread: Thread::Rpc, ..DEFAULT_INFO },
+    ActorInfo {
+        kind: "reader",
+        task: "reads long lists, and the rows of requests and watchers that are not in memory",
+        thread: Thread::Reader,
+        inbox_limit: InboxLimit::Gates,
+        reason_against_pause: Some(
+            "reads would hold their memory meanwhile; lower the slots of the gate lists instead",
+        ),
+        ..DEFAULT_INFO
+    },
     ActorInfo {
         kind: "lease_expirer",
         task: "renews leases and revokes those that have expired, on the leader",

@@ -367,6 +367,19 @@ impl Stats {
         self.set_busy(Reason::Turn, false, || now);
     }
 
+    /// For an actor that handles several messages at a time. Its oldest running one, given by kind and start, counts as its turn.
+    pub(super) fn record_pool(
+        &self,
+        oldest_queued: Option<Instant>,
+        oldest_running: Option<(usize, Instant)>,
+        now: Instant,
+    ) {
+        self.oldest_queued_nanos.store(oldest_queued.map_or(0, |since| self.nanos(since)), Relaxed);
+        self.current_kind.store(oldest_running.map_or(self.kinds.len(), |(kind, _)| kind), Relaxed);
+        self.turn_began_nanos.store(oldest_running.map_or(0, |(_, began)| self.nanos(began)), Relaxed);
+        self.set_busy(Reason::Job, oldest_running.is_some(), || now);
+    }
+
     pub(super) fn record_batch(&self, messages: usize) {
         if messages > 0 {
             self.messages.fetch_add(messages as u64, Relaxed);

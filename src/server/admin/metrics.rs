@@ -341,9 +341,9 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     let cache = storage.value_cache();
     readings.cache_hits.absolute(cache.hits);
     readings.cache_misses.absolute(cache.misses);
-    let disk_reader = &node.replica.limits().disk_reader;
-    readings.disk_read_times.with(&[]).add_all(&disk_reader.times);
-    readings.oldest_disk_read.set(disk_reader.oldest_age(std::time::Instant::now()));
+    let reader = &node.replica.limits().reader;
+    readings.disk_read_times.with(&[]).add_all(&reader.disk_times);
+    readings.oldest_disk_read.set(reader.oldest_disk_read(std::time::Instant::now()));
     let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
     let gates = node.registry.gates();
     // The gate `answers_unread` also counts the chunks of lists.

@@ -26,7 +26,8 @@ use http_body::Frame;
 use prost::Message;
 use tonic::{Request, Response, Status, body::Body};
 
-use super::{headers, incoming::ResponseStream, long_response::SHORT_READ};
+use super::{headers, incoming::ResponseStream};
+use crate::node::read::SHORT_READ;
 
 /// Size limit of the data frames passed to the HTTP/2 library. For each frame, the library reserves space in the
 /// connection's flow-control window. With larger frames, other responses on the connection would have to wait.

@@ -30,7 +30,6 @@ use super::{
     body::{self, CountedBody, FRAME_BYTES_MAX},
     headers,
     outcome::Origin,
-    prefixes::LongRead,
     status,
 };
 use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
@@ -199,7 +198,6 @@ impl<'a> PendingCall<'a> {
             response.headers_mut().remove(headers::ERROR_KIND);
             return response;
         }
-        let long_read = response.extensions().get::<Arc<LongRead>>().cloned();
         let sent_away = call.method().is_stream().then(|| {
             let client = client.clone();
             Box::pin(async move { Status::unavailable(client.sent_away().await) }) as Interrupt
@@ -213,7 +211,6 @@ impl<'a> PendingCall<'a> {
                 call,
                 client,
                 origin,
-                long_read,
                 sent_away,
                 waited,
                 is_end_recorded: false,
@@ -403,7 +400,6 @@ struct ResponseBody {
     /// Counts the memory of the frames. `None` if `body` does that.
     client: Option<Client>,
     origin: Origin,
-    long_read: Option<Arc<LongRead>>,
     /// Ends a stream when it has nothing to send. All streams have this, so it must not cost a task.
     sent_away: Option<Interrupt>,
     /// The time until the response began. The rest depends on how fast the client reads.
@@ -440,7 +436,6 @@ impl http_body::Body for ResponseBody {
                 Ok(data) => {
                     this.message_counter.add(&data, &this.call.method().sent);
                     this.origin.owner.take_sent(data.len());
-                    this.long_read.iter().for_each(|read| read.count_sent(data.len()));
                     this.unsent_data = match &this.client {
                         Some(client) => client.hold_data(data),
                         None => data,

@@ -8,7 +8,6 @@ pub(crate) mod health;
 pub(crate) mod incoming;
 pub(crate) mod kv;
 pub(crate) mod lease;
-mod long_response;
 mod metered;
 mod outcome;
 mod overload;
@@ -19,7 +18,6 @@ mod services;
 pub(crate) mod status;
 mod unary;
 pub(crate) mod watch;
-mod write_response;
 
 use std::{sync::Arc, time::Instant};
 

@@ -38,7 +38,7 @@ fn kind_of_error(error: &node::Error) -> Option<CallError> {
     use node::Error::*;
     use request::Error::*;
     Some(match error {
-        Request(TooManyRequests) => CallError::Overload,
+        Request(TooManyRequests) | TooManyLongResponses { .. } => CallError::Overload,
         Request(Timeout) | TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost => CallError::Timeout,
         Request(LeaderChanged | ProposalDropped) | NoLeader => CallError::NoLeader,
         Request(NoSpace) | NotCaughtUp => CallError::NoSpace,
@@ -114,6 +114,7 @@ fn node_status(e: node::Error) -> Status {
             return overload::explain_rate_limit(&request_status(request::Error::TooManyRequests), &budget);
         }
         RequestTooLarge => Code::InvalidArgument,
+        TooManyLongResponses { .. } => Code::ResourceExhausted,
         TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost | NoLeader | Unhealthy => Code::Unavailable,
         Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
         // etcd does not assign a code to this error (G-2).

@@ -229,8 +229,7 @@ async fn admit(node: &Node, caller: &Caller, create: &WatchCreateRequest) -> Res
     if let Some(delay) = node.replica.take_budget(caller, 0).map_err(to_status)? {
         delay.await;
     }
-    // The events of a watch can be large. Only owners have a budget for them.
-    node.replica.admit_large_response(caller, &[]).await.map_err(to_status)?;
+    node.replica.admit_events(caller).await.map_err(to_status)?;
     node.replica.check_watch(caller, range.key, range.end).await.map_err(|error| match error {
         node::Error::Request(request::Error::Auth(
             auth::Error::InvalidToken | auth::Error::OldRevision | auth::Error::UserEmpty,

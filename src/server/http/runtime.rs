@@ -236,7 +236,7 @@ fn start_runtime<F: Future<Output = ()> + 'static>(index: usize, work: impl FnOn
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            // The blocking threads run long reads. They have a low priority, so that they do not delay short requests.
+            // The blocking threads convert long JSON, and sign tokens. They have a low priority, so that they do not delay short requests.
             .max_blocking_threads(4)
             .on_thread_start(threads::lower_priority)
             .build()
@@ -533,7 +533,7 @@ pub(crate) fn is_about_state(path: &str) -> bool {
 }
 
 /// Returns whether requests wait until the member has joined its cluster. A member whose disk is almost full, or that is aside, may
-/// never join, so its requests do not wait. It refuses writes and serializable reads (`node::read`) instead.
+/// never join, so its requests do not wait. It refuses writes and serializable reads (`node::views`) instead.
 fn must_wait_for_join(node: &Node) -> bool {
     !node.has_joined.initialized() && !node.replica.is_disk_full() && node.replica.refusal().is_none()
 }

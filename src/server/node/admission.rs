@@ -10,7 +10,7 @@
 //!
 //! The writes in progress count, too. Each holds its [`Admission`] until raft or the applier has answered, even if its client
 //! has disconnected. The memory for a long response is needed only while the client is connected, so
-//! `api::write_response` reserves it.
+//! `kv.rs` reserves it.
 //!
 //! The applier works in the order of the log, so nothing can overtake a long write after its admission. `long_writes` keeps
 //! this queue short. That is why short writes, linearizable reads, logins and changes of limits go on during an overload.

@@ -56,8 +56,7 @@ impl Replica {
         }
         let view = &self.view.load().kv;
         let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
-        let (result, _) =
-            txn::txn_read_only_with_limits(view, &*self.storage, COMPARE_LIMITS, Fetch::Memory, &compares).ok()?;
+        let (result, _) = txn::txn_read_only(view, &*self.storage, COMPARE_LIMITS, Fetch::Memory, &compares).ok()?;
         let cost = Cost::of_branch(view, request, result.succeeded);
         (!is_long(&cost)).then_some(ShortBranch { succeeded: result.succeeded, cost })
     }

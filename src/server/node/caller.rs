@@ -8,7 +8,7 @@ use std::{
 };
 
 use actd_kit::{
-    actor::{Owner, Permit, Source},
+    actor::{Owner, Permit, QueueFull, Source},
     web::clients::Client,
 };
 use actd_store::{
@@ -112,6 +112,11 @@ impl Caller {
     pub(crate) fn memory(&self) -> &Client {
         static UNLIMITED: LazyLock<Client> = LazyLock::new(Client::unlimited);
         self.memory.as_ref().unwrap_or_else(|| &UNLIMITED)
+    }
+
+    /// Waits until unread responses leave room for `bytes` more.
+    pub(super) async fn reserve_unread(&self, bytes: usize) -> Result<Permit, QueueFull> {
+        self.memory().reserve_response(self.source(), bytes).await
     }
 
     /// Returns the same caller without its deadline, for work that continues after the call.

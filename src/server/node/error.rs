@@ -1,5 +1,8 @@
 //! The errors of calls. `api::status` maps them to the same gRPC codes as etcd.
 
+use std::{io, time::Duration};
+
+use actd_kit::actor::QueueFull;
 use actd_store::{auth, cluster::Refusal, mvcc, request, storage};
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -23,6 +26,8 @@ pub enum Error {
          {keys_max} keys; delete a smaller range, run `actdctl compaction now`, and repeat both"
     )]
     NoRoomForDeletion { keys: u64, keys_max: u64 },
+    #[error("too many long responses at once; the limit for their memory was reached for {timeout:?}")]
+    TooManyLongResponses { timeout: Duration },
     /// This prefix has reached its budget. Clients get etcd's error for a full store.
     #[error("{}", request::Error::NoSpace)]
     PrefixFull { prefix: String },
@@ -133,6 +138,19 @@ impl From<mvcc::Error> for Error {
 
 impl From<storage::Error> for Error {
     fn from(e: storage::Error) -> Self {
+        Error::Storage(e.to_string())
+    }
+}
+
+impl From<QueueFull> for Error {
+    fn from(full: QueueFull) -> Self {
+        Error::Request(full.into())
+    }
+}
+
+/// The thread of a job has failed.
+impl From<io::Error> for Error {
+    fn from(e: io::Error) -> Self {
         Error::Storage(e.to_string())
     }
 }

@@ -18,6 +18,6 @@ impl Keys {
             let index = &view.kv.index;
             (prefix_sizes::prefix_summary(index, &prefix), prefix_sizes::children(index, &prefix))
         };
-        jobs::run_in_pool(measure).await.map_err(|e| Error::Storage(e.to_string()))
+        Ok(jobs::run_in_pool(measure).await?)
     }
 }

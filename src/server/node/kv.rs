@@ -1,30 +1,43 @@
-//! Reads and writes of keys. Range requests of gRPC clients are handled in `api::kv`, which can send a long response in
-//! chunks.
+//! Writes of keys, and compactions. Reads are in [`super::read`].
+//!
+//! [`Keys::plan_write`] has all that a put, a deletion or a transaction passes before it is proposed. Its last step limits the memory
+//! for responses, which can contain ranges and previous values. The applier cannot wait for memory, so the write waits by an estimate:
+//!
+//! | response | waits |
+//! |---|---|
+//! | small | never |
+//! | up to the size of one row | like a get: only while its connection, or all together, have too many unread responses |
+//! | longer | like a read-only transaction: at the gate `answers_whole` |
+//!
+//! The estimate can be too low, for example if other writes come first. The response then waits at the gate, and counts
+//! for its connection meanwhile. If there is no memory for that either, the client gets an error that says that its write was applied.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{borrow::Cow, pin::pin, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, request_op,
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp,
+    TxnRequest, TxnResponse, request_op,
 };
 use actd_control::accounts::{budgets::Growth, prefixes::Count};
+use actd_kit::actor::{LARGE_BYTES, Permit};
 use actd_store::{
-    auth::Access,
-    mvcc::{self, range, txn},
-    request::Replicated,
+    mvcc::{self, cost::Cost, txn},
+    request::{self, Replicated},
 };
 use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Caller, Error, Replica,
-    load::{self, KeyUse},
+    Answer, Caller, Error, Replica, Watches,
+    key_request::{KeyRequest, Permission},
+    load::{Branches, KeyUse},
     pending_write::OnLateResponse,
     propose::ProposalOptions,
-    read::{ShortRead, with_memory},
-    span_attributes, validate,
 };
 
+/// A request from this size on counts towards the memory of its connection. It must not wait for that memory, because it
+/// could wait for itself.
+const COUNTED_REQUEST_BYTES: usize = 4_000;
 /// If a physical compaction takes long, its client gets the response this long before it would stop waiting.
 const COMPACTION_ANSWER_RESERVE: Duration = Duration::from_millis(500);
 
@@ -32,101 +45,51 @@ const COMPACTION_ANSWER_RESERVE: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct Keys {
     pub(super) replica: Arc<Replica>,
+    pub(super) watches: Arc<Watches>,
+}
+
+/// A write that may be proposed.
+struct PlannedWrite<'a> {
+    caller: Cow<'a, Caller>,
+    /// The memory for a large response. It must be kept until the response exists.
+    memory: Option<Permit>,
 }
 
 impl Keys {
     pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
-        if let Some(prefix) = self.full_prefix(|view, prefix| Growth::of_put(view, prefix, &request)) {
-            Box::pin(self.replica.refuse_full_prefix(caller, &prefix, |access| access.check_put(&request))).await?;
-        }
-        self.replica.check_quota(txn::put_cost(&request))?;
-        validate::put(&request)?;
-        let put = KeyUse::put(&request);
-        if let Some(limited) =
-            self.replica.take_prefix_budgets(caller, |visit| visit(put), |access| access.check_put(&request))
-        {
-            limited.await?;
-        }
-        if request.prev_kv && self.replica.has_rate_limits(caller) {
-            let reads = [previous_rows(&request.key, &Bytes::new())];
-            Box::pin(self.replica.admit_reads(caller, &reads, |access| access.check_put(&request))).await?;
-        }
-        self.replica.count_use(caller, put);
-        self.replica.propose(&self.replica.caller_for_key(caller, &request.key), request).await
+        let planned = self.plan_write(caller, KeyRequest::Put(&request)).await?;
+        self.replica.propose(&planned.caller, request).await
     }
 
     pub async fn delete_range(
         &self,
         caller: &Caller,
         request: DeleteRangeRequest,
-    ) -> Result<DeleteRangeResponse, Error> {
-        validate::delete_range(&request)?;
-        let delete = KeyUse::delete(&request.key);
-        if let Some(limited) =
-            self.replica.take_prefix_budgets(caller, |visit| visit(delete), |access| access.check_delete(&request))
-        {
-            limited.await?;
+    ) -> Result<Answer<DeleteRangeResponse>, Error> {
+        let planned = self.plan_write(caller, KeyRequest::Delete(&request)).await?;
+        let response = self.replica.propose(&planned.caller, request).await?;
+        self.answer_write(planned, response).await
+    }
+
+    pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<Answer<TxnResponse>, Error> {
+        match txn::is_read_only(&request) {
+            true => self.read_only_txn(caller, &request).await,
+            false => self.write_txn(caller, request, None).await,
         }
-        if request.prev_kv && self.replica.has_rate_limits(caller) {
-            let reads = [previous_rows(&request.key, &request.range_end)];
-            Box::pin(self.replica.admit_reads(caller, &reads, |access| access.check_delete(&request))).await?;
-        }
-        self.replica.count_use(caller, delete);
-        self.replica.propose(&self.replica.caller_for_key(caller, &request.key), request).await
     }
 
-    /// Checks a transaction, which may be read-only.
-    pub async fn check_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<(), Error> {
-        if let Some(prefix) = self.full_prefix(|view, prefix| Growth::of_txn(view, prefix, request)) {
-            Box::pin(self.replica.refuse_full_prefix(caller, &prefix, |access| access.check_txn(request))).await?;
-        }
-        self.replica.check_quota(txn::txn_cost(request))?;
-        validate::txn(request, self.replica.settings.max_txn_ops)?;
-        Ok(())
-    }
-
-    /// Returns a prefix whose budget a request would exceed.
-    fn full_prefix(&self, growth: impl Fn(&mvcc::View, &[u8]) -> Growth) -> Option<String> {
-        let budgets = Some(self.replica.accounts.budgets.current()).filter(|budgets| budgets.limits_sizes())?;
-        budgets.exceeded_prefix(&self.replica.view.load().kv, growth).map(str::to_owned)
-    }
-
-    /// Executes a transaction that writes. The caller must have checked it with [`Self::check_txn`].
-    pub fn write_txn(&self, caller: &Caller, request: TxnRequest) -> impl Future<Output = Result<TxnResponse, Error>> {
-        self.write_txn_with(caller, request, None)
-    }
-
-    pub(super) async fn write_txn_with(
+    pub(super) async fn write_txn(
         &self,
         caller: &Caller,
         request: TxnRequest,
         on_late_response: Option<OnLateResponse>,
-    ) -> Result<TxnResponse, Error> {
-        // Limit the number of keys, because a small request can visit all keys many times. While it is applied, all
-        // other writes wait.
-        let limit = self.replica.settings.max_txn_keys;
-        if txn::count_visited_keys(&self.replica.view.load().kv, &request, limit) > limit {
-            // Callers must not learn how many keys there are in ranges that they may not read.
-            self.replica.check_permission(caller, |access| access.check_txn(&request)).await?;
-            return Err(Error::TooManyKeys { limit });
-        }
-        if let Some(limited) = self.replica.take_txn_budgets(caller, &request) {
-            limited.await?;
-        }
-        if self.replica.has_rate_limits(caller) {
-            Box::pin(self.replica.admit_reads(caller, &all_reads(&request), |access| access.check_txn(&request)))
-                .await?;
-        }
-        let mut first_key = None;
-        KeyUse::of_txn(&request, load::Branches::Expected, &mut |op| {
-            self.replica.count_use(caller, op);
-            first_key.get_or_insert(op.key);
-        });
-        let caller = self.replica.caller_for_key(caller, first_key.unwrap_or_default());
+    ) -> Result<Answer<TxnResponse>, Error> {
+        let planned = self.plan_write(caller, KeyRequest::Txn(&request)).await?;
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
         let has_counted_success_branch = !request.success.is_empty();
         let options = ProposalOptions { on_late_response, ..Default::default() };
-        let response = TxnRequest::response(self.replica.propose_request(&caller, request.into(), options).await?);
+        let response =
+            TxnRequest::response(self.replica.propose_request(&planned.caller, request.into(), options).await?);
         let executed_read = if response.succeeded { success_read } else { failure_read };
         if let Some((key, kind)) = executed_read {
             // If the other branch was counted above, count this read now. Otherwise only its bytes are left to count.
@@ -135,13 +98,113 @@ impl Keys {
             let prefixes = &self.replica.accounts.prefixes;
             prefixes.count_response(caller.runtime_number(), &key, read_to_count, response.encoded_len());
         }
-        Ok(response)
+        self.answer_write(planned, response).await
     }
 
-    /// Checks and executes a transaction that writes.
-    pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, Error> {
-        self.check_txn(caller, &request).await?;
-        self.write_txn(caller, request).await
+    /// Checks a write, in the order of etcd's errors, and waits for its budgets and for the memory of its response.
+    async fn plan_write<'a>(&self, caller: &'a Caller, request: KeyRequest<'_>) -> Result<PlannedWrite<'a>, Error> {
+        let replica = &self.replica;
+        let mut permission = Permission::new(replica, caller, request);
+        if let Some(prefix) = self.full_prefix(request)
+            && permission.is_granted().await
+        {
+            return Err(replica.full_prefix_error(caller, &prefix));
+        }
+        replica.check_quota(match request {
+            KeyRequest::Put(put) => txn::put_cost(put),
+            KeyRequest::Txn(txn) => txn::txn_cost(txn),
+            KeyRequest::Delete(_) | KeyRequest::Range(_) => 0,
+        })?;
+        request.validate(&replica.settings)?;
+        // Limit the number of keys, because a small request can visit all keys many times. While it is applied, all
+        // other writes wait.
+        let limit = replica.settings.max_txn_keys;
+        if let KeyRequest::Txn(txn) = request
+            && txn::count_visited_keys(&replica.view.load().kv, txn, limit) > limit
+        {
+            permission.check().await?;
+            return Err(Error::TooManyKeys { limit });
+        }
+        // Boxed, so that the future of a plain write stays small.
+        if replica.has_prefix_limits(caller) {
+            Box::pin(replica.take_prefix_budgets(&mut permission)).await?;
+        }
+        let cost = match request {
+            KeyRequest::Put(put) if put.prev_kv => Cost::of_put(&replica.view.load().kv, put),
+            KeyRequest::Delete(delete) => Cost::of_delete(&replica.view.load().kv, delete),
+            KeyRequest::Txn(txn) => Cost::of_txn(&replica.view.load().kv, txn),
+            KeyRequest::Put(_) | KeyRequest::Range(_) => Cost::default(),
+        };
+        let memory = match cost.response_bytes >= LARGE_BYTES as u64 && permission.is_granted().await {
+            true => Box::pin(self.reserve_response(caller, request, cost)).await?,
+            false => None,
+        };
+        request.for_each_use(Branches::Expected, &mut |operation| replica.count_use(caller, operation));
+        Ok(PlannedWrite { caller: replica.caller_for_key(Cow::Borrowed(caller), request.first_key()), memory })
+    }
+
+    /// Returns a prefix whose budget a request would exceed.
+    fn full_prefix(&self, request: KeyRequest<'_>) -> Option<String> {
+        let budgets = Some(self.replica.accounts.budgets.current()).filter(|budgets| budgets.limits_sizes())?;
+        let growth = |view: &mvcc::View, prefix: &[u8]| match request {
+            KeyRequest::Put(put) => Growth::of_put(view, prefix, put),
+            KeyRequest::Txn(txn) => Growth::of_txn(view, prefix, txn),
+            KeyRequest::Delete(_) | KeyRequest::Range(_) => Growth::default(),
+        };
+        budgets.exceeded_prefix(&self.replica.view.load().kv, growth).map(str::to_owned)
+    }
+
+    /// Waits for the budget and the memory of a response that may be large. It cannot be refused once its size is known.
+    async fn reserve_response(
+        &self,
+        caller: &Caller,
+        request: KeyRequest<'_>,
+        cost: Cost,
+    ) -> Result<Option<Permit>, Error> {
+        let replica = &self.replica;
+        replica.admit_large_response(caller, request).await?;
+        let (request_bytes, short_branch) = match request {
+            KeyRequest::Put(put) => (put.encoded_len(), None),
+            KeyRequest::Delete(delete) => (delete.encoded_len(), None),
+            KeyRequest::Range(range) => (range.encoded_len(), None),
+            KeyRequest::Txn(txn) => (txn.encoded_len(), replica.predict_short_branch(txn, &cost)),
+        };
+        // If only the other branch has a long response, reserve memory for the branch that will probably run.
+        let likely = short_branch.filter(|_| replica.is_long_response(cost.response_bytes as usize));
+        let bytes = likely.map_or(cost, |branch| branch.cost).response_bytes as usize;
+        let may_wait = bytes >= LARGE_BYTES && request_bytes < COUNTED_REQUEST_BYTES;
+        if may_wait {
+            caller.memory().wait_for_memory().await;
+        }
+        Ok(match replica.is_long_response(bytes) {
+            true => Some(replica.reserve_whole(caller, bytes).await?),
+            false if may_wait => Some(caller.reserve_unread(bytes).await?),
+            false => None,
+        })
+    }
+
+    async fn answer_write<T: Message>(&self, planned: PlannedWrite<'_>, response: T) -> Result<Answer<T>, Error> {
+        let bytes = response.encoded_len();
+        if !self.replica.is_long_response(bytes) {
+            return Ok(Answer::Short(response));
+        }
+        let memory = match planned.memory.filter(|permit| permit.bytes() >= bytes) {
+            Some(permit) => permit,
+            None => Box::pin(self.reserve_late(&planned.caller, bytes)).await.ok_or(request::Error::ResponseTooLong)?,
+        };
+        Ok(Answer::Whole(response, memory))
+    }
+
+    /// Returns the permit for a response that is already in memory.
+    async fn reserve_late(&self, caller: &Caller, bytes: usize) -> Option<Permit> {
+        if let Some(permit) = self.replica.limits.whole_answers.try_enter_ahead_of_queue(bytes) {
+            return Some(permit);
+        }
+        // At the limit, the connection would be closed, and the client would not learn that its write was applied.
+        let clients = caller.memory().all();
+        let is_far_from_limit = clients.memory_used() + bytes < clients.memory_max() / 8 * 7;
+        let _held = is_far_from_limit.then(|| caller.memory().hold(bytes))?;
+        self.replica.reserve_whole(&caller.ahead_of_clients(), bytes).await.ok()
     }
 
     pub async fn compact(&self, caller: &Caller, request: CompactionRequest) -> Result<CompactionResponse, Error> {
@@ -163,39 +226,6 @@ impl Keys {
         }
         compaction.await
     }
-
-    /// Reads a whole range. Use it only for short responses: `api::kv` sends long responses to clients in chunks.
-    pub async fn range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
-        self.replica.metrics.store.ranges.increment(1);
-        let caller = &caller.with_span("range", || span_attributes::range(&request));
-        let may_read = |access: Access| access.check_read(&request.key, &request.range_end);
-        let view = self.replica.checked_view(caller, request.serializable, may_read).await?;
-        let read: ShortRead<_, _> = |view, storage, fetch, request| {
-            range::range_with_limits(view, storage, range::ReadLimits::NONE, fetch, request)
-        };
-        let read = || self.replica.short_read(caller, &view, &request, read);
-        let (view, answer) = Box::pin(with_memory(caller, read().await?, read(), load::row_bytes)).await??;
-        self.replica.count_read(caller, KeyUse::range(&request), load::row_bytes(&answer));
-        Ok(RangeResponse { header: Some(self.replica.header_of(&view)), ..answer })
-    }
-}
-
-fn previous_rows(key: &Bytes, range_end: &Bytes) -> RangeRequest {
-    RangeRequest { key: key.clone(), range_end: range_end.clone(), ..RangeRequest::default() }
-}
-
-/// Returns ranges with all rows that the response to a transaction can contain.
-fn all_reads(txn: &TxnRequest) -> Vec<RangeRequest> {
-    let reads = |op: &RequestOp| match &op.request {
-        Some(request_op::Request::RequestRange(range)) => vec![range.clone()],
-        Some(request_op::Request::RequestPut(put)) if put.prev_kv => vec![previous_rows(&put.key, &Bytes::new())],
-        Some(request_op::Request::RequestDeleteRange(delete)) if delete.prev_kv => {
-            vec![previous_rows(&delete.key, &delete.range_end)]
-        }
-        Some(request_op::Request::RequestTxn(txn)) => all_reads(txn),
-        _ => Vec::new(),
-    };
-    txn.success.iter().chain(&txn.failure).flat_map(reads).collect()
 }
 
 /// Returns the key and the kind of the first range in a branch of a transaction.
@@ -232,10 +262,10 @@ mod tests {
         node.replica.view.publish(Arc::new(view));
         let request = |compares| {
             let compares = vec![compare("a", "z", 1, ModRevision(0)); compares];
-            node.keys.write_txn(&Caller::MEMBER, txn(compares, vec![op(put("a", ""))], vec![]))
+            node.keys.txn(&Caller::MEMBER, txn(compares, vec![op(put("a", ""))], vec![]))
         };
         // The limit of the test node is 10 keys.
-        assert_eq!(request(2).await, Err(Error::TooManyKeys { limit: 10 }));
+        assert_eq!(request(2).await.err(), Some(Error::TooManyKeys { limit: 10 }));
         assert!(inbox.try_recv().is_none());
         assert!(tokio::time::timeout(Duration::from_millis(10), request(1)).await.is_err(), "raft gives no answer");
         assert!(matches!(inbox.try_recv(), Some(Input::Propose(_))));

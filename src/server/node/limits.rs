@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, thread};
 
-use actd_kit::actor::{DiskReader, Gate, Registry, Stats, gate::Reservations};
+use actd_kit::actor::{Gate, Reader, Registry, Stats, gate::Reservations};
 
 use super::{admission::LongWrites, branches::Predictions, proposal_window::ProposalWindow};
 
@@ -17,12 +17,11 @@ const LONG_WRITE_BYTES_MAX: usize = 64 << 20;
 /// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
 /// The limit is high, because each read needs little memory.
 pub(crate) const READS_MAX: usize = 20_000;
-/// Limit on the memory for responses that are sent in chunks. Each chunk has up to 1 MiB.
-const ANSWER_CHUNKS_BYTES_MAX: usize = 64 << 20;
 /// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
 /// when no other long response is in memory.
 const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
 /// Number of long lists that are read and sent at the same time, for each thread that serves clients. The others wait for their turn.
+/// As many searches can run beside them.
 const LISTS_PER_THREAD: usize = 2;
 /// Number of short reads that use the disk at the same time, for each such thread. A watch hub starts at most four.
 const DISK_READS_PER_THREAD: usize = 6;
@@ -47,15 +46,17 @@ pub struct Limits {
     pub(super) tombstones: Reservations,
     /// Limits reads that wait for a read round.
     pub reads: Gate,
-    /// Limits the memory for responses that are sent in chunks.
-    pub answer_chunks: Gate,
     /// Limits the memory for long responses that are sent as a whole.
     pub whole_answers: Gate,
     /// Admits one revision at a time whose events do not fit into the memory for clients.
     pub large_revisions: Gate,
     /// Limits the long lists that are read and sent at the same time.
     pub lists: Gate,
-    pub disk_reader: Arc<DiskReader>,
+    /// Limits the reads that visit many keys, but need no disk.
+    pub searches: Gate,
+    /// Limits the short reads that need the disk.
+    pub disk_reads: Gate,
+    pub reader: Arc<Reader>,
     /// Limits the threads that search for the authors of changes.
     pub authors: Gate,
     /// Limits the threads that compute hashes of all data for clients.
@@ -82,6 +83,8 @@ impl Limits {
             registry.add_gate(&gate);
             gate
         };
+        let reader = Reader::new();
+        registry.add_actor(&reader.stats, || {});
         let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_BYTES_MAX);
         Self {
             proposal_window: ProposalWindow::new(proposals.clone(), raft),
@@ -90,11 +93,12 @@ impl Limits {
             predictions: Predictions::default(),
             tombstones: Reservations::default(),
             reads: gate("reads", READS_MAX, UNLIMITED),
-            answer_chunks: gate("answer_chunks", UNLIMITED, ANSWER_CHUNKS_BYTES_MAX),
             whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),
             large_revisions: gate("large_revisions", 1, UNLIMITED),
             lists: gate("lists", LISTS_PER_THREAD * client_threads, UNLIMITED),
-            disk_reader: DiskReader::new(gate("disk_reads", DISK_READS_PER_THREAD * client_threads, UNLIMITED)),
+            searches: gate("searches", LISTS_PER_THREAD * client_threads, UNLIMITED),
+            disk_reads: gate("disk_reads", DISK_READS_PER_THREAD * client_threads, UNLIMITED),
+            reader,
             authors: gate("authors", 1, UNLIMITED),
             client_hashes: gate("client_hashes", HASH_THREADS_MAX, UNLIMITED),
             member_hashes: gate("member_hashes", HASH_THREADS_MAX, UNLIMITED),

@@ -10,28 +10,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::{
-    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, request_op::Request as Op,
-};
+use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request as Op};
 use actd_control::accounts::{
     owners,
     prefixes::{Count, Prefix},
 };
 use actd_kit::{
-    actor::{BUDGET_WAIT_MAX, LARGE_BYTES, Owner, ReachedLimit},
+    actor::{BUDGET_WAIT_MAX, Owner, ReachedLimit},
     logs::PerCauseLogLimiter,
 };
-use actd_store::{
-    auth::{self, Access},
-    mvcc::{cost, range},
-};
-use futures_util::future::BoxFuture;
+use actd_store::mvcc::cost;
 use tokio::time::Sleep;
 
-use super::{Caller, Error, Replica};
-
-/// A read of more keys counts as large, because an estimate of its size would take too long.
-const ESTIMATED_KEYS_MAX: u64 = 1_000;
+use super::{
+    Caller, Error, Replica,
+    key_request::{KeyRequest, Permission},
+};
 
 /// One operation of a request: its first key, its kind, and the number of bytes that it writes.
 #[derive(Clone, Copy)]
@@ -42,9 +36,6 @@ pub(crate) struct KeyUse<'a> {
     /// Whether it writes the stored value again, which `written_bytes` does not include.
     copies_value: bool,
 }
-
-/// Waits for rate limits, or refuses the request.
-type Limited<'a> = BoxFuture<'a, Result<(), Error>>;
 
 /// The part of a request below one prefix with a rate limit.
 struct LimitedUse<'a> {
@@ -97,8 +88,7 @@ impl<'a> KeyUse<'a> {
 
 impl Replica {
     /// Returns the caller for a request that waits at gates in the queue of `key`'s prefix.
-    pub(crate) fn caller_for_key<'a>(&self, caller: &'a Caller, key: &[u8]) -> Cow<'a, Caller> {
-        let mut caller = Cow::Borrowed(caller);
+    pub(crate) fn caller_for_key<'a>(&self, mut caller: Cow<'a, Caller>, key: &[u8]) -> Cow<'a, Caller> {
         let prefix = self.accounts.prefixes.queue_id(key);
         if prefix != 0 {
             caller.to_mut().prefix = prefix;
@@ -132,55 +122,33 @@ impl Replica {
         Ok(self.delay(wait).map(Box::pin))
     }
 
-    /// Counts a request towards the rate limits of its prefixes. `uses` must visit all its operations. If there are such
-    /// limits, returns a future that waits for them or refuses the request. `is_allowed` checks the caller's permission.
-    pub(super) fn take_prefix_budgets<'a>(
-        &'a self,
-        caller: &'a Caller,
-        uses: impl FnOnce(&mut dyn FnMut(KeyUse<'a>)),
-        is_allowed: impl FnOnce(Access) -> Result<(), auth::Error> + Send + 'a,
-    ) -> Option<Limited<'a>> {
-        let prefixes = &self.accounts.prefixes;
-        let owner = caller.limited_owner().filter(|_| prefixes.has_rate_limits() && !caller.is_member)?;
-        let mut limited: Vec<LimitedUse<'a>> = Vec::new();
-        uses(&mut |operation| {
+    pub(super) fn has_prefix_limits(&self, caller: &Caller) -> bool {
+        self.accounts.prefixes.has_rate_limits() && !caller.is_member
+    }
+
+    /// Counts a request towards the rate limits of its prefixes, and waits for them or refuses it. A transaction counts as one request
+    /// for each prefix in both branches.
+    pub(super) async fn take_prefix_budgets(&self, permission: &mut Permission<'_>) -> Result<(), Error> {
+        let caller = permission.caller;
+        let Some(owner) = caller.limited_owner() else { return Ok(()) };
+        let mut limited: Vec<LimitedUse<'_>> = Vec::new();
+        permission.request.for_each_use(Branches::Both, &mut |operation| {
             let key = operation.key;
             let written_bytes = self.written_bytes(operation);
-            prefixes.for_each_limited(key, |prefix| {
+            self.accounts.prefixes.for_each_limited(key, |prefix| {
                 match limited.iter_mut().find(|known| Arc::ptr_eq(&known.prefix, prefix)) {
                     Some(known) => known.written_bytes += written_bytes,
                     None => limited.push(LimitedUse { prefix: prefix.clone(), first_key: key, written_bytes }),
                 }
             });
         });
-        if limited.is_empty() {
-            return None;
+        if !limited.is_empty()
+            && permission.is_granted().await
+            && let Some(delay) = self.take_limited(caller, owner, &limited)?
+        {
+            delay.await;
         }
-        Some(Box::pin(async move {
-            // A request that will be refused for another reason must not use up the budget of other clients.
-            if self.check_permission(caller, is_allowed).await.is_err() {
-                return Ok(());
-            }
-            if let Some(delay) = self.take_limited(caller, owner, &limited)? {
-                delay.await;
-            }
-            Ok(())
-        }))
-    }
-
-    /// Like [`Self::take_prefix_budgets`], for a range.
-    pub(crate) fn take_range_budgets<'a>(&'a self, caller: &'a Caller, range: &'a RangeRequest) -> Option<Limited<'a>> {
-        let is_allowed = |access: Access| access.check_read(&range.key, &range.range_end);
-        self.take_prefix_budgets(caller, |visit| visit(KeyUse::range(range)), is_allowed)
-    }
-
-    /// Like [`Self::take_prefix_budgets`], for a transaction. It counts as one request for each prefix in both branches.
-    pub(crate) fn take_txn_budgets<'a>(&'a self, caller: &'a Caller, txn: &'a TxnRequest) -> Option<Limited<'a>> {
-        self.take_prefix_budgets(
-            caller,
-            |visit| KeyUse::of_txn(txn, Branches::Both, visit),
-            |access| access.check_txn(txn),
-        )
+        Ok(())
     }
 
     fn take_limited(&self, caller: &Caller, owner: &Owner, limited: &[LimitedUse<'_>]) -> Result<Option<Sleep>, Error> {
@@ -209,45 +177,29 @@ impl Replica {
         Some(tokio::time::sleep(wait))
     }
 
-    pub(crate) fn has_rate_limits(&self, caller: &Caller) -> bool {
-        caller.limited_owner().is_some_and(|owner| !self.budget_wait_max(owner).is_zero())
-    }
-
     /// Returns for how long a rate limit can delay a request of `owner`.
     pub(crate) fn budget_wait_max(&self, owner: &Owner) -> Duration {
         let is_limited = !owner.limits.is_unlimited() || self.accounts.prefixes.has_rate_limits();
         if is_limited { BUDGET_WAIT_MAX } else { Duration::ZERO }
     }
 
-    /// Like [`Self::admit_large_response`], but only if the rows of `reads` are large. This is for responses that cannot be
-    /// refused once their size is known, such as those to writes.
-    pub(crate) async fn admit_reads(
-        &self,
-        caller: &Caller,
-        reads: &[RangeRequest],
-        is_allowed: impl FnOnce(Access) -> Result<(), auth::Error>,
-    ) -> Result<(), Error> {
-        let view = self.view.load().kv.clone();
-        let keys: u64 = reads.iter().map(|read| range::count_visited_keys(&view, read)).sum();
-        let bytes = || reads.iter().map(|read| range::estimate_bytes(&view, read)).sum::<usize>();
-        let is_large = keys > ESTIMATED_KEYS_MAX || bytes() >= LARGE_BYTES;
-        // Callers must not learn the size of rows that they may not read.
-        if is_large && self.check_permission(caller, is_allowed).await.is_ok() {
-            self.admit_large_response(caller, &reads[0].key).await?;
-        }
-        Ok(())
+    /// Like [`Self::admit_large_response`] for the events of a new watcher. Only owners have a budget for them.
+    pub async fn admit_events(&self, caller: &Caller) -> Result<(), Error> {
+        self.admit_large_response(caller, KeyRequest::Txn(&TxnRequest::default())).await
     }
 
-    /// Waits until the owner and the prefixes of `key` have the budget for a large response. Fails if this would take too long.
-    pub(crate) async fn admit_large_response(&self, caller: &Caller, key: &[u8]) -> Result<(), Error> {
+    /// Waits until the owner and the prefixes of a request have the budget for a large response. Fails if this would take too long.
+    pub(super) async fn admit_large_response(&self, caller: &Caller, request: KeyRequest<'_>) -> Result<(), Error> {
         let Some(owner) = caller.limited_owner() else { return Ok(()) };
         let now = Instant::now();
         let mut wait = owner.limits.check_large(now).map_err(|limit| refuse_owner(owner, limit));
-        self.accounts.prefixes.for_each_limited(key, |prefix| {
-            let check =
-                || prefix.limits.check_large(now).map_err(|limit| self.refuse(caller, owner, prefix, key, limit));
-            // After the first refusal, no further prefix is checked.
-            wait = wait.clone().and_then(|wait| Ok(wait.max(check()?)));
+        request.for_each_use(Branches::Both, &mut |KeyUse { key, .. }| {
+            self.accounts.prefixes.for_each_limited(key, |prefix| {
+                let check =
+                    || prefix.limits.check_large(now).map_err(|limit| self.refuse(caller, owner, prefix, key, limit));
+                // After the first refusal, no further prefix is checked.
+                wait = wait.clone().and_then(|wait| Ok(wait.max(check()?)));
+            });
         });
         if let Some(delay) = self.delay(wait?) {
             delay.await;
@@ -261,20 +213,6 @@ impl Replica {
         rate_limit_error(prefix.describe(limit), owner)
     }
 
-    /// Refuses a write below a prefix that has all the keys or bytes that it may have. A caller without the permission goes on
-    /// and is refused by the applier, so that it cannot tell whether its key exists.
-    pub(super) async fn refuse_full_prefix(
-        &self,
-        caller: &Caller,
-        prefix: &str,
-        is_allowed: impl FnOnce(Access) -> Result<(), auth::Error>,
-    ) -> Result<(), Error> {
-        if self.check_permission(caller, is_allowed).await.is_err() {
-            return Ok(());
-        }
-        Err(self.full_prefix_error(caller, prefix))
-    }
-
     /// Counts and logs the refusal of a write below a full prefix.
     pub(super) fn full_prefix_error(&self, caller: &Caller, prefix: &str) -> Error {
         self.accounts.add_refusal(prefix, caller.owner.as_ref());
@@ -282,10 +220,6 @@ impl Replica {
         log_refusal(&format!("the prefix {prefix} is full"), caller.owner.as_ref());
         Error::PrefixFull { prefix: prefix.to_owned() }
     }
-}
-
-pub(crate) fn row_bytes(response: &RangeResponse) -> usize {
-    response.kvs.iter().map(|row| row.0.len()).sum()
 }
 
 fn refuse_owner(owner: &Owner, limit: ReachedLimit) -> Error {

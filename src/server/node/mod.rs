@@ -12,6 +12,7 @@
 
 pub(crate) mod actors;
 mod admission;
+mod answer;
 mod audit;
 pub(crate) mod blame;
 mod branches;
@@ -19,6 +20,7 @@ mod caller;
 pub(crate) mod deletions;
 mod error;
 mod health;
+mod key_request;
 mod key_sizes;
 pub(crate) mod knobs;
 mod kv;
@@ -44,6 +46,7 @@ mod users;
 pub(crate) mod v2;
 pub(crate) mod validate;
 mod versions;
+mod views;
 mod watches;
 
 use std::{
@@ -67,6 +70,7 @@ use actd_store::{
     watch,
     writer::StoreWriter,
 };
+pub use answer::Answer;
 pub use caller::Caller;
 pub use error::{Error, Invalid};
 pub use health::Traffic;
@@ -75,6 +79,7 @@ pub use lease::Leases;
 pub use limits::Limits;
 pub use maintenance::Maintenance;
 pub use members::Membership;
+pub use read::list::{Chunk, ChunkPermits, List};
 pub use recipes::Recipes;
 pub use replica::{Feature, Replica, Settings};
 use tokio::sync::SetOnce;
@@ -183,11 +188,11 @@ impl Node {
             peer_client: wiring.peer_client,
             request_ids: wiring.request_ids,
         });
-        let keys = Keys { replica: replica.clone() };
         let leases = Arc::new(Leases::new(replica.clone(), leases));
         let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });
         let traffic = Traffic::new(hubs.len());
         let watches = Arc::new(Watches::new(replica.clone(), hubs));
+        let keys = Keys { replica: replica.clone(), watches: watches.clone() };
         Self {
             cluster_status: tokio::sync::Mutex::default(),
             load_series: Default::default(),

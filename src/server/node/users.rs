@@ -130,7 +130,7 @@ impl Users {
             TokenProvider::Jwt(jwt) => jwt.issue(&name, &auth, unix_time().as_secs()),
             _ => Err(auth::Error::LoginFailed),
         };
-        Ok(jobs::run_in_pool(issue).await.map_err(|e| Error::Storage(e.to_string()))??)
+        Ok(jobs::run_in_pool(issue).await??)
     }
 
     /// Creates a simple token and replicates it to all members. Returns `None` if users or roles have changed since the

@@ -23,7 +23,8 @@ pub struct Watches {
 impl Watches {
     pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch::HubClient>) -> Self {
         let loader = watch::Loader::new(
-            replica.limits().disk_reader.clone(),
+            replica.limits().reader.clone(),
+            replica.limits().disk_reads.clone(),
             replica.limits().large_revisions.clone(),
             replica.row_bytes_max(),
         );
@@ -69,7 +70,7 @@ impl Watches {
     }
 
     /// Called for each linearizable get of one key, with the revision of its response. See [`watch::hints`].
-    pub fn on_get(&self, key: &[u8], revision: i64) {
+    pub(super) fn on_get(&self, key: &[u8], revision: i64) {
         let hint = Hint { prefix: PrefixId::of_get(key), revision };
         self.hubs.iter().for_each(|hub| hub.offer_hint(hint));
         self.replica.member_connections.offer_hint(hint);

@@ -22,12 +22,12 @@ use super::{
     Error, KeyRange, Revision, View,
     change::Change,
     hash::{CompactionHashJob, HashKv, hash_kv},
-    range::{RangeCursor, range},
+    range::{RangeCursor, ReadLimits, range},
     replay::{self, ReplayLimit},
     test_support::TestStore,
     txn::{is_read_only, txn_read_only},
 };
-use crate::storage::{Bucket, Storage};
+use crate::storage::{Bucket, Fetch, Storage};
 
 /// The result of a request. Errors are texts, so that those of the store and of the model can be compared.
 type Outcome<T> = Result<T, &'static str>;
@@ -765,7 +765,9 @@ impl ModelTest {
         let req = self.generator.txn(newest, 0, true);
         assert!(is_read_only(&req));
         assert_same(
-            &txn_read_only(&view, &*storage, &req).map(|(answer, _)| answer).map_err(error_name),
+            &txn_read_only(&view, &*storage, ReadLimits::NONE, Fetch::Disk, &req)
+                .map(|(answer, _)| answer)
+                .map_err(error_name),
             &self.model.txn_read_only(&req),
             &req,
         );

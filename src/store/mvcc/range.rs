@@ -9,6 +9,7 @@ use actd_client::pb::{
     },
     record::{KeyValue, RawKeyValue},
 };
+use actd_kit::sim::{self, Bug};
 use bytes::Bytes;
 use prost::Message;
 
@@ -555,7 +556,8 @@ impl RangeCursor {
         let mut last_key = Vec::new();
         if chunk_keys_max > 0 {
             let range = KeyRange::new(&self.next_key, &self.range_end);
-            view.index.visit(range, self.revision, &mut |key, meta| {
+            let is_newer = sim::has(Bug::ChunkAtNewerRevision) && self.revision == self.header_revision;
+            view.index.visit(range, if is_newer { view.revision } else { self.revision }, &mut |key, meta| {
                 bytes += if self.keys_only { key_only_bytes_max(key, &meta) } else { meta.row_bytes as usize };
                 if !selected.is_empty() && bytes > max_bytes {
                     return false;

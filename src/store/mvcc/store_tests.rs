@@ -13,7 +13,7 @@ use super::{
     replay::{self, ReplayLimit},
     store::{FINISHED_COMPACT_KEY, SCHEDULED_COMPACT_KEY},
     test_support::*,
-    txn::{is_read_only, put_cost, txn_cost, txn_read_only, txn_read_only_with_limits},
+    txn::{is_read_only, put_cost, txn_cost, txn_read_only},
 };
 use crate::storage::{Bucket, Fetch, Storage, WriteBatch};
 
@@ -514,12 +514,15 @@ fn txn_is_read_only_if_it_contains_only_ranges() {
     db.put("a", "1");
     let req =
         txn(vec![compare("a", "", 0, Value("1".into()))], vec![op(range("a", "")), op(range_at("a", "", -1))], vec![]);
-    let (answer, lookups) = txn_read_only(&db.store.view(), &*db.storage, &req).unwrap();
+    let (answer, lookups) = txn_read_only(&db.store.view(), &*db.storage, ReadLimits::NONE, Fetch::Disk, &req).unwrap();
     assert_eq!(lookups, 3);
     assert_eq!((answer.succeeded, answer.header.unwrap().revision, answer.responses.len()), (true, 2, 2));
     assert_eq!(header_revision(&answer.responses[0]), 2);
     let future = txn(vec![], vec![op(range_at("a", "", 3))], vec![]);
-    assert!(matches!(txn_read_only(&db.store.view(), &*db.storage, &future), Err(Error::FutureRev)));
+    assert!(matches!(
+        txn_read_only(&db.store.view(), &*db.storage, ReadLimits::NONE, Fetch::Disk, &future),
+        Err(Error::FutureRev)
+    ));
 }
 
 #[test]
@@ -569,7 +572,7 @@ fn read_fails_if_it_exceeds_its_limits() {
         let limits = ReadLimits { keys, bytes };
         let once = txn(vec![], vec![op(req.clone())], vec![]);
         let twice = txn(vec![], vec![op(req.clone()), op(req.clone())], vec![]);
-        let in_txn = |txn| txn_read_only_with_limits(&view, &*db.storage, limits, Fetch::Disk, txn);
+        let in_txn = |txn| txn_read_only(&view, &*db.storage, limits, Fetch::Disk, txn);
         match range_with_limits(&view, &*db.storage, limits, Fetch::Disk, req) {
             Ok(found) => {
                 assert_eq!(found, read(&view, &*db.storage, req).unwrap());
@@ -597,9 +600,7 @@ fn read_fails_if_it_exceeds_its_limits() {
     assert!(fits(&keys_only, 4, 4 * row_bytes + 100) && !fits(&keys_only, 3, 4 * row_bytes + 100));
     assert!(fits(&count_only, 0, 0));
     let compare_only = txn(vec![compare("a", "\0", 0, Version(1))], vec![], vec![]);
-    let within = |keys| {
-        txn_read_only_with_limits(&view, &*db.storage, ReadLimits { keys, bytes: 0 }, Fetch::Disk, &compare_only)
-    };
+    let within = |keys| txn_read_only(&view, &*db.storage, ReadLimits { keys, bytes: 0 }, Fetch::Disk, &compare_only);
     assert!(within(4).is_ok() && matches!(within(3), Err(Error::TooLong)));
     assert!(estimate_bytes(&view, &all) >= 4 * row_bytes && estimate_bytes(&view, &count_only) == 0);
 }

@@ -32,12 +32,9 @@ pub fn is_read_only(req: &TxnRequest) -> bool {
 
 /// Executes a read-only transaction on a view. The header of the response contains only the revision. Also returns how
 /// many ranges and compares were executed, for metrics.
-pub fn txn_read_only(view: &View, storage: &dyn Storage, req: &TxnRequest) -> Result<(TxnResponse, u64), Error> {
-    execute_read_only(&KeySpaceState::for_view(view, &StorageRows::new(view, storage, Fetch::DiskInBulk)), req)
-}
-
-/// Like [`txn_read_only`], but fails with [`Error::TooLong`] in the same cases as [`range::range_with_limits`].
-pub fn txn_read_only_with_limits(
+///
+/// Fails with [`Error::TooLong`] in the same cases as [`range::range_with_limits`].
+pub fn txn_read_only(
     view: &View,
     storage: &dyn Storage,
     limits: ReadLimits,

@@ -1,9 +1,9 @@
 //! Runs loads for the shell: waits for their memory, and chooses their thread. [`super::long_events`] has the rules.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use actd_kit::{
-    actor::{DiskReader, Gate, LARGE_BYTES, Permit, Source, jobs},
+    actor::{Gate, LARGE_BYTES, Permit, ReadKind, Reader, Source},
     sim,
     weak_map::WeakMap,
     web::clients::{Client, Clients, attach},
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Runs the loads of all hubs of a member.
 pub struct Loader {
-    disk: Arc<DiskReader>,
+    disk: Disk,
     large_revisions: Gate,
     /// The events of a single put are smaller.
     large_bytes_min: usize,
@@ -30,13 +30,32 @@ pub struct Loader {
     loads: WeakMap<Selection, (Gate, Shared<BoxFuture<'static, Loaded>>)>,
 }
 
+/// The reader, and its gate for short reads.
+#[derive(Clone)]
+struct Disk {
+    reader: Arc<Reader>,
+    gate: Gate,
+}
+
+impl Disk {
+    async fn read<T: Send + 'static>(
+        &self,
+        source: Source,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let queued = self.reader.queue(ReadKind::Short);
+        let permit = enter(&self.gate, source, 1).await;
+        queued.run(move || (read(), permit).0).await
+    }
+}
+
 impl Loader {
-    pub fn new(disk: Arc<DiskReader>, large_revisions: Gate, row_bytes_max: usize) -> Self {
+    pub fn new(reader: Arc<Reader>, disk_reads: Gate, large_revisions: Gate, row_bytes_max: usize) -> Self {
         let large_bytes_min = sim::constant("large_revision_bytes", row_bytes_max.saturating_mul(2));
-        Self { disk, large_revisions, large_bytes_min, loads: WeakMap::default() }
+        Self { disk: Disk { reader, gate: disk_reads }, large_revisions, large_bytes_min, loads: WeakMap::default() }
     }
 
-    /// Runs a step with the disk reader. Also returns the copy of `history` that it has used.
+    /// Runs a step on the reader. Also returns the copy of `history` that it has used.
     pub(super) fn read(
         &self,
         step: Step,
@@ -49,7 +68,7 @@ impl Loader {
             history.refresh();
             Ok((step.run(&mut history)?, history))
         };
-        async move { disk.run(enter(&disk.gate, source, 1).await, read).await? }
+        async move { disk.read(source, read).await? }
     }
 
     /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped.
@@ -66,8 +85,8 @@ impl Loader {
             let is_alone =
                 is_large && events.bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
             let gate = if is_alone { &self.large_revisions } else { clients.response_gate() }.clone();
-            let disk = (!is_large).then(|| self.disk.clone());
-            let load = run_load(events, clients, gate.clone(), source, history.without_view(Fetch::Memory), disk);
+            let history = history.without_view(Fetch::Memory);
+            let load = run_load(events, is_large, clients, gate.clone(), source, history, self.disk.clone());
             (gate, load.map(|result| result.map_err(Arc::new)).boxed().shared())
         });
         async move {
@@ -79,20 +98,20 @@ impl Loader {
     }
 }
 
-/// Without `disk`, the load gets a thread of its own.
 async fn run_load(
     events: Arc<LongEvents>,
+    is_large: bool,
     clients: Clients,
     gate: Gate,
     source: Source,
     history: StoreHistory,
-    disk: Option<Arc<DiskReader>>,
+    disk: Disk,
 ) -> Result<Bytes, HistoryError> {
     let selection = events.selection.clone();
     let bytes = events.bytes;
     let (permit, events) = match gate.try_enter(bytes) {
         Some(permit) => (permit, Some(events)),
-        None if bytes < LARGE_BYTES && disk.is_some() => (gate.take(bytes), Some(events)),
+        None if bytes < LARGE_BYTES && !is_large => (gate.take(bytes), Some(events)),
         None => {
             sim::count_branch("long events wait for memory");
             drop(events);
@@ -109,11 +128,11 @@ async fn run_load(
         };
         Ok::<_, HistoryError>(attach(encoded, permit.clone()))
     };
-    let Some(disk) = disk else { return jobs::run_on_thread("long-events", move || encode(Fetch::DiskInBulk)).await? };
+    if is_large {
+        return disk.reader.queue(ReadKind::Events).run(move || encode(Fetch::DiskInBulk)).await?;
+    }
     match encode(Fetch::Memory) {
-        Err(error) if error.needs_thread() => {
-            disk.run(enter(&disk.gate, source, 1).await, move || encode(Fetch::DiskInBulk)).await?
-        }
+        Err(error) if error.needs_thread() => disk.read(source, move || encode(Fetch::DiskInBulk)).await?,
         result => result,
     }
 }

@@ -8,8 +8,8 @@
 //! 2. Up to two rows, the load waits for this memory at the gate `answers_unread`. Longer events may use that gate only while
 //!    it stays half empty, so they never delay the event of a single put. Otherwise they wait at the gate `large_revisions`,
 //!    which admits one at a time, of any size.
-//! 3. It encodes the events into one buffer, as they are sent. The disk reader does that if a row is not in memory, and the
-//!    longer events get a thread of their own.
+//! 3. It encodes the events into one buffer, as they are sent. The actor `reader` does that if a row is not in memory, and
+//!    for the longer events.
 //! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last slice.
 //!
 //! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's next events

@@ -271,7 +271,8 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
         time: times.sum().as_secs_f64(),
         stages: metrics.stages.totals(&[class]).map(|(_, time)| time.as_secs_f64()),
     };
-    let Limits { passwords, lists, whole_answers, .. } = node.replica.limits();
+    let Limits { passwords, lists, searches, whole_answers, .. } = node.replica.limits();
+    let list_gates = [lists, searches, whole_answers];
     Counters {
         writes: requests(&metrics.write_times, Class::Write),
         reads: requests(&metrics.read_times, Class::Read),
@@ -280,8 +281,8 @@ fn slowness_counters(node: &Node, now: Instant) -> Counters {
             time: passwords.total_wait_time().as_secs_f64(),
             ..Requests::default()
         },
-        lists: Requests { count: (lists.total_waits() + whole_answers.total_waits()) as f64, ..Requests::default() },
-        waiting_lists: (lists.waiting() + whole_answers.waiting()) as f64,
+        lists: Requests { count: list_gates.iter().map(|gate| gate.total_waits() as f64).sum(), ..Requests::default() },
+        waiting_lists: list_gates.iter().map(|gate| gate.waiting() as f64).sum(),
         apply_time: actors
             .iter()
             .find(|actor| actor.name == "apply")
@@ -373,7 +374,7 @@ fn find_problems(node: &Node, owners: &[owners::Report], shows_keys: bool, now: 
     found.add_all(&kinds::STORE_DAMAGED, replica.storage().load().damage());
     found.add_all(&kinds::SPACE_NOT_FREED, node.maintenance.store_writer.rewrite_failure());
     found.add_all(&kinds::NO_ROOM_FOR_SNAPSHOT, node.snapshotter.refusal(now));
-    found.add_all(&kinds::READS_SLOW, replica.limits().disk_reader.describe_slowness(now));
+    found.add_all(&kinds::READS_SLOW, replica.limits().reader.describe_slowness(now));
     found.add_all(&kinds::WATCHERS_BEHIND, node.watches.describe_slowest(shows_keys));
     found.add_all(&kinds::HEAVY_READS, owners::heavy_reads(owners, shows_keys));
     found.add_all(&kinds::PREFIX_FULL, node.full_prefixes(shows_keys));

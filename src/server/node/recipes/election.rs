@@ -54,7 +54,7 @@ impl Recipes {
     }
 
     async fn put_as_leader(&self, caller: &Caller, leader: &LeaderKey, value: Bytes) -> Result<TxnResponse, Error> {
-        let response = self.keys.txn(caller, steps::put_as_leader_request(leader, value)).await?;
+        let response = self.txn(caller, steps::put_as_leader_request(leader, value)).await?;
         if response.succeeded { Ok(response) } else { Err(Error::NotLeader) }
     }
 
@@ -70,7 +70,7 @@ impl Recipes {
         caller: &Caller,
         request: LeaderRequest,
     ) -> Result<LeaderResponse, Error> {
-        let response = self.keys.range(caller, oldest_key_request(&request.name)).await?;
+        let response = self.range(caller, oldest_key_request(&request.name)).await?;
         let kv = response.kvs.into_iter().next().ok_or(Error::NoLeader)?;
         Ok(LeaderResponse { header: response.header, kv: Some(kv) })
     }
@@ -100,7 +100,7 @@ impl Recipes {
         loop {
             let request =
                 RangeRequest { revision: read_revision, serializable: read_revision != 0, ..oldest_key_request(name) };
-            let response = match self.keys.range(caller, request).await {
+            let response = match self.range(caller, request).await {
                 Err(node::Error::Request(request::Error::Compacted)) if read_revision != 0 => {
                     read_revision = 0;
                     continue;

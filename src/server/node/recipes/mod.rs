@@ -46,8 +46,8 @@ mod steps;
 use std::sync::Arc;
 
 use actd_client::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, ResponseHeader, TxnRequest, WatchCreateRequest,
-    WatchRequest, watch_request::RequestUnion,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
+    TxnResponse, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
 use actd_kit::sim::{self, Bug};
 use actd_store::watch;
@@ -127,12 +127,11 @@ impl Recipes {
         value: Bytes,
     ) -> Result<(Candidate, Cleanup), Error> {
         let request = steps::compete_request(name, lease, value);
-        self.keys.check_txn(caller, &request).await?;
         let new_cleanup = || Cleanup::new(self.keys.replica.clone(), caller, name.clone(), lease);
         // The router cancels the call at its deadline. Raft must wait longer, because the cleanup needs the result.
         let patient_caller = caller.without_deadline();
         let on_late_response = Some(new_cleanup().after_late_response());
-        let response = self.keys.write_txn_with(&patient_caller, request, on_late_response).await?;
+        let response = self.keys.write_txn(&patient_caller, request, on_late_response).await?.collect().await?;
         let candidate = Candidate::from_response(response)?;
         let cleanup = new_cleanup().armed(candidate.record.create_revision);
         Ok((candidate, cleanup))
@@ -148,7 +147,7 @@ impl Recipes {
         cleanup: &Cleanup,
     ) -> Result<Option<ResponseHeader>, Error> {
         while let Some(deletion) =
-            steps::watch_deletion_request(self.keys.range(caller, candidate.older_key_request(name)).await?)?
+            steps::watch_deletion_request(self.range(caller, candidate.older_key_request(name)).await?)?
         {
             let mut deletion = self.watch(caller, deletion).await?;
             tokio::select! {
@@ -160,7 +159,7 @@ impl Recipes {
                 }
             }
         }
-        let own_key = self.keys.range(caller, candidate.own_key_request()).await?;
+        let own_key = self.range(caller, candidate.own_key_request()).await?;
         if own_key.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
             return Err(self.missing_key_error(candidate));
         }
@@ -188,14 +187,22 @@ impl Recipes {
         for _ in 0..attempts {
             let mut guarded = deletion.clone().or_else(RangeRequest { keys_only: true, ..RangeRequest::from(key) });
             guarded.compare.push(Compare::changed_at(key, mod_revision));
-            let response = self.keys.txn(caller, guarded).await?;
+            let response = self.txn(caller, guarded).await?;
             let remaining = steps::read_records(&response)?.pop();
             match remaining.filter(|record| create_revision.is_none_or(|own| own == record.create_revision)) {
                 Some(record) => mod_revision = record.mod_revision,
                 None => return Ok(response.header),
             }
         }
-        Ok(self.keys.txn(caller, deletion).await?.header)
+        Ok(self.txn(caller, deletion).await?.header)
+    }
+
+    async fn range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, super::Error> {
+        self.keys.range(caller, &request).await?.collect().await
+    }
+
+    async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, super::Error> {
+        self.keys.txn(caller, request).await?.collect().await
     }
 
     async fn watch(&self, caller: &Caller, create: WatchCreateRequest) -> Result<WatchEvents, Error> {

@@ -2,7 +2,7 @@
 
 use actd_client::pb::etcdserverpb::WatchCreateRequest;
 use actd_kit::{
-    actor::{DiskReader, Gate, inbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
+    actor::{Gate, Reader, inbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
     web::clients::Client,
 };
 use tokio_stream::Stream as _;
@@ -22,7 +22,7 @@ use crate::{
 
 fn loader() -> Arc<Loader> {
     let gate = || Gate::new("test", usize::MAX, usize::MAX);
-    Arc::new(Loader::new(DiskReader::new(gate()), gate(), 1 << 20))
+    Arc::new(Loader::new(Reader::new(), gate(), gate(), 1 << 20))
 }
 
 fn any_client() -> StreamClient {

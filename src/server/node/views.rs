@@ -6,13 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::LARGE_BYTES;
 use actd_replica::raft::{Input, ReadRequest};
 use actd_store::{
     apply::View,
     mvcc,
     request::{self, durations::RequestKind, stages::Stage},
-    storage::{Fetch, Storage},
 };
 
 use super::{Caller, Error, Replica};
@@ -22,8 +20,6 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 
 /// The result of a read, with the view that was read.
 pub(crate) type ReadResult<T> = Result<(Arc<View>, T), mvcc::Error>;
-/// Executes a request of the type `Q`.
-pub(crate) type ShortRead<Q, T> = fn(&mvcc::View, &dyn Storage, Fetch, &Q) -> Result<T, mvcc::Error>;
 
 impl Replica {
     /// Returns the view for a range request. For a serializable request, this is the newest view of this member. For a
@@ -110,29 +106,6 @@ impl Replica {
         matches!(tokio::time::timeout_at(deadline.into(), round).await, Ok(Some(_)))
     }
 
-    /// Runs `read` on this thread if its rows are in memory. Otherwise the disk reader runs all of it again.
-    pub(crate) async fn short_read<Q: Clone + Send + Sync + 'static, T: Send + 'static>(
-        self: &Arc<Self>,
-        caller: &Caller,
-        view: &Arc<View>,
-        request: &Q,
-        read: ShortRead<Q, T>,
-    ) -> Result<ReadResult<T>, request::Error> {
-        match self.read(view.clone(), |view| read(&view.kv, &*self.storage, Fetch::Memory, request)) {
-            Err(mvcc::Error::NotInMemory) => {}
-            result => return Ok(result),
-        }
-        // Boxed, so that the future of a read in memory stays small.
-        Box::pin(async move {
-            let disk = &self.limits.disk_reader;
-            let permit = disk.gate.enter_from(caller.source(), 1).await?;
-            let (replica, view, request) = (self.clone(), view.clone(), request.clone());
-            let job = move || replica.read(view, |view| read(&view.kv, &*replica.storage, Fetch::Disk, &request));
-            disk.run(permit, job).await.map_err(|_| request::Error::Stopped)
-        })
-        .await
-    }
-
     /// Reads from `view`. If a compaction has deleted rows of `view` in the meantime, repeats the read with the newest
     /// view.
     pub fn read<T>(&self, mut view: Arc<View>, mut read: impl FnMut(&View) -> Result<T, mvcc::Error>) -> ReadResult<T> {
@@ -151,28 +124,11 @@ impl Replica {
     }
 }
 
-/// Returns a large response when there is memory for it. If it must wait, it is dropped, and read again afterwards.
-pub(crate) async fn with_memory<T>(
-    caller: &Caller,
-    read: ReadResult<T>,
-    read_again: impl Future<Output = Result<ReadResult<T>, request::Error>>,
-    bytes: impl FnOnce(&T) -> usize,
-) -> Result<ReadResult<T>, request::Error> {
-    let Ok((_, response)) = &read else { return Ok(read) };
-    let bytes = bytes(response);
-    if bytes < LARGE_BYTES || caller.memory().all().response_gate().try_enter(bytes).is_some() {
-        return Ok(read);
-    }
-    drop(read);
-    let _reserved = caller.memory().reserve_response(caller.source(), bytes).await?;
-    read_again.await
-}
-
 #[cfg(test)]
 mod tests {
     use actd_store::{
         mvcc::{Revision, range::range, test_support},
-        storage::{Bucket, WriteBatch},
+        storage::{Bucket, Storage, WriteBatch},
     };
 
     use super::*;

@@ -1,0 +1,273 @@
+//! The actor `reader`: reads all rows that the thread of a connection must not read, because they are on the disk, or too many. So a
+//! slow or hanging device stops no connection.
+//!
+//! It is a pool of threads, and has no core. **Its mailbox** consists of the reads that wait at their gates, where owners take turns.
+//! Each [`ReadKind`] has a gate of its own, and each admitted read gets a thread at once. So no kind waits behind another one.
+//!
+//! - **When a gate is full**, reads wait. If too many wait, those of the greediest owner are refused.
+//! - **A caller that gives up** leaves the mailbox. A read that has begun keeps its permit to its end, because a thread cannot be stopped.
+//! - **A panic** fails only that read.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use tokio::runtime::{Builder, Runtime};
+
+use super::{Stats, gate::WAITING_MAX, jobs, threads};
+use crate::{
+    metrics::{AtomicHistogram, COARSE_TIME_BUCKETS},
+    sim,
+};
+
+const SLOW_READ: Duration = Duration::from_millis(80);
+/// Reads are reported as slow if one has not ended after this time, or if a series of slow ones has taken so long.
+const REPORTED_TIME_MIN: Duration = Duration::from_secs(2);
+const REPORTED_READS_MIN: u32 = 5;
+/// A series ends after this time without a slow read.
+const SERIES_GAP_MAX: Duration = Duration::from_secs(3);
+
+/// Only their threads for blocking work are used. These start when they are needed, and end when they are idle.
+static POOL: LazyLock<Runtime> = LazyLock::new(|| start_pool(|| ()));
+static LOW_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| start_pool(threads::lower_priority));
+
+fn start_pool(on_thread_start: fn()) -> Runtime {
+    let mut builder = Builder::new_current_thread();
+    builder.thread_name("reader").on_thread_start(on_thread_start);
+    builder.build().expect("a runtime without drivers needs no resources")
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadKind {
+    /// A few rows from the disk. Waits at the gate `disk_reads`.
+    Short,
+    /// Many keys of the index, but no row from the disk. Waits at `searches`, and has a low priority.
+    Search,
+    /// A long response, or a chunk of one. Waits at `lists`, and has a low priority.
+    List,
+    /// The events of a large revision. They have waited for their memory.
+    Events,
+}
+
+const KIND_NAMES: &[&str] = &["short", "search", "list", "events"];
+
+pub struct Reader {
+    pub stats: Arc<Stats>,
+    /// The times of short reads, without their wait. They show how fast the disk is.
+    pub disk_times: AtomicHistogram,
+    reads: Mutex<Reads>,
+}
+
+#[derive(Default)]
+struct Reads {
+    /// Numbers the entries of both maps, so that the oldest one comes first.
+    count: u64,
+    queued: BTreeMap<u64, Instant>,
+    running: BTreeMap<u64, (ReadKind, Instant)>,
+    slow: Option<SlowSeries>,
+}
+
+#[derive(Clone, Copy)]
+struct SlowSeries {
+    count: u32,
+    total_time: Duration,
+    last_end: Instant,
+}
+
+/// A read in the mailbox.
+pub struct QueuedRead {
+    reader: Arc<Reader>,
+    kind: ReadKind,
+    number: u64,
+    since: Instant,
+}
+
+struct RunningRead {
+    reader: Arc<Reader>,
+    kind: ReadKind,
+    number: u64,
+}
+
+impl Reader {
+    pub fn new() -> Arc<Self> {
+        let stats = Arc::new(Stats::new("reader", KIND_NAMES, 3 * WAITING_MAX, usize::MAX));
+        Arc::new(Self { stats, disk_times: AtomicHistogram::new(COARSE_TIME_BUCKETS), reads: Mutex::default() })
+    }
+
+    /// Call this before waiting for the permit of a read.
+    pub fn queue(self: &Arc<Self>, kind: ReadKind) -> QueuedRead {
+        let _ = self.stats.reserve(0, false);
+        let (number, since) = self.update(|reads, now| {
+            reads.count += 1;
+            reads.queued.insert(reads.count, now);
+            (reads.count, now)
+        });
+        QueuedRead { reader: self.clone(), kind, number, since }
+    }
+
+    /// Returns for how long the oldest unfinished short read has run, or zero.
+    pub fn oldest_disk_read(&self, now: Instant) -> Duration {
+        self.reads().oldest_disk_read(now)
+    }
+
+    /// Says how slow the reads are, if that is worth a warning.
+    pub fn describe_slowness(&self, now: Instant) -> Option<String> {
+        self.reads().describe_slowness(now)
+    }
+
+    fn reads(&self) -> MutexGuard<'_, Reads> {
+        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the reads, and shows the result in the actor's statistics.
+    fn update<T>(&self, change: impl FnOnce(&mut Reads, Instant) -> T) -> T {
+        let mut reads = self.reads();
+        let now = Instant::now();
+        let result = change(&mut reads, now);
+        let oldest_running = reads.running.values().next().map(|(kind, began)| (*kind as usize, *began));
+        self.stats.record_pool(reads.queued.values().next().copied(), oldest_running, now);
+        result
+    }
+}
+
+impl QueuedRead {
+    /// Runs `read` on a thread of the reader. `read` must own its permit. Fails if it panics.
+    pub async fn run<T: Send + 'static>(self, read: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        let kind = self.kind;
+        let job = move || {
+            let reader = self.reader.clone();
+            reader.stats.record_wait_time(kind as usize, self.since.elapsed());
+            drop(self);
+            let number = reader.update(|reads, now| reads.begin(kind, now));
+            let _running = RunningRead { reader, kind, number };
+            simulate_delay();
+            let result = read();
+            simulate_delay();
+            result
+        };
+        match kind {
+            _ if sim::machine().is_some() => jobs::run_on_thread("reader", job).await,
+            ReadKind::Short | ReadKind::Events => Ok(POOL.spawn_blocking(job).await?),
+            ReadKind::Search | ReadKind::List => Ok(LOW_PRIORITY_POOL.spawn_blocking(job).await?),
+        }
+    }
+}
+
+impl Drop for QueuedRead {
+    fn drop(&mut self) {
+        self.reader.stats.release(0);
+        self.reader.update(|reads, _| reads.queued.remove(&self.number));
+    }
+}
+
+fn simulate_delay() {
+    if let Some(delay) = sim::machine().and_then(|machine| machine.turn_delay("reader")) {
+        jobs::sleep(delay);
+    }
+}
+
+impl Reads {
+    fn begin(&mut self, kind: ReadKind, now: Instant) -> u64 {
+        self.count += 1;
+        self.running.insert(self.count, (kind, now));
+        self.count
+    }
+
+    /// Returns how long the read has taken.
+    fn end(&mut self, number: u64, now: Instant) -> Duration {
+        let (kind, began) = self.running.remove(&number).expect("a read ends once");
+        let took = now - began;
+        // Reads that overlap count once, because a short pause of the process delays all of them.
+        if kind == ReadKind::Short && took >= SLOW_READ && self.slow.is_none_or(|series| series.last_end <= began) {
+            let earlier = self.slow.filter(|series| began - series.last_end < SERIES_GAP_MAX);
+            let count = earlier.map_or(0, |series| series.count) + 1;
+            let total_time = earlier.map_or(Duration::ZERO, |series| series.total_time) + took;
+            self.slow = Some(SlowSeries { count, total_time, last_end: now });
+        }
+        took
+    }
+
+    /// Only short reads count. The others can also take long because of their size, or their low priority.
+    fn oldest_disk_read(&self, now: Instant) -> Duration {
+        let oldest = self.running.values().find(|(kind, _)| *kind == ReadKind::Short);
+        oldest.map_or(Duration::ZERO, |(_, began)| now - *began)
+    }
+
+    fn describe_slowness(&self, now: Instant) -> Option<String> {
+        let age = self.oldest_disk_read(now);
+        if age >= REPORTED_TIME_MIN {
+            return Some(format!("a read has not ended for {} s", age.as_secs()));
+        }
+        let SlowSeries { count, total_time, last_end } = self.slow?;
+        let is_reported =
+            count >= REPORTED_READS_MIN && total_time >= REPORTED_TIME_MIN && now - last_end < SERIES_GAP_MAX;
+        is_reported.then(|| format!("some reads take about {} ms", (total_time / count).as_millis()))
+    }
+}
+
+impl Drop for RunningRead {
+    fn drop(&mut self) {
+        let took = self.reader.update(|reads, now| {
+            self.reader.stats.record_batch(1);
+            reads.end(self.number, now)
+        });
+        self.reader.stats.record_service_time(self.kind as usize, 1, took);
+        if self.kind == ReadKind::Short {
+            self.reader.disk_times.record(took);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::actor::Gate;
+
+    #[tokio::test]
+    async fn a_cancelled_read_keeps_its_permit_and_is_timed_until_it_ends() {
+        let (reader, gate) = (Reader::new(), Gate::new("test", 1, 10));
+        let (unblock, blocked) = std::sync::mpsc::channel::<()>();
+        let (started_tx, started) = oneshot::channel();
+        let (queued, permit) = (reader.queue(ReadKind::List), gate.enter(10).await);
+        assert_eq!(reader.stats.depth(), 1);
+        let read = queued.run(move || {
+            let _permit = permit;
+            started_tx.send(()).unwrap();
+            let _ = blocked.recv();
+        });
+        tokio::select! {
+            _ = read => panic!("the read has ended, although it is blocked"),
+            started = started => started.unwrap(),
+        }
+        let later = Instant::now() + Duration::from_secs(9);
+        let (kind, time) = reader.stats.current_turn(later).unwrap();
+        assert_eq!((kind, time.as_secs(), reader.stats.depth(), gate.slot_usage().used), ("list", 9, 0, 1));
+        assert!(reader.stats.busy_time(later) >= Duration::from_secs(9));
+        assert_eq!(reader.describe_slowness(later), None, "a list says nothing about the disk");
+        drop(unblock);
+        tokio::time::timeout(Duration::from_secs(30), gate.enter(10)).await.expect("the permit is released");
+    }
+
+    #[test]
+    fn a_hanging_read_and_a_series_of_slow_ones_are_reported_but_not_one_pause() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut reads = Reads::default();
+        let paused: Vec<_> = (0..8).map(|_| reads.begin(ReadKind::Short, at(0))).collect();
+        assert_eq!(reads.describe_slowness(at(1_000)), None);
+        assert_eq!(reads.describe_slowness(at(2_500)).unwrap(), "a read has not ended for 2 s");
+        paused.into_iter().for_each(|number| _ = reads.end(number, at(2_500)));
+        assert_eq!(reads.describe_slowness(at(2_500)), None);
+        for began in (10_000..12_000).step_by(100) {
+            let number = reads.begin(ReadKind::Short, at(began));
+            reads.end(number, at(began + 100));
+        }
+        assert_eq!(reads.describe_slowness(at(12_000)).unwrap(), "some reads take about 100 ms");
+        assert_eq!(reads.describe_slowness(at(15_000)), None);
+    }
+}

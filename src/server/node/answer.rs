@@ -1,0 +1,44 @@
+//! The result of a request for keys, and the memory of long responses.
+//!
+//! A response that cannot be sent in chunks is in memory as a whole. If it is long, its request first waits at the gate
+//! `answers_whole`, at most for the request timeout. This gate has 64 MiB for all of them, and admits a larger response only while
+//! there is no other. If a client reads too slowly while others wait there, its connection is closed.
+
+use actd_kit::actor::Permit;
+use prost::Message;
+
+use super::{Caller, Error, Replica, read::list::List};
+
+pub enum Answer<T> {
+    Short(T),
+    /// The permit of the gate `answers_whole` stands for its memory.
+    Whole(T, Permit),
+    Chunks(Box<List>),
+}
+
+impl<T: Message + Default> Answer<T> {
+    /// Returns the response as a client would decode it. For callers that expect few rows.
+    pub async fn collect(self) -> Result<T, Error> {
+        let mut list = match self {
+            Self::Short(response) | Self::Whole(response, _) => return Ok(response),
+            Self::Chunks(list) => list,
+        };
+        let mut response = T::default();
+        while let Some((chunk, rest)) = Box::pin(list.next()).await? {
+            response.merge(&chunk.rows.encode_to_vec()[..]).map_err(|e| Error::Storage(e.to_string()))?;
+            list = rest;
+        }
+        Ok(response)
+    }
+}
+
+impl Replica {
+    /// Waits for the memory for a whole response of about `bytes` bytes.
+    pub(super) async fn reserve_whole(&self, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
+        let timeout = self.settings.request_timeout;
+        let gate = &self.limits.whole_answers;
+        // Twice the estimated size: small rows and their encoded form are in memory at the same time.
+        let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes.saturating_mul(2)));
+        Ok(tokio::time::timeout(timeout, memory).await.map_err(|_| Error::TooManyLongResponses { timeout })??)
+    }
+}
