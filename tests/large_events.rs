@@ -329,3 +329,41 @@ async fn the_watchers_of_a_proxy_share_a_value() {
     };
     assert_growth_below(proxy.child.id(), 30, deliver).await;
 }
+
+/// Returns a server with the least memory for clients that it accepts. Its error names the minimum.
+fn start_with_least_memory(request_bytes: usize) -> Server {
+    let flags = ["--max-client-memory-bytes=2097152", &format!("--max-request-bytes={request_bytes}")];
+    let mut server = Server::prepare_in(&std::env::temp_dir(), common::actd(), &flags);
+    assert!(!server.run_to_end().success());
+    let log = server.log();
+    let (_, rest) = log.split_once("set it to at least ").expect("the error names the minimum");
+    let minimum: String = rest.chars().take_while(char::is_ascii_digit).collect();
+    server.add_flags(&[format!("--max-client-memory-bytes={minimum}")]);
+    server.restart();
+    server
+}
+
+#[tokio::test]
+async fn the_least_memory_that_is_accepted_serves_the_largest_values() {
+    for request_bytes in [200_000, 1_572_864, 6_000_000] {
+        let server = start_with_least_memory(request_bytes);
+        let mut client = Client::connect(&server).await;
+        let value = Bytes::from(vec![7; request_bytes - 100]);
+        let mut watch = WatchStream::with_watcher(&client, below("k")).await;
+        let keys = 5_000_000 / request_bytes + 3;
+        for key in (0..keys).chain([0]) {
+            let put = PutRequest { prev_kv: true, ..put(format!("k/{key}"), value.clone()) };
+            let (written, response) = tokio::join!(client.put(put), watch.next());
+            assert!(written.is_ok() && response.events.len() == 1, "{:?}", written.err());
+        }
+        for (read, count) in [(get("k/0"), 1), (get_range("k/", "k0"), keys)] {
+            assert_eq!(timeout(TIMEOUT, client.range(read)).await.unwrap().unwrap().kvs.len(), count);
+        }
+        let mut replay =
+            WatchStream::with_watcher(&client, WatchCreateRequest { start_revision: 1, ..below("k") }).await;
+        let mut events = 0;
+        while events <= keys {
+            events += replay.next().await.events.len();
+        }
+    }
+}

@@ -21,6 +21,7 @@ use actd_client::tls;
 use actd_kit::{
     actor::tuning::Tuning,
     go::{GoDuration, Url},
+    web::memory::client_memory_max,
 };
 use actd_replica::backup::settings::{BackupUrl, KeepRule};
 pub use file::{parse_limits_file, parse_tuning};
@@ -267,6 +268,23 @@ impl Config {
             true => self.member_path().join("wal"),
             false => PathBuf::from(&self.wal_dir),
         }
+    }
+
+    /// Returns the limit on the memory for clients. A default that is too small for the largest request is raised.
+    pub fn client_memory_max(&self) -> usize {
+        let min = usize::try_from(self.client_memory_min()).unwrap_or(usize::MAX);
+        client_memory_max(self.max_client_memory_bytes).max(min)
+    }
+
+    /// Returns the memory for clients with which one of them can write, read and watch the largest values.
+    ///
+    /// A quarter of it is set aside for whole responses. The rest must hold three values: a put, and its event with the previous
+    /// value. Or it holds two chunks of a list and the room for the next, each of them a value or 1 MiB. With less, the member
+    /// closes the connection, and the client retries forever.
+    fn client_memory_min(&self) -> u64 {
+        const MIB: u64 = 1 << 20;
+        // The last MiB is for the calls themselves.
+        self.max_request_bytes.max(MIB).saturating_mul(4).saturating_add(MIB)
     }
 
     /// Returns the free disk space below which this member accepts no writes. `None` means the default, which depends on

@@ -111,6 +111,14 @@ pub(crate) fn check(draft: &Draft) -> Result<(), String> {
     if config.client_threads > CLIENT_THREADS_MAX {
         return Err(format!("--client-threads must be at most {CLIENT_THREADS_MAX}"));
     }
+    let memory_min = config.client_memory_min();
+    if (1..memory_min).contains(&config.max_client_memory_bytes) {
+        return Err(format!(
+            "--max-client-memory-bytes is too small for requests of {} bytes (--max-request-bytes); set it to at least \
+             {memory_min}",
+            config.max_request_bytes
+        ));
+    }
     check_bootstrap(config)?;
     check_raft_times(config)?;
     if draft.is_set("listen-client-urls") && config.advertise_client_urls.is_empty() {

@@ -159,6 +159,7 @@ fn non_default_value(flag: &Flag) -> (String, String) {
         "tls-min-version" | "tls-max-version" => Some(same("TLS1.3")),
         "election-timeout" => Some(same("2000")),
         "heartbeat-interval" => Some(same("50")),
+        "max-client-memory-bytes" => Some(same("77000000")),
         "auth-token" => Some(same("jwt")),
         "listen-peer-urls" | "listen-client-urls" | "listen-client-http-urls" | "listen-metrics-urls" => {
             Some(same("http://127.0.0.1:12345,http://[::1]:12345"))

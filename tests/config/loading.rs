@@ -58,6 +58,12 @@ fn empty_url_list_keeps_the_earlier_value() {
 }
 
 #[test]
+fn default_memory_for_clients_has_room_for_the_largest_request() {
+    let (config, _) = load_config(&["--max-request-bytes=1073741824"], &[], None);
+    assert_eq!(config.client_memory_max(), 4097 << 20);
+}
+
+#[test]
 fn empty_name_keeps_the_default_initial_cluster() {
     let (config, _) = load_config(&["--name="], &[], None);
     assert_eq!((config.name.as_str(), config.initial_cluster.as_str()), ("", "default=http://localhost:2380"));
@@ -360,6 +366,10 @@ fn validation_errors_match_etcd() {
         (
             &["--listen-client-urls=http://127.0.0.1:1"],
             "--advertise-client-urls is required when --listen-client-urls is set explicitly",
+        ),
+        (
+            &["--max-client-memory-bytes=7340031"],
+            "--max-client-memory-bytes is too small for requests of 1572864 bytes (--max-request-bytes); set it to at least 7340032",
         ),
         (&["--auto-compaction-mode="], "undefined auto-compaction-mode"),
         (&["--auto-compaction-mode=x"], r#"unknown auto-compaction-mode "x""#),

@@ -36,7 +36,7 @@ use actd_kit::{
     },
     go::Url,
     sim,
-    web::{AnySocket, clients::Clients, memory::client_memory_max},
+    web::{AnySocket, clients::Clients},
 };
 use actd_replica::{
     peer::{self, ListenerGuard, Transport, client::Client},
@@ -275,7 +275,7 @@ fn prepare(config: &Config) -> anyhow::Result<Prepared> {
     let (client_connections_max, metrics_connections_max) =
         descriptors.connection_limits(!config.listen_metrics_urls.is_empty());
     let metrics_clients = Clients::for_short_requests(metrics_connections_max, METRICS_MEMORY_MAX);
-    let memory_max = client_memory_max(config.max_client_memory_bytes);
+    let memory_max = config.client_memory_max();
     let clients = Clients::new(client_connections_max, memory_max - whole_answers_bytes(memory_max));
     Ok(Prepared { descriptors, clients, metrics_clients, logins, file_limits, backup })
 }

@@ -22,7 +22,6 @@ use actd_kit::{
         timers::unix_time,
     },
     sim,
-    web::memory::client_memory_max,
 };
 use actd_replica::{
     backup::Position,
@@ -385,7 +384,7 @@ pub(crate) fn node(
     peer_client: Client,
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
-    let memory_max = client_memory_max(config.max_client_memory_bytes);
+    let memory_max = config.client_memory_max();
     let limits = Limits::new(&handles.registry, &handles.raft.stats, memory_max, hubs.len());
     let wiring = node::Wiring {
         apply,
