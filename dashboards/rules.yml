@@ -305,7 +305,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdpeersrefused
           summary: "{{ $labels.instance }}: The peer port refuses a certificate, and a member is not connected"
-          description: "A member with this certificate cannot connect to this one. Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, and name the address from which the member connects."
+          description: "A member with this certificate cannot connect to this one. Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, have the usage clientAuth, and name the address from which the member connects."
       - alert: actdMemberCrashes
         expr: count_over_time(max without (cause) (actd_problem{problem="member_crashes"})[15m:15s]) >= 16
         for: 1m
@@ -497,7 +497,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdnextstartfails
           summary: "{{ $labels.instance }}: The next start would fail"
-          description: "Clients notice nothing yet. But after a restart, this member would not run, or would have no data. Put the right files back before you restart it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member."
+          description: "Clients notice nothing yet. But after a restart, this member would not run, would be cut off from the others, or would have no data. Put the right files back, with their owner and permissions, before you restart it. A peer certificate needs the usage clientAuth, unless --peer-client-cert-file names one that has it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member."
       - alert: actdActorPaused
         expr: actd_problem{problem="actor_paused"} == 1
         for: 15m

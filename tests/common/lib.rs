@@ -234,8 +234,13 @@ impl Server {
         let inject = format!("inject={calls}:delay_enter={}", delay.as_micros());
         // With `-D`, the server is the child of this process, and strace ends with it.
         let options = ["-D", "-f", "-qq", "-o", "/dev/null", "-P", &file, "-e", &trace, "-e", &inject];
-        let server = std::mem::replace(&mut self.program, strace.to_owned());
-        self.args.splice(..0, options.map(OsString::from).into_iter().chain([server.into()]));
+        self.start_through(strace, &options);
+    }
+
+    /// From the next start on, `program` runs the server. It gets `options`, followed by the server's command line.
+    pub fn start_through(&mut self, program: &Path, options: &[&str]) {
+        let server = std::mem::replace(&mut self.program, program.to_owned());
+        self.args.splice(..0, options.iter().map(OsString::from).chain([server.into()]));
     }
 
     /// Adds flags for the next start. If a flag is repeated, the last one wins.

@@ -14,7 +14,8 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DistinguishedName, DnType,
-    IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+    date_time_ymd,
 };
 use tempfile::TempDir;
 use time::OffsetDateTime;
@@ -45,16 +46,23 @@ impl Authority {
 
     /// Like [`Self::sign`], but the certificate expires at `end`.
     pub fn sign_until(&self, name: &str, end: OffsetDateTime) {
-        self.sign_with(name, vec!["localhost".into(), "127.0.0.1".into()], end);
+        self.sign_with(name, vec!["localhost".into(), "127.0.0.1".into()], end, Vec::new());
     }
 
     /// Like [`Self::sign`], for another machine.
     pub fn sign_for_host(&self, name: &str, host: &str) {
-        self.sign_with(name, vec![host.into()], date_time_ymd(4096, 1, 1));
+        self.sign_with(name, vec![host.into()], date_time_ymd(4096, 1, 1), Vec::new());
     }
 
-    fn sign_with(&self, name: &str, hosts: Vec<String>, end: OffsetDateTime) {
+    /// Like [`Self::sign`], without the usage `clientAuth`.
+    pub fn sign_only_for_server(&self, name: &str) {
+        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        self.sign_with(name, vec!["127.0.0.1".into()], date_time_ymd(4096, 1, 1), usages);
+    }
+
+    fn sign_with(&self, name: &str, hosts: Vec<String>, end: OffsetDateTime, usages: Vec<ExtendedKeyUsagePurpose>) {
         let mut params = CertificateParams::new(hosts).unwrap();
+        params.extended_key_usages = usages;
         // Python 3.13 rejects certificates without this extension.
         params.use_authority_key_identifier_extension = true;
         params.distinguished_name = DistinguishedName::new();

@@ -289,6 +289,56 @@ fn files_that_would_stop_the_next_start() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_peer_certificate_that_is_renewed_without_client_usage_is_reported_if_the_others_would_refuse_it() {
+    let authority = Authority::generate();
+    let file = |name: &str, extension| authority.file(name, extension).display().to_string();
+    let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), common::actd(), 2);
+    let [first, second] = [0, 1].map(|i| format!("https://127.0.0.1:{}", servers[i].peer_port));
+    ["n0", "n1", "client"].into_iter().for_each(|name| authority.sign(name));
+    for (server, (name, url)) in servers.iter_mut().zip([("n0", &first), ("n1", &second)]) {
+        server.add_flags(&[
+            format!("--listen-peer-urls={url}"),
+            format!("--initial-advertise-peer-urls={url}"),
+            format!("--initial-cluster=n0={first},n1={second}"),
+            format!("--peer-cert-file={}", file(name, "crt")),
+            format!("--peer-key-file={}", file(name, "key")),
+            format!("--peer-trusted-ca-file={}", file("ca", "crt")),
+        ]);
+    }
+    // The second member shows another certificate when it connects. Its limits file proves that it has made its check.
+    std::fs::write(file("limits", "yml"), "{}").unwrap();
+    servers[1].add_flags(&[
+        format!("--peer-client-cert-file={}", file("client", "crt")),
+        format!("--peer-client-key-file={}", file("client", "key")),
+        format!("--limits-file={}", file("limits", "yml")),
+    ]);
+    common::start_all(&mut servers);
+    ["n0", "n1"].into_iter().for_each(|name| authority.sign_only_for_server(name));
+    std::fs::remove_file(file("limits", "yml")).unwrap();
+    let problem = expect_subjects(&servers[0], "next_start_fails", &["certificate"]);
+    assert!(problem.text.contains("n0.crt lacks the usage clientAuth"), "{problem:?}");
+    assert!(problem.advice.contains("clientAuth"), "{problem:?}");
+    expect_subjects(&servers[1], "next_start_fails", &["limits"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_data_directory_with_another_owner_is_not_called_deleted() {
+    let mut server = Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]);
+    // Without these capabilities, permissions also apply to root.
+    server.start_through(&common::tool("setpriv"), &["--bounding-set=-dac_override,-dac_read_search"]);
+    server.restart();
+    common::eventually("the first checkpoint", || server.data_dir().join("member/store/APPLIED").exists());
+    std::os::unix::fs::chown(server.data_dir(), Some(1), None).unwrap();
+    let problem = expect_subjects(&server, "next_start_fails", &["data"]);
+    assert!(problem.text.contains("cannot be read: Permission denied"), "{problem:?}");
+    server.terminate();
+    assert!(server.log().contains("cannot read the data directory"), "{}", server.log());
+    assert!(!server.log().contains("deleted"), "{}", server.log());
+}
+
+#[test]
 fn from_the_start_of_authentication_only_root_sees_prefixes_addresses_and_failed_logins() {
     let server = start(&[]);
     let pages = || {

@@ -79,8 +79,8 @@ impl LinkCause {
     pub fn advice(self) -> &'static str {
         match self {
             Self::Certificate => {
-                "Replace the peer certificate. It must be valid now, be signed by --peer-trusted-ca-file, and name the host \
-                 of its member's peer URL."
+                "Replace the peer certificate. It must be valid now, be signed by --peer-trusted-ca-file, have the usages \
+                 serverAuth and clientAuth, and name the host of its member's peer URL."
             }
             Self::LargeMessages => {
                 "Check the MTU of all interfaces and tunnels between these members, for example with `ping -M do -s 1472`, \

@@ -433,7 +433,7 @@ problems! {
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The peer port refuses a certificate, and a member is not connected",
         "A member with this certificate cannot connect to this one.",
-        "Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, and name the address from which the member connects.";
+        "Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, have the usage clientAuth, and name the address from which the member connects.";
     MEMBER_CRASHES, Warning, "member_crashes", "actdMemberCrashes",
         scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "A member crashes again and again",
@@ -552,8 +552,8 @@ problems! {
     NEXT_START_FAILS, Warning, "next_start_fails", "actdNextStartFails",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Itself],
         "The next start would fail",
-        "Clients notice nothing yet. But after a restart, this member would not run, or would have no data.",
-        "Put the right files back before you restart it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member.";
+        "Clients notice nothing yet. But after a restart, this member would not run, would be cut off from the others, or would have no data.",
+        "Put the right files back, with their owner and permissions, before you restart it. A peer certificate needs the usage clientAuth, unless --peer-client-cert-file names one that has it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member.";
     ACTOR_PAUSED, Warning, "actor_paused", "actdActorPaused",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor",

@@ -1,6 +1,10 @@
 //! TLS handshakes in which this process is the client, for example with other members.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use rustls::{ClientConfig, client::Resumption, pki_types::ServerName};
 use tokio::{
@@ -12,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use super::{
     Error, Settings,
     certificate::Certificate,
-    files::{CertificateAndKey, FileBacked, Reloader},
+    files::{CertificateAndKey, ClientCertificate, FileBacked, Reloader},
     stream::{PeekedSocket, Stream, with_etcd_text},
     verify::{ServerVerifier, parse_host_name},
 };
@@ -25,6 +29,7 @@ pub struct Connector {
     /// Built anew when the trusted CA file changes.
     config: Arc<FileBacked<ClientConfig>>,
     reloader: Arc<Reloader>,
+    certificate: Option<Arc<ClientCertificate>>,
     /// The application protocols to negotiate.
     protocols: Vec<Vec<u8>>,
     /// If set, the server's certificate must be valid for this name instead of the host that this process connects to.
@@ -37,12 +42,19 @@ impl Connector {
     pub fn new(settings: &Settings) -> Result<Self, Error> {
         settings.check()?;
         let mut reloader = Reloader::default();
-        let config = load_config(&mut reloader, settings.clone())?;
+        let certificate = load_certificate(&mut reloader, settings)?;
+        let config = load_config(&mut reloader, settings.clone(), certificate.clone())?;
         let server_name = match settings.server_name.as_str() {
             "" => None,
             name => Some(parse_host_name(name)?),
         };
-        Ok(Self { config, reloader: Arc::new(reloader), protocols: Vec::new(), server_name })
+        Ok(Self { config, reloader: Arc::new(reloader), certificate, protocols: Vec::new(), server_name })
+    }
+
+    /// Returns the file of this side's certificate, if a server has asked this connector or one of its clones for it.
+    pub fn requested_certificate(&self) -> Option<&str> {
+        let requested = self.certificate.as_ref().filter(|certificate| certificate.was_requested.load(Relaxed))?;
+        Some(&requested.cert_file)
     }
 
     /// Makes the connector negotiate HTTP/2, which gRPC needs, instead of HTTP/1.1.
@@ -75,15 +87,24 @@ impl Connector {
     }
 }
 
-fn load_config(reloader: &mut Reloader, settings: Settings) -> Result<Arc<FileBacked<ClientConfig>>, Error> {
-    let provider = settings.provider()?;
+fn load_certificate(reloader: &mut Reloader, settings: &Settings) -> Result<Option<Arc<ClientCertificate>>, Error> {
     let (cert_file, key_file) = match settings.client_cert_file.as_str() {
         "" => (&settings.cert_file, &settings.key_file),
         _ => (&settings.client_cert_file, &settings.client_key_file),
     };
-    let pair = (!cert_file.is_empty())
-        .then(|| CertificateAndKey::load(reloader, cert_file, key_file, provider.clone()).map(Arc::new))
-        .transpose()?;
+    if cert_file.is_empty() {
+        return Ok(None);
+    }
+    let pair = CertificateAndKey::load(reloader, cert_file, key_file, settings.provider()?)?;
+    Ok(Some(Arc::new(ClientCertificate { pair, cert_file: cert_file.clone(), was_requested: false.into() })))
+}
+
+fn load_config(
+    reloader: &mut Reloader,
+    settings: Settings,
+    certificate: Option<Arc<ClientCertificate>>,
+) -> Result<Arc<FileBacked<ClientConfig>>, Error> {
+    let provider = settings.provider()?;
     let ca_file = if settings.insecure_skip_verify { String::new() } else { settings.trusted_ca_file.clone() };
     reloader.load_with_authorities(&ca_file, move |authorities| {
         let builder = ClientConfig::builder_with_provider(provider.clone())
@@ -91,8 +112,8 @@ fn load_config(reloader: &mut Reloader, settings: Settings) -> Result<Arc<FileBa
             .map_err(|e| Error(format!("cannot use these TLS versions and cipher suites: {e}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(&settings, authorities, &provider)?));
-        let mut config = match pair.clone() {
-            Some(pair) => builder.with_client_cert_resolver(pair),
+        let mut config = match certificate.clone() {
+            Some(certificate) => builder.with_client_cert_resolver(certificate),
             None => builder.with_no_client_auth(),
         };
         // Disable the resumption of sessions: after the client certificate was replaced, a resumed session would still

@@ -267,9 +267,19 @@ impl ResolvesServerCert for CertificateAndKey {
     }
 }
 
-impl ResolvesClientCert for CertificateAndKey {
+/// The certificate that this process presents to servers.
+#[derive(Debug)]
+pub(crate) struct ClientCertificate {
+    pub pair: CertificateAndKey,
+    pub cert_file: String,
+    /// Whether a server has asked for it.
+    pub was_requested: AtomicBool,
+}
+
+impl ResolvesClientCert for ClientCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.get())
+        self.was_requested.store(true, Relaxed);
+        Some(self.pair.get())
     }
 
     fn has_certs(&self) -> bool {

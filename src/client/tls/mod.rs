@@ -41,9 +41,19 @@ pub fn certificate_ends(file: &str) -> Vec<std::time::Duration> {
 
 /// Returns whether the first certificate in a file is valid now.
 pub fn is_valid_now(cert_file: &str) -> bool {
+    is_first_certificate(cert_file, |first| first.is_valid_at(rustls::pki_types::UnixTime::now().as_secs()))
+}
+
+/// Returns whether the first certificate in a file lists its usages, and `clientAuth` is not among them.
+pub fn lacks_client_usage(cert_file: &str) -> bool {
+    is_first_certificate(cert_file, |first| !first.allows_purpose(certificate::Purpose::Client))
+}
+
+/// Returns false if the file cannot be read.
+fn is_first_certificate(cert_file: &str, check: impl Fn(&certificate::Certificate<'_>) -> bool) -> bool {
     let certificates = files::DescribedPath::new("certificate", cert_file).certificates().unwrap_or_default();
     let first = certificates.first().and_then(|certificate| certificate::Certificate::parse(certificate));
-    first.is_some_and(|first| first.is_valid_at(rustls::pki_types::UnixTime::now().as_secs()))
+    first.is_some_and(|first| check(&first))
 }
 
 /// Returns whether two files of trusted authorities have one in common. An empty path stands for those of the system.

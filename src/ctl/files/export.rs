@@ -96,7 +96,7 @@ pub(super) struct StoppedMember {
 
 impl StoppedMember {
     fn open(data_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
-        anyhow::ensure!(has_store(&data_dir.join("member")), "it has no store of actd");
+        anyhow::ensure!(has_store(&data_dir.join("member"))?, "it has no store of actd");
         let stores = StoreDir::open(data_dir)?;
         stores.check_current_is_not_lost()?;
         let log_options = wal::Options::new(log_dir);

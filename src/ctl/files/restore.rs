@@ -129,7 +129,9 @@ pub(crate) fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
 
 /// Refuses the file `member/snap/db` of a member that has imported it, because actd never updates this file.
 fn check_is_not_outdated(path: &str) -> Result<(), Exit> {
-    let is_imported = |file: PathBuf| file.ends_with("snap/db") && file.ancestors().nth(2).is_some_and(has_store);
+    let is_imported = |file: PathBuf| {
+        file.ends_with("snap/db") && file.ancestors().nth(2).is_some_and(|dir| has_store(dir).unwrap_or(false))
+    };
     // A symbolic link may lead into the data directory, or out of it.
     if [fs::canonicalize(path), std::path::absolute(path)].into_iter().flatten().any(is_imported) {
         return Err(Exit::failed(format!(

@@ -207,6 +207,11 @@ impl Client {
         Self { tls, ..Self::default() }
     }
 
+    /// Returns the file of this member's certificate, if another member has asked for it.
+    pub fn requested_certificate(&self) -> Option<&str> {
+        self.tls.as_ref()?.requested_certificate()
+    }
+
     #[must_use]
     pub fn with_identity(self, identity: IdentityCell) -> Self {
         Self { identity, ..self }

@@ -464,12 +464,14 @@ impl RunningMember {
             if !stopped {
                 return;
             }
+            may_create_files.await;
             monitor.stop(&node, Instant::now() + STOP_TIMEOUT / 2).await;
             let stop_store = async {
                 // A missing log does not count as a deletion: the checkpoint is then the only copy of the newest writes.
                 match Worker::default().run(move || storage::layout::has_store(&member_dir)).await {
-                    true => node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT).await,
-                    false => tracing::warn!("the data directory was deleted; stopping without a last checkpoint"),
+                    Ok(true) => node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT).await,
+                    Ok(false) => tracing::warn!("the data directory was deleted; stopping without a last checkpoint"),
+                    Err(e) => tracing::warn!("cannot read the data directory: {e}; stopping without a last checkpoint"),
                 }
             };
             let stop_others = async {

@@ -53,8 +53,10 @@ pub struct Progress {
 }
 
 /// Returns whether the directory `member` has a store, or had one. The remains of an interrupted import do not count.
-pub fn has_store(member_dir: &Path) -> bool {
-    [CURRENT_FILE, PROGRESS_FILE].iter().any(|file| member_dir.join("store").join(file).exists())
+/// Fails if that is unknown, for example for lack of permission.
+pub fn has_store(member_dir: &Path) -> io::Result<bool> {
+    let root = member_dir.join("store");
+    Ok(root.join(CURRENT_FILE).try_exists()? || root.join(PROGRESS_FILE).try_exists()?)
 }
 
 /// The directory that contains all stores of a member. This process holds the lock of the directory.

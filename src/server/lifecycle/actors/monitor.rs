@@ -69,7 +69,7 @@ impl RunningMonitor {
         let health = node.health();
         let save = move || {
             // A deleted data directory must not get a new file.
-            if has_store(&member_dir) {
+            if has_store(&member_dir).unwrap_or(false) {
                 incidents_file.save(&health.incidents);
             }
             history_file.save(&health.history);
@@ -183,8 +183,9 @@ impl Environment<Monitor> for Effects {
                 Message::CertificatesRead(workers.certificates.run(move || files.read_certificates()).await)
             }
             Effect::CheckNextStart => {
-                let config = config.clone();
-                Message::NextStartChecked(workers.certificates.run(move || next_start::find_obstacles(&config)).await)
+                let (config, replica) = (config.clone(), node.replica.clone());
+                let find = move || next_start::find_obstacles(&config, replica.peer_client().requested_certificate());
+                Message::NextStartChecked(workers.certificates.run(find).await)
             }
             Effect::CopyCounters => Message::CountersCopied(Arc::new(copy_counters(node))),
             Effect::MeasurePeriod(last) => Message::PeriodMeasured(measure_period(node, &last)),

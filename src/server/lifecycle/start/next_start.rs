@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use actd_client::{
     admin::problems::Details,
-    tls::{Acceptor, ListenerKind},
+    tls::{Acceptor, ListenerKind, lacks_client_usage},
 };
 use actd_config::{self as config, Config};
 use actd_kit::disk::RealDisk;
@@ -13,8 +13,8 @@ use actd_store::storage::layout::has_store;
 
 use crate::lifecycle::actors::accounts::read_limits_file;
 
-/// Reads files, so it may block.
-pub(crate) fn find_obstacles(config: &Config) -> Vec<Details> {
+/// Reads files, so it may block. `requested_certificate` is the file that this member shows to the others, if they ask for one.
+pub(crate) fn find_obstacles(config: &Config, requested_certificate: Option<&str>) -> Vec<Details> {
     let mut found = Vec::new();
     let mut add =
         |subject, text: String| found.push(Details::new(format!("on {}, {text}", config.name)).subject(subject));
@@ -24,6 +24,10 @@ pub(crate) fn find_obstacles(config: &Config) -> Vec<Details> {
         {
             add("certificate", e.to_string());
         }
+    }
+    // Open connections are not checked again, so the member notices nothing until it makes new ones.
+    if let Some(file) = requested_certificate.filter(|file| lacks_client_usage(file)) {
+        add("certificate", format!("{file} lacks the usage clientAuth, so the other members refuse new connections"));
     }
     // The errors may quote names of prefixes, or secrets, so they are not shown.
     if !is_pipe(&config.limits_file) && read_limits_file(config).is_err() {
@@ -38,12 +42,23 @@ pub(crate) fn find_obstacles(config: &Config) -> Vec<Details> {
             add("token_key", "a key file of --auth-token cannot be read".to_owned());
         }
     }
-    if !has_store(&config.member_path()) {
-        add("data", format!("the data directory {} was deleted or moved", config.data_dir));
-    } else if matches!(Wal::exists(&RealDisk, &config.wal_path()), Ok(false)) {
-        add("data", format!("the log in {} was deleted or moved", config.wal_path().display()));
+    if let Some(text) = find_data_obstacle(config) {
+        add("data", text);
     }
     found
+}
+
+fn find_data_obstacle(config: &Config) -> Option<String> {
+    match has_store(&config.member_path()) {
+        Ok(true) => {}
+        Ok(false) => return Some(format!("the data directory {} was deleted or moved", config.data_dir)),
+        Err(e) => return Some(format!("the data directory {} cannot be read: {e}", config.data_dir)),
+    }
+    match Wal::exists(&RealDisk, &config.wal_path()) {
+        Ok(true) => None,
+        Ok(false) => Some(format!("the log in {} was deleted or moved", config.wal_path().display())),
+        Err(e) => Some(e.to_string()),
+    }
 }
 
 fn is_config_valid(path: &str) -> bool {
