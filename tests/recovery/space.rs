@@ -11,7 +11,7 @@ use actd_client::pb::etcdserverpb::{DefragmentRequest, RangeRequest, SnapshotReq
 use bytes::Bytes;
 use common::{
     Client, Server,
-    calls::{delete, get, put, refusal},
+    calls::{delete, delete_range, get, put, refusal},
     disk::SmallFileSystem,
     eventually, eventually_async, http_get,
 };
@@ -243,4 +243,46 @@ async fn a_member_that_starts_with_a_full_disk_serves_no_old_keys() {
     sole.add_flags(&full_disk);
     sole.restart_without_health_check();
     assert_eq!(Client::connect(&sole).await.range(read).await.expect("a sole member has all keys").count, 1);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_very_small_disk_accepts_writes_until_it_is_full_and_again_after_a_compaction() {
+    for mib in [64, 96] {
+        let disk = SmallFileSystem::new(mib);
+        let mut server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
+        let accepted = runtime().block_on(async {
+            let client = Client::connect(&server).await;
+            let fill = async |writer| {
+                let (mut client, value) = (client.clone(), random_value());
+                for count in 0.. {
+                    let written = client.put(put(format!("{writer}/{count}"), value.clone())).await;
+                    if written.is_err() {
+                        assert_eq!(refusal(written).1, "etcdserver: mvcc: database space exceeded");
+                        return count;
+                    }
+                }
+                unreachable!("the disk gets full")
+            };
+            futures_util::future::join_all((0..4).map(fill)).await.into_iter().sum::<u64>()
+        });
+        assert!(accepted * VALUE_BYTES > u64::from(mib) * MIB / 5, "{accepted} puts fit on {mib} MiB");
+        server.restart_without_health_check();
+        runtime().block_on(async {
+            let count = RangeRequest { range_end: "\0".into(), count_only: true, ..get("\0") };
+            let found = eventually_async(async || Client::connect(&server).await.range(count.clone()).await).await;
+            assert_eq!(found.count as u64, accepted);
+            let mut client = Client::connect(&server).await;
+            client.delete(delete_range("\0", "\0")).await.expect("deletions work");
+            // Altogether, these writes are larger than the disk. So the log must be truncated, too.
+            for _ in 0..u64::from(mib) * MIB / VALUE_BYTES {
+                eventually_async(async || {
+                    let revision = client.range(count.clone()).await?.header.expect("a header").revision;
+                    let _ = client.compact(revision, false).await;
+                    client.put(put("k", random_value())).await
+                })
+                .await;
+            }
+        });
+    }
 }

@@ -130,9 +130,26 @@ pub struct Options {
 
 impl Options {
     pub fn new(dir: impl Into<PathBuf>) -> Options {
-        let segment_bytes = sim::constant("segment_bytes", SEGMENT_BYTES);
-        Options { dir: dir.into(), segment_bytes, unsafe_no_fsync: false, disk: Arc::new(RealDisk) }
+        Options {
+            dir: dir.into(),
+            segment_bytes: usual_segment_bytes(),
+            unsafe_no_fsync: false,
+            disk: Arc::new(RealDisk),
+        }
     }
+
+    /// Makes the segments smaller if the current and the next one would not fit beside the reserve, which is a third of a small
+    /// disk. The member would then refuse writes although it has hardly any data.
+    pub fn fit_to_disk(&mut self, total_bytes: u64) {
+        // Some file systems report a size of 0.
+        if (1..3 * self.segment_bytes).contains(&total_bytes) {
+            self.segment_bytes = total_bytes.div_ceil(16);
+        }
+    }
+}
+
+fn usual_segment_bytes() -> u64 {
+    sim::constant("segment_bytes", SEGMENT_BYTES)
 }
 
 /// The writes and syncs that an append has caused, for metrics.
@@ -322,10 +339,9 @@ impl Wal {
             recovered.repair = Some(repair);
         }
         let path = dir.join(last.name.to_string());
-        let size = last.file.size().map_err(Error::io("read the size of", &path))?;
         // Removes old data after the last record. Otherwise a later start could read this data as records.
         last.file.set_size(log.end).map_err(Error::io("truncate", &path))?;
-        preallocate(last.file.as_mut(), size.max(options.segment_bytes), &path)?;
+        preallocate(last.file.as_mut(), options.segment_bytes, &path)?;
         if !options.unsafe_no_fsync {
             // Syncs records and file names that the previous process wrote but did not sync. From here on they count as
             // synced.
@@ -430,12 +446,11 @@ impl Wal {
     /// `keep_files` is 0, all segments are kept. Never deletes a segment that is needed for a restart, and keeps no
     /// others if the disk has little space. Returns the number of deleted segments.
     pub fn purge(&mut self, below_index: u64, keep_files: usize) -> Result<usize> {
-        /// The disk has little space if fewer segments fit on it. This covers the reserve of a small disk, the margin above
+        /// The disk has little space if fewer usual segments fit on it. This covers the reserve of a small disk, the margin above
         /// the reserve at which writes resume, and the next two segments.
         const FREE_SEGMENTS_MIN: u64 = 5;
         self.check_not_poisoned()?;
-        let lacks_space =
-            self.options.disk.free_bytes(&self.options.dir) < FREE_SEGMENTS_MIN * self.options.segment_bytes;
+        let lacks_space = self.options.disk.free_bytes(&self.options.dir) < FREE_SEGMENTS_MIN * usual_segment_bytes();
         let keep_files = if lacks_space { keep_files.min(1) } else { keep_files };
         let bound = below_index.min(self.restart_snapshot_index());
         let mut deleted = 0;
@@ -488,6 +503,11 @@ impl Wal {
 
     pub fn segment_count(&self) -> usize {
         self.segments.len()
+    }
+
+    /// Returns the size of the segments, if [`Options::fit_to_disk`] has reduced it.
+    pub fn reduced_segment_bytes(&self) -> Option<u64> {
+        Some(self.options.segment_bytes).filter(|bytes| *bytes < usual_segment_bytes())
     }
 
     /// Index of the last entry, or of a later snapshot.

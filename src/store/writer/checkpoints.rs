@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use actd_kit::{actor::timers::QUIET_INTERVAL, sim};
 
-use super::StoreNotice;
+use super::{StoreNotice, Wiring};
 use crate::{apply::View, storage::Backlog};
 
 /// These times count from the previous checkpoint.
@@ -74,6 +74,7 @@ struct Checkpoint {
 #[derive(Default)]
 pub(super) struct Checkpoints {
     snapshot_count: u64,
+    truncation_bytes: u64,
     replay_end: u64,
     /// `None` until this process has written one.
     last: Option<Checkpoint>,
@@ -92,9 +93,11 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub(super) fn new(snapshot_count: u64, snapshot_index: u64, replay_end: u64) -> Self {
+    pub(super) fn new(wiring: &Wiring) -> Self {
+        let Wiring { snapshot_count, snapshot_index, replay_end, .. } = *wiring;
+        let truncation_bytes = wiring.truncation_bytes.unwrap_or(TRUNCATION_LOG_BYTES);
         let truncated = Position { applied_index: snapshot_index, ..Position::default() };
-        Self { snapshot_count, replay_end, truncated, ..Self::default() }
+        Self { snapshot_count, truncation_bytes, replay_end, truncated, ..Self::default() }
     }
 
     /// Returns the time until the next tick.
@@ -213,6 +216,6 @@ impl Checkpoints {
     }
 
     fn has_many_bytes(&self, position: Position) -> bool {
-        position.log_bytes - self.truncated.log_bytes > TRUNCATION_LOG_BYTES
+        position.log_bytes - self.truncated.log_bytes > self.truncation_bytes
     }
 }

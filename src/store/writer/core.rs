@@ -126,7 +126,7 @@ impl Core {
         cache_bytes: Knob,
     ) -> Self {
         Self {
-            checkpoints: Checkpoints::new(wiring.snapshot_count, wiring.snapshot_index, wiring.replay_end),
+            checkpoints: Checkpoints::new(&wiring),
             rewrites: Rewrites::new(status.clone()),
             index: IndexSchedule::new(),
             known_store: Arc::downgrade(&current_store()),

@@ -101,6 +101,8 @@ pub struct Wiring {
     pub durable_commit: Box<dyn Fn() -> u64 + Send>,
     /// The flag `--snapshot-count`: the log is truncated after so many entries.
     pub snapshot_count: u64,
+    /// On a very small disk, the log is truncated after so many bytes. `None` means the usual 64 MiB.
+    pub truncation_bytes: Option<u64>,
     /// The index of the log's last snapshot record when the process started.
     pub snapshot_index: u64,
     /// The last entry that an earlier process has left in the log. 0 at the first start.

@@ -55,6 +55,7 @@ impl Member {
             snapshot_count: 10_000,
             snapshot_index: 0,
             replay_end,
+            truncation_bytes: None,
             log_bytes: log_bytes.clone(),
             is_space_short: Box::new(|| false),
         };

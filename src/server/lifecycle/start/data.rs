@@ -78,6 +78,10 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     let stores = lock_directory(config)?;
     let mut options = wal::Options::new(config.wal_path());
     options.unsafe_no_fsync = config.unsafe_no_fsync;
+    // The directory of the log may not exist yet.
+    if let Some(space) = options.dir.ancestors().find_map(|dir| actd_kit::disk::space(&dir.join(".")).ok()) {
+        options.fit_to_disk(space.total_bytes);
+    }
     let log_exists = Wal::exists(&*options.disk, &options.dir)?;
     // IMPORTANT: check this before the import, which would replace the store by etcd's old database.
     stores.check_current_is_not_lost()?;

@@ -68,6 +68,12 @@ impl Pipeline {
         let replay_end = recovered.entries.last().filter(|entry| entry.term() > 1).map_or(0, |entry| entry.index());
         let recovered_bytes = recovered.entries.iter().map(|entry| entry.data().len() as u64).sum();
         let log_bytes = Arc::new(AtomicU64::new(recovered_bytes));
+        let truncation_bytes = log.reduced_segment_bytes();
+        if truncation_bytes.is_some() {
+            tracing::warn!(
+                "the disk is very small, so a burst of large writes can fill its reserve; use one of at least 1 GB"
+            );
+        }
         let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
         // After a whole election timeout, raft would take the disk for stalled.
         let wait_max = std::time::Duration::from_millis(config.election_timeout_ms) / 5;
@@ -104,7 +110,8 @@ impl Pipeline {
             clock: wiring::raft_clock(config),
         };
         raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
-        let writer_wiring = wiring::store_writer(config, handles, snapshot_index, replay_end, log_bytes);
+        let writer_wiring =
+            wiring::store_writer(config, handles, snapshot_index, replay_end, log_bytes, truncation_bytes);
         let store_files =
             writer::Files { store: handles.storage.clone(), dir: stores, metrics: handles.metrics.store.clone() };
         Ok(StartedPipeline { wal, apply, transport, writer_wiring, store_files })

@@ -351,6 +351,7 @@ pub(crate) fn store_writer(
     snapshot_index: u64,
     replay_end: u64,
     log_bytes: Arc<AtomicU64>,
+    truncation_bytes: Option<u64>,
 ) -> writer::Wiring {
     let (guard, raft_status) = (handles.guard.clone(), handles.raft_status.clone());
     writer::Wiring {
@@ -358,6 +359,7 @@ pub(crate) fn store_writer(
         view: handles.view.clone(),
         notify_raft: raft::notifier(&handles.raft),
         snapshot_count: config.snapshot_count,
+        truncation_bytes,
         snapshot_index,
         replay_end,
         log_bytes,
