@@ -289,7 +289,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdsteppedaside
           summary: "{{ $labels.instance }}: A member sends its clients to the others"
-          description: "Clients that know other members use those. Clients that know only this member cannot connect. Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=NAME`."
+          description: "Clients that know other members use those. Clients that know only this member cannot connect. Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`."
       - alert: actdLinkBroken
         expr: count_over_time(max without (cause) (actd_problem{problem="link_broken"})[15m:15s]) >= 16
         for: 1m

@@ -76,6 +76,14 @@ async fn expect_problems(member: &Member, expected: &[&str]) -> String {
     found.first().map(|worst| worst.text.clone()).unwrap_or_default()
 }
 
+/// Runs the command in the advice of a problem, word for word.
+fn follow_advice(member: &Member, id: &str) {
+    let advice = problems(member).into_iter().find(|problem| problem.id == id).expect("the problem exists").advice;
+    let args = advice.split('`').nth(1).expect("the advice has a command").split(' ').skip(1);
+    let mut command = Command::new(common::actdctl());
+    common::run_with_input(command.args(["--endpoints", &member.endpoint()]).args(args), "").expect(&advice);
+}
+
 /// Runs `actdctl doctor` with one endpoint. Prints how long it takes.
 fn doctor(endpoint: &str) -> String {
     let began = Instant::now();
@@ -100,8 +108,8 @@ fn every_tool_reports_the_problems_of_a_cluster() {
         let port = cluster.members[b].client_port;
         assert!(set_state(port, "apply", "paused"), "the actor cannot be paused");
         let text = expect_problems(&cluster.members[b], &["writes_paused"]).await;
-        assert!(text.ends_with(": apply"), "{text}");
-        assert!(set_state(port, "apply", "running"), "the actor cannot be resumed");
+        assert!(text.ends_with(&format!(": apply on {}", cluster.members[b].name)), "{text}");
+        follow_advice(&cluster.members[b], "writes_paused");
         expect_problems(&cluster.members[b], &[]).await;
 
         // The log writer of a follower does not work, so the follower lacks new entries.
@@ -176,9 +184,8 @@ fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
         cluster.restart(full);
         expect_problems(&cluster.members[full], &["disk_full", "stepped_aside"]).await;
         let sick = &cluster.members[full];
-        let args =
-            ["--endpoints", &sick.endpoint(), "limit", "actor", "guard", "step_aside=false", "--member", &sick.name];
-        common::run_with_input(Command::new(common::actdctl()).args(args), "").expect("the knob needs no log entry");
+        // The knob needs no log entry.
+        follow_advice(sick, "stepped_aside");
         expect_problems(sick, &["disk_full"]).await;
         let text = expect_problems(&cluster.members[other], &["member_disk_full"]).await;
         assert!(text.ends_with(&cluster.members[full].name), "{text}");

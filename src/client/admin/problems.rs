@@ -44,7 +44,7 @@ pub struct ProblemKind {
     pub title: &'static str,
     /// What it does to clients.
     pub effect: &'static str,
-    /// What to do now.
+    /// What to do now. A command in it can have placeholders, see [`Problem::fill_in_names`].
     pub advice: &'static str,
     pub scope: Scope,
     pub names: Names,
@@ -259,6 +259,25 @@ impl Problem {
         self.also_about = all.collect();
     }
 
+    /// Repeats each command of the advice that has `--member=MEMBER` for each [`About`], with its member. `NAME` in such a
+    /// command stands for the subject.
+    pub fn fill_in_names(&mut self) {
+        const MEMBER_FLAG: &str = "--member=MEMBER";
+        let fill_word = |word: &str, about: &About| match (word, &about.member, &about.subject) {
+            (MEMBER_FLAG, Some(member), _) => format!("--member={}", quote_for_shell(member)),
+            ("NAME", _, Some(subject)) => quote_for_shell(subject),
+            _ => word.to_owned(),
+        };
+        let fill_part = |part: &str| {
+            let command = |about| Vec::from_iter(part.split(' ').map(|word| fill_word(word, about))).join(" ");
+            match part.contains(MEMBER_FLAG) {
+                true => Vec::from_iter(self.all_about().map(command)).join("` and `"),
+                false => part.to_owned(),
+            }
+        };
+        self.advice = Vec::from_iter(self.advice.split('`').map(fill_part)).join("`");
+    }
+
     pub fn all_about(&self) -> impl Iterator<Item = &About> {
         std::iter::once(&self.about).chain(&self.also_about)
     }
@@ -299,6 +318,13 @@ impl Problem {
         let position = PROBLEM_KINDS.iter().position(|kind| kind.id == self.id).unwrap_or(usize::MAX);
         let is_cause = self.cause.is_some_and(|cause| cause < Cause::Member);
         (self.severity, !is_cause, self.cause >= Some(Cause::Cores), self.cause, position)
+    }
+}
+
+fn quote_for_shell(word: &str) -> String {
+    match word.chars().all(|c| c.is_alphanumeric() || "-_.:/@".contains(c)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }
 
@@ -423,7 +449,7 @@ problems! {
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A member sends its clients to the others",
         "Clients that know other members use those. Clients that know only this member cannot connect.",
-        "Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=NAME`.";
+        "Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`.";
     LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
         scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Members run, but do not reach each other",
@@ -649,6 +675,26 @@ problems! {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn advice_has_a_command_for_each_subject_and_no_placeholders() {
+        let filled = |kind: &ProblemKind, subjects: &[&str]| {
+            let mut problem = Problem::new(kind, String::new(), "");
+            problem.set_about(
+                subjects.iter().flat_map(|name| Details::new(String::new()).member("m 1").subject(name).about),
+            );
+            problem.fill_in_names();
+            problem.advice
+        };
+        assert_eq!(
+            filled(&WRITES_PAUSED, &["wal", "apply"]),
+            "Resume it with `actdctl limit actor wal state=running --member='m 1'` and \
+             `actdctl limit actor apply state=running --member='m 1'`."
+        );
+        for advice in PROBLEM_KINDS.iter().map(|kind| filled(kind, &["wal"])) {
+            assert!(!advice.contains("NAME") && !advice.contains("MEMBER"), "{advice}");
+        }
+    }
 
     #[test]
     fn kinds_are_unique_and_sorted_by_severity() {

@@ -144,8 +144,13 @@ impl Actor for Monitor {
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         let is_paused = self.wiring.handle.sender.stats.controls.state() == ActorState::Paused;
         if !std::mem::replace(&mut self.is_paused, is_paused) && is_paused {
-            let details = "monitor, so no other problem is found";
-            self.forget_problems(vec![Problem::new(&ACTOR_PAUSED, format_time(turn.unix_time), details)]);
+            let name = &self.wiring.name;
+            let text = format!("monitor on {name}, so no other problem is found");
+            let details = Details::new(text).member(name).subject("monitor");
+            let mut problem = Problem::new(&ACTOR_PAUSED, format_time(turn.unix_time), &details.text);
+            problem.set_about(details.about);
+            problem.fill_in_names();
+            self.forget_problems(vec![problem]);
         }
     }
 }

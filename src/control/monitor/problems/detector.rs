@@ -262,6 +262,9 @@ impl Observed {
         let mut problem = Problem::new(kind, format_time(self.first_unix_time), text);
         let own = matches!(kind.scope, Scope::Member | Scope::ToldToOthers).then(|| now.name_of(now.own_id).to_owned());
         problem.set_about(about.iter().cloned().map(|about| About { member: about.member.or(own.clone()), ..about }));
+        if now.members.iter().any(|member| member.id == now.own_id) {
+            problem.fill_in_names();
+        }
         let lacks_prefix = about.iter().any(|about| about.prefix.is_none());
         problem.has_more_for_root = Some(now.is_auth_enabled && kind.names == Names::MoreForRoot && lacks_prefix);
         problem
@@ -728,7 +731,8 @@ fn find_other_problems(now: &Observation, found: &mut Found) {
     let is_needed = |actor: &&String| NEEDED_FOR_WRITES.contains(&actor.as_str());
     let (needed, other): (Vec<&String>, Vec<_>) = now.paused_actors.iter().partition(is_needed);
     for (kind, actors) in [(&kinds::WRITES_PAUSED, needed), (&kinds::ACTOR_PAUSED, other)] {
-        let describe = |actor: &String| Details::new(actor.clone()).subject(actor);
+        // `doctor` merges equal texts, but each member has its own advice.
+        let describe = |actor: &String| Details::new(format!("{actor} on {}", now.name_of(now.own_id))).subject(actor);
         found.add_all(kind, Details::join(actors.into_iter().map(describe), ", "));
     }
     // While reads are slow, do not report slow watchers: they probably wait for the disk.
