@@ -182,7 +182,11 @@ impl MemberEndpoints {
             return invalid_request();
         };
         if !has_certificate && let Err(e) = self.check_join_without_certificate().await {
-            return self.with_cluster_id(text_error(StatusCode::SERVICE_UNAVAILABLE, &e.to_string()));
+            let mut response = text_error(StatusCode::SERVICE_UNAVAILABLE, &e.to_string());
+            if matches!(e, Error::Invalid(Invalid::MemberWithoutCertificate)) {
+                response.headers_mut().insert(errors::NEEDS_CERTIFICATE_HEADER, HeaderValue::from_static("true"));
+            }
+            return self.with_cluster_id(response);
         }
         let joined = match promote {
             Some(id) => self.node.members.promote_caller(id).await,

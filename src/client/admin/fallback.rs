@@ -1,4 +1,4 @@
-//! Reads facts from the sentences of releases up to 0.2.0, and of the incidents that they have stored. These have no fields for them.
+//! Reads facts from the sentences of older releases, and of the incidents that they have stored. These have no fields for them.
 //!
 //! The texts here are those of the old releases. They must stay when the current ones are reworded.
 
@@ -28,6 +28,11 @@ pub fn complete(members: &mut [MemberStatus]) {
 /// Returns whether this is the response of a member that is starting or waiting.
 pub fn is_not_serving(response: &str) -> bool {
     response.contains("the member does not serve clients yet")
+}
+
+/// Returns whether a member of a release up to 0.3.0 has refused a join with this response, because it lacked a certificate.
+pub fn needs_certificate(response: &str) -> bool {
+    response.starts_with("authentication is enabled, but the new member has shown no certificate;")
 }
 
 /// Returns the part of an incident's text that tells the old value of a setting.

@@ -1,8 +1,8 @@
 //! Decides when hashes are compared, and what follows from a difference.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use actd_kit::actor::{self, Actor, Turn, shell::Flow};
+use actd_kit::actor::{self, Actor, Turn, shell::Flow, timers::QUIET_INTERVAL};
 use actd_replica::raft;
 use actd_store::{
     apply::ViewCell,
@@ -47,6 +47,8 @@ pub enum Check {
 pub enum Effect {
     /// Hashes the data of this member so slowly that clients do not notice it. Ends with [`Message::Hashed`].
     HashSlowly,
+    /// Reads what the other members have reported about their revisions. Ends with [`Message::RevisionsCompared`].
+    CompareRevisions,
     /// Asks for slow hashes at the revision of `own`. Ends with [`Message::VotersAnswered`].
     AskVoters { own: SlowHash, voters: Vec<Member>, skips_etcd: bool },
     /// Collects the [`LeaderHashes`]. Ends with [`Message::MembersAnswered`].
@@ -67,11 +69,12 @@ pub enum Message {
     Hashed(Result<SlowHash, String>),
     /// [`APPLY_DELAY`] has passed since this hash.
     DelayEnded(SlowHash),
-    /// `have_revisions_differed` tells whether members have different revisions after the same log entry.
+    RevisionsDue,
+    RevisionsCompared(RevisionDifferences),
     VotersAnswered {
         own: SlowHash,
         answers: Vec<VoterAnswer>,
-        have_revisions_differed: bool,
+        differences: RevisionDifferences,
     },
     MembersAnswered(Result<LeaderHashes, String>),
     CompactionAnswered {
@@ -82,18 +85,30 @@ pub enum Message {
 }
 
 impl actor::Message for Message {
-    const KINDS: &'static [&'static str] =
-        &["check_own_data", "check_members", "check_compactions", "written", "delay_ended", "result"];
+    const KINDS: &'static [&'static str] = &[
+        "check_own_data",
+        "check_members",
+        "check_compactions",
+        "written",
+        "delay_ended",
+        "compare_revisions",
+        "result",
+    ];
 
     fn kind(&self) -> usize {
         match self {
             Self::Due(check) => *check as usize,
             Self::Written => 3,
             Self::DelayEnded(_) => 4,
-            _ => 5,
+            Self::RevisionsDue => 5,
+            _ => 6,
         }
     }
 }
+
+/// The ids of other members, and how many revisions more than this one they had after the same log entry. Lacks the members for
+/// which that cannot be measured now.
+pub type RevisionDifferences = Vec<(u64, i32)>;
 
 /// The hash of this member's data, with facts about the view from which it was computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,6 +140,8 @@ pub struct Verifier {
     raft_status: Arc<raft::Status>,
     metrics: Metrics,
     own_data: OwnDataCheck,
+    /// The members whose revision differed when it was last measured.
+    with_other_revision: BTreeSet<u64>,
     last_finding: Finding,
     is_checking_own_data: bool,
     /// The time between two checks of this member's data.
@@ -145,6 +162,7 @@ impl Verifier {
             raft_status,
             metrics,
             own_data: OwnDataCheck::default(),
+            with_other_revision: BTreeSet::new(),
             last_finding: Finding::Unknown,
             is_checking_own_data: false,
             own_check_interval: OWN_CHECK_INTERVAL_MIN,
@@ -173,6 +191,26 @@ impl Verifier {
 
     fn others(&self, members: &Members) -> Vec<Member> {
         members.iter().filter(|member| member.id != self.settings.member_id).cloned().collect()
+    }
+
+    /// Revisions can be compared only while the other member is connected and at a recent entry. So this is tried far more often than
+    /// hashes are compared.
+    fn compare_revisions(&self, turn: &mut Turn<Self>) {
+        turn.at_next_tick(QUIET_INTERVAL, Message::RevisionsDue);
+        if self.view.load().members.len() > 1 {
+            turn.run(Effect::CompareRevisions, QUIET_INTERVAL, Message::RevisionsCompared(Vec::new()));
+        }
+    }
+
+    fn remember_differences(&mut self, differences: RevisionDifferences) {
+        for (id, difference) in differences {
+            match difference {
+                0 => self.with_other_revision.remove(&id),
+                _ => self.with_other_revision.insert(id),
+            };
+        }
+        let view = self.view.load();
+        self.with_other_revision.retain(|id| view.members.get(*id).is_some());
     }
 
     fn begin_own_check(&mut self, turn: &mut Turn<Self>) {
@@ -337,6 +375,7 @@ impl Actor for Verifier {
         for check in [Check::OwnData, Check::Members, Check::Compactions] {
             self.schedule(check, turn);
         }
+        self.compare_revisions(turn);
     }
 
     fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
@@ -347,8 +386,11 @@ impl Actor for Verifier {
             Message::Hashed(Ok(own)) => self.on_hashed(own, turn),
             Message::Hashed(Err(e)) => self.on_ended(Check::OwnData, Err(e), turn),
             Message::DelayEnded(own) => self.ask_voters(own, turn),
-            Message::VotersAnswered { own, answers, have_revisions_differed } => {
-                if have_revisions_differed {
+            Message::RevisionsDue => self.compare_revisions(turn),
+            Message::RevisionsCompared(differences) => self.remember_differences(differences),
+            Message::VotersAnswered { own, answers, differences } => {
+                self.remember_differences(differences);
+                if !self.with_other_revision.is_empty() {
                     self.own_data.on_different_revisions();
                 }
                 self.judge_own_data(&own, &answers, turn);

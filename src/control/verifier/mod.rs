@@ -10,8 +10,9 @@
 //!
 //! All but the third also exist in etcd, and are disabled by default.
 //!
-//! The actor owns the schedule of the checks and their earlier findings. It has no senders: each [`Message`] is a timer or the
-//! result of an [`Effect`]. A check sets its next timer when it ends, so it never overlaps with itself.
+//! The actor owns the schedule of the checks, their earlier findings, and the list of members whose revisions differ. It has no
+//! senders: each [`Message`] is a timer or the result of an [`Effect`]. A check sets its next timer when it ends, so it never
+//! overlaps with itself.
 //!
 //! **Failures.** A member that sends no hash counts neither as equal nor as different. If an effect fails or times out, the
 //! check ends without a finding. A panic ends the process: a new core would have forgotten that revisions have differed, and
@@ -22,4 +23,6 @@ mod core;
 #[cfg(test)]
 mod tests;
 
-pub use self::core::{Check, Effect, LeaderHashes, Message, Settings, SlowHash, Verifier, VoterAnswer};
+pub use self::core::{
+    Check, Effect, LeaderHashes, Message, RevisionDifferences, Settings, SlowHash, Verifier, VoterAnswer,
+};

@@ -88,7 +88,8 @@ fn differ(verifier: &mut Verifier, view: &ViewCell, runs_etcd: bool, revisions_d
     let Effect::AskVoters { own, voters, skips_etcd: false } = effect_of(verifier, delay_ended) else { panic!() };
     assert_eq!(voters.iter().map(|voter| voter.id).collect::<Vec<_>>(), [2, 3]);
     let answers = [2, 3].map(|id| VoterAnswer { id, hash: Some(member_hash(30, 8)), runs_etcd }).to_vec();
-    send(verifier, Message::VotersAnswered { own, answers, have_revisions_differed: revisions_differ })
+    let differences = Vec::from_iter(revisions_differ.then_some((2, -1)));
+    send(verifier, Message::VotersAnswered { own, answers, differences })
 }
 
 #[test]
@@ -96,7 +97,15 @@ fn checks_of_etcd_replace_the_check_of_own_data() {
     let first_timers = |interval| {
         let mut turn = Turn::new(Instant::now());
         new_verifier(interval, false).0.on_start(&mut turn);
-        timers(&turn.requests)
+        let compares_revisions = |request: &Request<Verifier>| {
+            matches!(
+                request,
+                Request::Wait(_, Message::RevisionsDue) | Request::Effect { effect: Effect::CompareRevisions, .. }
+            )
+        };
+        let (for_revisions, others): (Vec<_>, Vec<_>) = turn.requests.into_iter().partition(compares_revisions);
+        assert_eq!(for_revisions.len(), 2);
+        timers(&others)
     };
     assert_eq!(first_timers(None), [(Check::OwnData, OWN_CHECK_INTERVAL_MIN)]);
     assert_eq!(first_timers(Some(INTERVAL)), [(Check::Members, INTERVAL), (Check::Compactions, INTERVAL)]);
@@ -123,6 +132,27 @@ fn different_revisions_and_etcd_members_that_are_behind_end_nobody() {
             let requests = differ(&mut verifier, &view, runs_etcd, revisions_differ && revision == 31);
             assert_eq!(timers(&requests), [(Check::OwnData, OWN_CHECK_INTERVAL_MIN)]);
         }
+    }
+}
+
+#[test]
+fn a_difference_of_revisions_counts_until_it_is_measured_again_or_its_member_is_gone() {
+    for (measurements, is_spared) in
+        [(&[(4, 5)][..], true), (&[(4, 5), (2, 0)], true), (&[(4, 5), (4, 0)], false), (&[(9, 5)], false)]
+    {
+        let (mut verifier, view) = new_verifier(None, false);
+        for measurement in measurements {
+            send(&mut verifier, Message::RevisionsCompared(vec![*measurement]));
+        }
+        send(&mut verifier, Message::RevisionsCompared(Vec::new()));
+        differ(&mut verifier, &view, false, false);
+        set_revision(&view, 30);
+        let requests = differ(&mut verifier, &view, false, false);
+        assert_eq!(
+            matches!(requests[..], [Request::Effect { effect: Effect::Exit, .. }]),
+            !is_spared,
+            "{measurements:?}"
+        );
     }
 }
 

@@ -11,6 +11,7 @@ use std::{
 };
 
 use actd_client::{
+    admin::fallback,
     pb::{
         etcdserverpb::{
             LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -62,6 +63,9 @@ pub enum Error {
     /// The member has refused the request, because the identity of its cluster is another one.
     #[error("{url}: the member has the data of another cluster")]
     OtherCluster { url: String, identity: Identity },
+    /// The member adds or promotes no member without a certificate, because authentication is enabled.
+    #[error("{url}: {reason}")]
+    NeedsCertificate { url: String, reason: String },
     /// No usable response: the connection failed, the timeout expired, the body was invalid, or the member has failed.
     #[error("{url}: {reason}")]
     NoValidResponse { url: String, reason: String },
@@ -464,18 +468,7 @@ impl Client {
         if head.status == StatusCode::OK {
             return Ok((head.headers, body));
         }
-        let text: String = String::from_utf8_lossy(&body).trim().chars().take(ERROR_TEXT_CHARS_MAX).collect();
-        Err(match errors::from_response(errors, head.status, &text) {
-            Some(refusal) => Error::Refused(refusal),
-            None if head.status == StatusCode::SERVICE_UNAVAILABLE && text == NO_DATA => {
-                Error::NoData { url: url_text.to_owned(), consent: consent_in(&head.headers) }
-            }
-            None if head.status == StatusCode::PRECONDITION_FAILED && text == identity::MISMATCH => {
-                Error::OtherCluster { url: url_text.to_owned(), identity: identity::from_headers(&head.headers) }
-            }
-            None if head.status == StatusCode::NOT_FOUND => Error::Unsupported { url: url_text.to_owned() },
-            None => no_valid_response(url_text, format!("{} {text}", head.status.as_u16())),
-        })
+        Err(error_of_response(url_text, errors, &head, &body))
     }
 
     fn connections_to(&self, url: &str) -> Arc<Connections> {
@@ -571,6 +564,24 @@ impl Call {
     }
 }
 
+fn error_of_response(url: &str, errors: ErrorTable, head: &http::response::Parts, body: &[u8]) -> Error {
+    let text: String = String::from_utf8_lossy(body).trim().chars().take(ERROR_TEXT_CHARS_MAX).collect();
+    match errors::from_response(errors, head.status, &text) {
+        Some(refusal) => Error::Refused(refusal),
+        None if head.status == StatusCode::SERVICE_UNAVAILABLE && text == NO_DATA => {
+            Error::NoData { url: url.to_owned(), consent: consent_in(&head.headers) }
+        }
+        None if head.status == StatusCode::PRECONDITION_FAILED && text == identity::MISMATCH => {
+            Error::OtherCluster { url: url.to_owned(), identity: identity::from_headers(&head.headers) }
+        }
+        None if head.headers.contains_key(errors::NEEDS_CERTIFICATE_HEADER) || fallback::needs_certificate(&text) => {
+            Error::NeedsCertificate { url: url.to_owned(), reason: text }
+        }
+        None if head.status == StatusCode::NOT_FOUND => Error::Unsupported { url: url.to_owned() },
+        None => no_valid_response(url, format!("{} {text}", head.status.as_u16())),
+    }
+}
+
 fn cluster_from_response(url: &str, (headers, body): &(HeaderMap, Bytes)) -> Result<RunningCluster, Error> {
     let id = headers.get(CLUSTER_ID_HEADER).and_then(|id| u64::from_str_radix(id.to_str().ok()?, 16).ok());
     let id = id.ok_or_else(|| no_valid_response(url, "no cluster ID in the response"))?;
@@ -584,4 +595,24 @@ fn from_json<'a, T: Deserialize<'a>>(url: &str, body: &'a [u8]) -> Result<T, Err
 
 fn no_valid_response(url: &str, reason: impl ToString) -> Error {
     Error::NoValidResponse { url: url.to_owned(), reason: reason.to_string() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_certificate_is_known_by_its_header_or_by_the_text_of_older_releases() {
+        let needs_certificate = |header: &str, text: &str| {
+            let response = http::Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).header(header, "true");
+            let (head, ()) = response.body(()).unwrap().into_parts();
+            matches!(error_of_response("url", JOIN_ERRORS, &head, text.as_bytes()), Error::NeedsCertificate { .. })
+        };
+        assert!(needs_certificate(errors::NEEDS_CERTIFICATE_HEADER, "any text"));
+        assert!(needs_certificate(
+            "other",
+            "authentication is enabled, but the new member has shown no certificate; use"
+        ));
+        assert!(!needs_certificate("other", "etcdserver: no leader"));
+    }
 }

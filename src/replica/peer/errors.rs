@@ -27,6 +27,9 @@ pub const PROMOTION_ERRORS: ErrorTable = &[
 pub const JOIN_ERRORS: ErrorTable =
     &[(Error::Member(Refusal::TooManyLearners), StatusCode::PRECONDITION_FAILED, "too many learners")];
 
+/// Marks the refusal of a member that wants to join without a certificate.
+pub const NEEDS_CERTIFICATE_HEADER: &str = "x-actd-needs-certificate";
+
 pub const RENEWAL_ERRORS: ErrorTable = &[(Error::LeaseNotFound, StatusCode::NOT_FOUND, "lease not found")];
 
 pub const TIME_TO_LIVE_ERRORS: ErrorTable = &[

@@ -5,13 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::{
-    admin::problems::DIFFERENT_REVISIONS,
-    pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction},
-};
+use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use actd_config::Config;
 use actd_control::verifier::{
-    Effect, LeaderHashes, Message, Settings, SlowHash, Verifier, VoterAnswer, consistency::MemberHash,
+    Effect, LeaderHashes, Message, RevisionDifferences, Settings, SlowHash, Verifier, VoterAnswer,
+    consistency::MemberHash,
 };
 use actd_kit::{
     actor::{Environment, Inbox, Worker, jobs, placement::ActorThreads},
@@ -57,14 +55,11 @@ impl Environment<Verifier> for Effects {
         let node = &self.0;
         match effect {
             Effect::HashSlowly => Message::Hashed(hash_slowly(node).await),
+            Effect::CompareRevisions => Message::RevisionsCompared(revision_differences(node)),
             Effect::AskVoters { own, voters, skips_etcd } => {
                 let revision = own.hash.hash_revision;
                 let answers = join_all(voters.iter().map(|voter| ask_voter(node, voter, revision, skips_etcd))).await;
-                // The monitor also remembers a difference that cannot be measured just now.
-                let have_revisions_differed =
-                    node.health().problems.iter().any(|problem| problem.is(&DIFFERENT_REVISIONS))
-                        || voters.iter().any(|voter| node.replica.revision_difference(voter.id).unwrap_or(0) != 0);
-                Message::VotersAnswered { own, answers, have_revisions_differed }
+                Message::VotersAnswered { own, answers, differences: revision_differences(node) }
             }
             Effect::AskMembers(members) => {
                 Message::MembersAnswered(ask_members(node, &members).await.map_err(|e| format!("{e:#}")))
@@ -89,6 +84,11 @@ impl Environment<Verifier> for Effects {
             }
         }
     }
+}
+
+fn revision_differences(node: &Node) -> RevisionDifferences {
+    let difference = |member: &Member| Some((member.id, node.replica.revision_difference(member.id)?));
+    node.replica.view().load().members.iter().filter_map(difference).collect()
 }
 
 async fn hash_slowly(node: &Node) -> Result<SlowHash, String> {

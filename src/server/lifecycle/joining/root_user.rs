@@ -29,7 +29,7 @@ use futures_util::TryFutureExt;
 use super::join;
 use crate::{
     lifecycle::RETRY_PAUSE,
-    node::{Caller, Error, Invalid, Node},
+    node::{Caller, Error, Node},
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,8 +58,7 @@ impl Root {
 
     /// Returns whether root can do what a peer port has refused with this error.
     pub(crate) fn can_help(error: &client::Error) -> bool {
-        matches!(error, client::Error::Unsupported { .. })
-            || error.to_string().ends_with(&Invalid::MemberWithoutCertificate.to_string())
+        matches!(error, client::Error::Unsupported { .. } | client::Error::NeedsCertificate { .. })
     }
 
     /// Adds this member as a learner. `lost_id` is the member that had its URLs.
