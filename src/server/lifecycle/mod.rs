@@ -208,6 +208,9 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         membership.on_joined();
         verifier::start(threads, config, node);
         backup = backup::start(threads, config, &node.replica, prepared.backup)?;
+        if !is_restart && node.replica.view().load().members.len() == 1 {
+            startup::wait_for_first_files(config).await;
+        }
         tracing::info!(
             member_id = format!("{:x}", ids.member),
             cluster_id = format!("{:x}", ids.cluster),
@@ -398,6 +401,9 @@ async fn open_data(
 
 /// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stop creates no file for this time. Test frameworks send the signal and delete the data directory at once, which fails if a new
+/// file appears meanwhile. After this time the store is gone, and the stop writes nothing.
+const TIME_FOR_DELETION: Duration = Duration::from_millis(50);
 
 impl RunningMember {
     pub fn node(&self) -> &Arc<Node> {
@@ -444,6 +450,7 @@ impl RunningMember {
     /// Stops in phases: closes the listeners, transfers leadership, sends the clients to other members, and syncs the
     /// log and the store.
     pub async fn stop(self) {
+        let may_create_files = tokio::time::sleep(TIME_FOR_DELETION);
         self.membership.stop();
         for listener in &self.listeners {
             listener.abort();

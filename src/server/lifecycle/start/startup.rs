@@ -4,6 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::admin::problems::{Problem, Severity};
 use actd_config::Config;
+use actd_control::membership::identity_file;
+use actd_kit::actor::Worker;
 use actd_store::{cluster::bootstrap, request};
 use anyhow::anyhow;
 
@@ -25,6 +27,25 @@ pub(crate) fn defragment_at_start(node: &Node, config: &Config) {
     } else {
         tracing::info!(freeable_bytes, threshold_bytes, "Skipping defragmentation");
     }
+}
+
+/// Waits briefly until the actors of a new sole member have created their first files. Test frameworks delete the data directory
+/// right after the line that says that the member is ready. That fails if a new file appears meanwhile.
+pub(crate) async fn wait_for_first_files(config: &Config) {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let dir = config.member_path();
+    let are_complete = move || {
+        let exists = |file: &str| dir.join(file).exists();
+        // This file exists from the start, but is replaced when the cluster has its random number.
+        let has_identity = identity_file::read(&dir).is_ok_and(|saved| saved.is_some_and(|saved| saved.random != 0));
+        has_identity && exists("store/APPLIED") && exists("incidents") && !exists("incidents.new")
+    };
+    let wait = async {
+        while !Worker::default().run(are_complete.clone()).await {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let _ = tokio::time::timeout(TIMEOUT, wait).await;
 }
 
 /// Publishes this member's name and client URLs. If it is the only member, also sets the cluster version. After each
