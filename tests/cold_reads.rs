@@ -1,9 +1,12 @@
 //! Reads of rows that are not in memory.
 
-use actd_client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{
+    RangeRequest, WatchCreateRequest,
+    range_request::{SortOrder, SortTarget},
+};
 use common::{
     Client, Server,
-    calls::{Op, TIMEOUT, WatchStream, get, get_range, unconditional_txn},
+    calls::{Op, TIMEOUT, WatchStream, get, get_range, put, unconditional_txn},
     disk::SlowSyncs,
     eventually,
 };
@@ -83,4 +86,62 @@ async fn a_hanging_read_stops_no_other_request_of_its_connection() {
     let with_previous = common::EventRecord::decode_raw(&stream.next().await.events[0]);
     assert_eq!(with_previous.prev_kv.unwrap().value.len(), VALUE_BYTES);
     assert_eq!(stream.next().await.watch_id, -1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs strace"]
+async fn hanging_lists_are_timed_and_stop_no_search() {
+    let (server, mut client) = start_with_cold_rows().await;
+    run_successfully(&server, "limit gate lists slots=1");
+    for batch in 0..12 {
+        client
+            .txn(unconditional_txn(Vec::from_iter((0..100).map(|n| put(format!("w/{batch}/{n}"), "").op()))))
+            .await
+            .unwrap();
+    }
+    let hang = SlowSyncs::hanging_reads(&common::tool("strace"), &server);
+    let lists = [(); 2].map(|()| {
+        let mut client = client.clone();
+        tokio::spawn(async move { client.range(get_range(key(100), key(105))).await })
+    });
+    let reader = |name: &str| server.metric(&format!("actd_actor_{name}{{actor=\"reader\"}}")).unwrap();
+    eventually("one list hangs, and one waits", || reader("doing_seconds") > 1.0 && reader("inbox_messages") == 1.0);
+    let newest = RangeRequest {
+        sort_target: SortTarget::Create.into(),
+        sort_order: SortOrder::Descend.into(),
+        limit: 1,
+        ..get_range("w/", "w0")
+    };
+    let found = timeout(TIMEOUT, client.range(newest)).await.expect("the search waits for the disk");
+    assert_eq!(found.unwrap().count, 1_200);
+    drop(hang);
+    for list in lists {
+        assert_eq!(list.await.unwrap().unwrap().kvs.len(), 5);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs strace"]
+async fn previous_values_are_read_in_batches_and_delivered_in_order() {
+    let mut server = start(&[]);
+    let mut client = Client::connect(&server).await;
+    let old_value = |n: usize| vec![n as u8; 4_000];
+    for n in 0..KEYS {
+        client.set(key(n), old_value(n)).await;
+    }
+    server.terminate();
+    server.restart();
+    let mut client = Client::connect(&server).await;
+    let all = WatchCreateRequest { key: "k".into(), range_end: "l".into(), prev_kv: true, ..Default::default() };
+    let mut stream = WatchStream::with_watcher(&client, all).await;
+    let hang = SlowSyncs::hanging_reads(&common::tool("strace"), &server);
+    for n in 0..KEYS {
+        client.set(key(n), "new").await;
+    }
+    drop(hang);
+    for (n, event) in stream.events(KEYS).await.into_iter().enumerate() {
+        assert_eq!(event.prev_kv.unwrap().value, old_value(n));
+    }
+    let trips = server.metric("actd_disk_read_seconds_count").unwrap();
+    assert!((1.0..KEYS as f64 / 4.0).contains(&trips), "{trips}");
 }

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use actd_client::pb::etcdserverpb::{
-    CompactionRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest,
-    WatchCreateRequest, WatchRequest, request_op::Request, response_op::Response, watch_request::RequestUnion,
+    PutRequest, RangeRequest, RangeResponse, RequestOp, SnapshotRequest, TxnRequest, WatchCreateRequest, WatchRequest,
+    request_op::Request, response_op::Response, watch_request::RequestUnion,
 };
 use bytes::Bytes;
 use common::{
@@ -23,7 +23,7 @@ fn start() -> Server {
 
 /// Starts a range request. The test reads the response later. Until then, the server can send only as much as the
 /// flow-control window allows.
-async fn start_range(channel: Channel, req: &RangeRequest) -> Result<Streaming<Bytes>, Status> {
+pub async fn start_range(channel: Channel, req: &RangeRequest) -> Result<Streaming<Bytes>, Status> {
     let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.expect("the connection is open");
     let path = PathAndQuery::from_static("/etcdserverpb.KV/Range");
@@ -31,28 +31,28 @@ async fn start_range(channel: Channel, req: &RangeRequest) -> Result<Streaming<B
     grpc.server_streaming(request, path, RawCodec).await.map(tonic::Response::into_inner)
 }
 
-async fn read_range(channel: Channel, req: &RangeRequest) -> Result<RangeResponse, Status> {
+pub async fn read_range(channel: Channel, req: &RangeRequest) -> Result<RangeResponse, Status> {
     let mut stream = start_range(channel, req).await?;
     let message = stream.message().await?.expect("the stream contains a message");
     assert!(stream.message().await?.is_none(), "a second message");
     Ok(RangeResponse::decode(message).expect("a range response"))
 }
 
-fn get_all() -> RangeRequest {
+pub fn get_all() -> RangeRequest {
     RangeRequest { key: b"\0".as_slice().into(), range_end: b"\0".as_slice().into(), ..Default::default() }
 }
 
-fn key(n: usize) -> String {
+pub fn key(n: usize) -> String {
     format!("key-{n:08}")
 }
 
-fn value(n: usize, bytes: usize) -> Bytes {
+pub fn value(n: usize, bytes: usize) -> Bytes {
     let mut value = format!("{n}:").into_bytes();
     value.resize(bytes, b'a' + (n % 26) as u8);
     value.into()
 }
 
-async fn put_keys(client: &mut Client, count: usize, value_bytes: usize) {
+pub async fn put_keys(client: &mut Client, count: usize, value_bytes: usize) {
     for n in 0..count {
         let put = PutRequest { key: key(n).into(), value: value(n, value_bytes), ..Default::default() };
         client.kv.put(put).await.expect("the put succeeds");
@@ -154,36 +154,6 @@ async fn long_responses_contain_the_same_records_as_short_pages() {
     assert_eq!(refused.message(), "etcdserver: mvcc: required revision is a future revision");
 }
 
-#[tokio::test]
-#[ignore = "needs an idle machine"]
-async fn a_response_fails_if_its_revision_is_compacted() {
-    let server = start();
-    let mut client = Client::connect(&server).await;
-    put_keys(&mut client, 300, 64 << 10).await;
-    let mut stream = start_range(channel(&server).await, &get_all()).await.expect("the response begins");
-    let put = PutRequest { key: key(299).into(), value: "new".into(), ..Default::default() };
-    client.kv.put(put).await.expect("the put succeeds");
-    client.kv.compact(CompactionRequest { revision: 302, physical: true }).await.expect("the compaction succeeds");
-    let error = stream.message().await.expect_err("an incomplete response");
-    // The server ends the response with `OutOfRange`. The client may report `Internal` instead, because the stream ends
-    // within a message.
-    assert!(matches!(error.code(), Code::OutOfRange | Code::Internal), "{error}");
-    // If the client repeats the request, it succeeds.
-    let all = read_range(channel(&server).await, &get_all()).await.expect("a response");
-    assert_eq!((all.kvs.len(), all.count, all.more), (300, 300, false));
-
-    // If a response has only one chunk, the server has read this chunk before the response begins. So a later
-    // compaction does not affect the response.
-    let few = RangeRequest { limit: 10, ..get_all() };
-    let mut short_stream = start_range(channel(&server).await, &few).await.expect("the response begins");
-    let put = PutRequest { key: key(3).into(), value: "new".into(), ..Default::default() };
-    client.kv.put(put).await.expect("the put succeeds");
-    client.kv.compact(CompactionRequest { revision: 303, physical: true }).await.expect("the compaction succeeds");
-    let message = short_stream.message().await.expect("a complete response").expect("the stream contains a message");
-    let answer = RangeResponse::decode(message).expect("a range response");
-    assert_eq!((answer.kvs.len(), answer.count, answer.more), (10, 300, true));
-}
-
 /// Number of clients that read at the same time.
 const READERS: u64 = 20;
 /// The memory of the server must not grow by more than this. All responses together are much larger.
@@ -283,7 +253,7 @@ async fn concurrent_long_responses_share_limited_memory() {
 }
 
 /// Returns the value of the metric `name` for the gate `gate`.
-fn gate_metric(server: &Server, gate: &str, name: &str) -> u64 {
+pub fn gate_metric(server: &Server, gate: &str, name: &str) -> u64 {
     let text = common::http_get(server.client_port, "/metrics").expect("read /metrics");
     let line = text.lines().find(|line| line.starts_with(&format!("{name}{{gate=\"{gate}\"}}")));
     line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).expect("the value is a number") as u64

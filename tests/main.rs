@@ -4,6 +4,7 @@
 mod api;
 mod attacks;
 mod backup;
+mod busy_lists;
 mod clients;
 mod cluster;
 mod cold_reads;

@@ -129,7 +129,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
     ("kit/actor/jobs.rs", 11, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
-    ("kit/actor/reader.rs", 3, "a request waits while the pool reads its rows"),
+    ("kit/actor/reader.rs", 2, "a request waits while the pool reads its rows"),
     ("kit/actor/shell.rs", 11, "runs actors with their timers and effects, and implements `spawn_task`"),
     ("kit/actor/threads.rs", 1, "an empty task measures how long a thread lets new work wait"),
     ("kit/logs/file_writer.rs", 1, "writes the log to a file, whose disk may hang; the log starts before the actors"),
@@ -159,6 +159,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/gateway/request.rs", 1, "a request waits while the thread pool converts long JSON"),
     ("server/gateway/websocket.rs", 1, "serves a WebSocket after its HTTP request has ended"),
     ("server/node/pending_write.rs", 1, "records the author of a write whose client has disconnected"),
+    ("server/node/read/kept_rows.rs", 1, "renews the pin on the rows of a list, also while its client reads nothing"),
     ("server/node/read/list.rs", 1, "releases the permit of a chunk that its client does not read"),
     ("server/node/recipes/election.rs", 1, "feeds the stream of an election's observer until it is closed"),
     ("server/node/recipes/cleanup.rs", 1, "deletes the key of a cancelled request for a lock or an election"),

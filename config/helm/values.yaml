@@ -70,10 +70,11 @@ persistence:
   size: 8Gi
 
 # CPU and memory, as in a pod. Without a memory limit, the server adapts to the memory of its node.
+# The request then covers a full cache of 256 MiB, and a million keys.
 resources:
   requests:
     cpu: 250m
-    memory: 512Mi
+    memory: 768Mi
 
 # More settings of the server, as a list of environment variables. Each flag --some-name is ETCD_SOME_NAME. Example:
 #   - name: ETCD_AUTO_COMPACTION_RETENTION

@@ -453,7 +453,7 @@ pub async fn read(machine: usize, user: &User, timeout: Duration, request: Range
     let clients = &mut *clients();
     let applied = answer.applied.clone();
     match &answer.value {
-        Some(Err(node::Error::Request(Error::Compacted))) if read_call != ReadCall::Txn && request.revision == 0 => {
+        Some(Err(node::Error::Request(Error::Compacted))) if read_call == ReadCall::Stream && request.revision == 0 => {
             count_branch("a compaction ends a stream");
             clients.checker.check_change_during(applied, "a compaction", |state| state.compacted);
             return None;

@@ -5,6 +5,11 @@
 //! does not save up its share. Within an owner, the prefixes take turns, and so do the connections of each prefix. Requests with
 //! the same prefix and connection keep their order. Prefixes matter for Kubernetes, all of whose requests have one owner.
 //! The member's own requests get up to every second admission, so that it can, for example, revoke leases.
+//!
+//! Work that enters a gate again for each of its steps says how many are left ([`Source::steps_left`]). Within a prefix, the work with
+//! the fewest steps then goes first, whatever its connection. So what has begun is finished before equal work begins, and short work
+//! passes long work. Otherwise all would advance together, and time out together. Every eighth admission is a plain turn, so that
+//! long work never starves.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,6 +18,9 @@ use std::{
 
 /// The weight of an owner without a configured one.
 pub(crate) const DEFAULT_WEIGHT: u32 = 100;
+
+/// One of so many admissions does not go to the shortest work.
+const PLAIN_TURN_INTERVAL: u64 = 8;
 
 /// From whom a request comes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,6 +33,8 @@ pub struct Source {
     pub prefix: u64,
     /// Id of the client's connection.
     pub connection: u64,
+    /// The number of admissions that the work still needs, including this one. At a gate, either all requests have 0, or none.
+    pub steps_left: u32,
 }
 
 impl Source {
@@ -35,7 +45,7 @@ impl Source {
 
 impl Source {
     /// The member itself.
-    pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, prefix: 0, connection: 0 };
+    pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, prefix: 0, connection: 0, steps_left: 0 };
 
     /// Returns the source of a request that must not wait behind those of greedy clients, such as the renewal of a lease.
     /// Each owner has a second queue for them, with ten times the usual weight. An owner that abuses this queue gets no
@@ -71,7 +81,8 @@ struct Owner<T> {
 
 #[derive(Debug)]
 struct Prefix<T> {
-    by_connection: RoundRobin<VecDeque<Waiting<T>>>,
+    /// By connection, or by the steps that are left.
+    requests: RoundRobin<VecDeque<Waiting<T>>>,
     len: usize,
 }
 
@@ -85,17 +96,25 @@ struct Waiting<T> {
 #[derive(Debug)]
 struct RoundRobin<Q> {
     queues: BTreeMap<u64, Q>,
-    /// The queue whose request was admitted last. The one with the next greater id follows.
+    /// The queue that had the last turn. The one with the next greater id follows.
     last: u64,
+    /// Whether most admissions go to the lowest id instead.
+    prefers_lowest: bool,
+    admissions: u64,
 }
 
 impl<Q> RoundRobin<Q> {
-    fn new() -> Self {
-        Self { queues: BTreeMap::new(), last: 0 }
+    fn new(prefers_lowest: bool) -> Self {
+        Self { queues: BTreeMap::new(), last: 0, prefers_lowest, admissions: 0 }
+    }
+
+    fn is_plain_turn(&self) -> bool {
+        !self.prefers_lowest || (self.admissions + 1).is_multiple_of(PLAIN_TURN_INTERVAL)
     }
 
     fn next(&self) -> Option<(u64, &Q)> {
-        let mut later = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded));
+        let after = if self.is_plain_turn() { Bound::Excluded(self.last) } else { Bound::Unbounded };
+        let mut later = self.queues.range((after, Bound::Unbounded));
         later.next().or_else(|| self.queues.first_key_value()).map(|(id, queue)| (*id, queue))
     }
 
@@ -106,9 +125,10 @@ impl<Q> RoundRobin<Q> {
         if is_empty {
             self.queues.remove(&id);
         }
-        if is_admitted {
+        if is_admitted && self.is_plain_turn() {
             self.last = id;
         }
+        self.admissions += u64::from(is_admitted);
         Some(request)
     }
 }
@@ -165,7 +185,7 @@ impl<T> FairQueue<T> {
         let owner = self.owners.entry(source.owner).or_insert_with(|| Owner {
             used_share: start,
             weight: source.weight,
-            by_prefix: RoundRobin::new(),
+            by_prefix: RoundRobin::new(false),
             len: 0,
         });
         owner.weight = source.weight;
@@ -174,10 +194,12 @@ impl<T> FairQueue<T> {
             self.order.insert((owner.used_share, source.owner));
         }
         owner.len += 1;
-        let new_prefix = || Prefix { by_connection: RoundRobin::new(), len: 0 };
+        let has_steps = source.steps_left > 0;
+        let new_prefix = || Prefix { requests: RoundRobin::new(has_steps), len: 0 };
         let prefix = owner.by_prefix.queues.entry(source.prefix).or_insert_with(new_prefix);
         prefix.len += 1;
-        prefix.by_connection.queues.entry(source.connection).or_default().push_back(Waiting { cost, request });
+        let id = if has_steps { source.steps_left.into() } else { source.connection };
+        prefix.requests.queues.entry(id).or_default().push_back(Waiting { cost, request });
     }
 
     fn is_own_turn(&self) -> bool {
@@ -191,7 +213,7 @@ impl<T> FairQueue<T> {
         }
         let (_, owner_id) = self.order.first()?;
         let (_, prefix) = self.owners.get(owner_id)?.by_prefix.next()?;
-        let (_, requests) = prefix.by_connection.next()?;
+        let (_, requests) = prefix.requests.next()?;
         requests.front().map(|waiting| &waiting.request)
     }
 
@@ -206,8 +228,7 @@ impl<T> FairQueue<T> {
         let (used_share, id) = *self.order.first()?;
         let owner = self.owners.get_mut(&id)?;
         let Waiting { cost, request } = owner.by_prefix.pop(is_admitted, |prefix| {
-            let request =
-                prefix.by_connection.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?;
+            let request = prefix.requests.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?;
             prefix.len -= 1;
             Some((request, prefix.len == 0))
         })?;
@@ -233,11 +254,11 @@ impl<T> FairQueue<T> {
         self.len = self.own.len();
         for (id, owner) in &mut self.owners {
             owner.by_prefix.queues.retain(|_, prefix| {
-                prefix.by_connection.queues.retain(|_, requests| {
+                prefix.requests.queues.retain(|_, requests| {
                     requests.retain(|waiting| !is_cancelled(&waiting.request));
                     !requests.is_empty()
                 });
-                prefix.len = prefix.by_connection.queues.values().map(VecDeque::len).sum();
+                prefix.len = prefix.requests.queues.values().map(VecDeque::len).sum();
                 prefix.len > 0
             });
             let len = owner.by_prefix.queues.values().map(|prefix| prefix.len).sum();
@@ -265,7 +286,7 @@ mod tests {
     use super::*;
 
     fn source(owner: u64, connection: u64) -> Source {
-        Source { owner, weight: DEFAULT_WEIGHT, prefix: 0, connection }
+        Source { owner, connection, ..Source::MEMBER }
     }
 
     fn admit_all<T>(queue: &mut FairQueue<T>) -> Vec<T> {
@@ -284,6 +305,44 @@ mod tests {
         assert_eq!(queue.len(), 104);
         assert_eq!(admit_all(&mut queue)[..9].iter().collect::<String>(), "abcababaa");
         assert_eq!((queue.len(), queue.next()), (0, None));
+    }
+
+    /// Admits one step at a time. Each work is a name, its owner and its steps. Returns the number of admissions until each has ended.
+    fn run_steps(works: &[(char, u64, u32)]) -> BTreeMap<char, usize> {
+        let mut queue = FairQueue::default();
+        let mut ends = BTreeMap::new();
+        let push = |queue: &mut FairQueue<_>, work @ (name, owner, steps_left): (char, u64, u32)| {
+            queue.push(Source { steps_left, ..source(owner, name as u64) }, 1, work);
+        };
+        works.iter().for_each(|work| push(&mut queue, *work));
+        for admissions in 1.. {
+            match queue.pop(true) {
+                None => break,
+                Some((name, _, 1)) => _ = ends.insert(name, admissions),
+                Some((name, owner, steps)) => push(&mut queue, (name, owner, steps - 1)),
+            }
+        }
+        ends
+    }
+
+    #[test]
+    fn work_that_has_begun_is_finished_first_but_owners_keep_their_shares() {
+        let ends = run_steps(&Vec::from_iter(('a'..='z').map(|name| (name, 1, 5))));
+        assert_eq!([ends[&'a'], ends[&'b'], ends[&'z']], [5, 10, 130]);
+        let ends = run_steps(&[('l', 1, 1_000), ('s', 1, 5)]);
+        assert_eq!(ends[&'s'], 5, "a long list stops no short one");
+        let mut works = Vec::from_iter(('a'..='z').map(|name| (name, 1, 5)));
+        works.push(('L', 2, 20));
+        assert_eq!(run_steps(&works)[&'L'], 40);
+    }
+
+    #[test]
+    fn long_work_does_not_starve() {
+        let mut queue = FairQueue::default();
+        let with_steps = |steps_left| Source { steps_left, ..source(1, 0) };
+        queue.push(with_steps(1_000), 1, 'l');
+        (0..100).for_each(|_| queue.push(with_steps(1), 1, 's'));
+        assert_eq!(admit_all(&mut queue).iter().position(|name| *name == 'l'), Some(15));
     }
 
     #[test]

@@ -169,7 +169,7 @@ impl Owner {
 
     /// Returns the [`Source`] under which a gate queues this owner's requests from `connection`.
     pub fn source(&self, connection: u64) -> Source {
-        Source { owner: self.0.id, weight: self.0.weight.load(Relaxed), prefix: 0, connection }
+        Source { owner: self.0.id, weight: self.0.weight.load(Relaxed), connection, ..Source::MEMBER }
     }
 
     /// Whether a connection or a request still belongs to this owner.

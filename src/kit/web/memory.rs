@@ -1,4 +1,4 @@
-//! The default limit for the memory that is held for clients.
+//! The defaults that follow the size of the memory: the limit for what is held for clients, and the value cache.
 
 use std::{fs, path::Path};
 
@@ -11,12 +11,37 @@ pub fn client_memory_max(configured: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// The memory of this machine or, if it is smaller, the limit of this process's cgroup or of a group that contains it.
+/// Returns the default size of the value cache.
+pub fn value_cache_bytes() -> u64 {
+    Memory::read().value_cache_bytes()
+}
+
 fn available_memory() -> u64 {
-    let total = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_memory(&text));
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let read = |path: &Path| fs::read_to_string(path).ok();
-    total.into_iter().chain(cgroup_limits(&groups, read)).min().unwrap_or(DEFAULT_MAX * 8)
+    let Memory { machine, limit } = Memory::read();
+    limit.unwrap_or(machine)
+}
+
+struct Memory {
+    machine: u64,
+    /// The lowest limit of this process's cgroup and of the groups that contain it, if it is below `machine`.
+    limit: Option<u64>,
+}
+
+impl Memory {
+    fn read() -> Self {
+        let total = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total_memory(&text));
+        let machine = total.unwrap_or(DEFAULT_MAX * 8);
+        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        let read = |path: &Path| fs::read_to_string(path).ok();
+        Self { machine, limit: cgroup_limits(&groups, read).into_iter().min().filter(|limit| *limit < machine) }
+    }
+
+    /// Without a limit, other programs probably need the memory, too.
+    fn value_cache_bytes(&self) -> u64 {
+        let max = if self.limit.is_some() { 1 << 30 } else { 256 << 20 };
+        // Whole MiB are easier to read.
+        (self.limit.unwrap_or(self.machine) / 16).clamp(32 << 20, max) >> 20 << 20
+    }
 }
 
 /// Parses `MemTotal` in `/proc/meminfo`.
@@ -64,6 +89,15 @@ mod tests {
         assert_eq!(cgroup_limits("0::/pod/etcd\n", read), [2 << 30]);
         assert_eq!(cgroup_limits("5:cpu,cpuacct:/a\n4:memory:/on/the/host\n", read), [1 << 30]);
         assert_eq!(total_memory("MemFree: 5 kB\nMemTotal:       16000 kB\n"), Some(16_000 << 10));
+    }
+
+    #[test]
+    fn the_cache_gets_a_sixteenth() {
+        let mib = |machine: u64, limit: Option<u64>| {
+            Memory { machine: machine << 20, limit: limit.map(|mib| mib << 20) }.value_cache_bytes() >> 20
+        };
+        assert_eq!([256, 2_048, 64_000].map(|machine| mib(machine, None)), [32, 128, 256]);
+        assert_eq!([256, 8_192, 32_000].map(|limit| mib(64_000, Some(limit))), [32, 512, 1_024]);
     }
 
     #[test]

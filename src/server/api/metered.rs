@@ -5,7 +5,8 @@
 //! * count the memory of requests and responses for their client,
 //! * split large data frames, so that several responses can share a connection,
 //! * end streams at their deadline, or after a long time without a leader, even if the client reads nothing,
-//! * end streams when their client is sent away.
+//! * end streams when their client is sent away,
+//! * reset a stream that fails in the middle of a message.
 
 use std::{
     pin::Pin,
@@ -158,6 +159,14 @@ impl Call {
 /// Returns a status as its client gets it.
 pub(super) fn without_kind(mut status: Status) -> Status {
     status.metadata_mut().remove(headers::ERROR_KIND);
+    status
+}
+
+/// Returns the error of a body for which the HTTP library resets the stream. Clients take a status in the middle of a message for an
+/// internal error. After this reset they report `Unavailable`, and repeat the call. Only reads and watches can fail so late.
+fn reset(status: Status) -> Status {
+    let mut status = without_kind(status);
+    status.set_source(Arc::new(h2::Error::from(h2::Reason::REFUSED_STREAM)));
     status
 }
 
@@ -415,6 +424,10 @@ impl ResponseBody {
         }
     }
 
+    fn is_within_message(&self) -> bool {
+        !self.unsent_data.is_empty() || self.message_counter.partial_bytes() > 0
+    }
+
     fn next_frame(&mut self) -> Frame<Bytes> {
         let bytes = self.unsent_data.len().min(FRAME_BYTES_MAX);
         Frame::data(self.unsent_data.split_to(bytes))
@@ -448,9 +461,11 @@ impl http_body::Body for ResponseBody {
                         if trailers.get(headers::STATUS).is_some_and(|status| status == "0") {
                             this.record_end(None);
                         } else {
-                            this.record_end(Some(
-                                &Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown("")),
-                            ));
+                            let status = Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown(""));
+                            this.record_end(Some(&status));
+                            if this.is_within_message() {
+                                return Poll::Ready(Some(Err(reset(status))));
+                            }
                             trailers.remove(headers::ERROR_KIND);
                         }
                     }
@@ -505,8 +520,8 @@ struct InterruptibleBody {
 struct InterruptibleState {
     /// `None` after the interrupt.
     body: Option<ResponseBody>,
-    /// The gRPC status that ends the interrupted response. `None` before the interrupt, and after the status was sent.
-    status: Option<Status>,
+    /// The trailers or the reset that ends the interrupted response. `None` before the interrupt, and after it was sent.
+    end: Option<Result<Frame<Bytes>, Status>>,
     /// Wakes the HTTP library, which then sends the status.
     waker: Option<Waker>,
 }
@@ -517,7 +532,7 @@ fn lock(stream: &Mutex<InterruptibleState>) -> MutexGuard<'_, InterruptibleState
 
 impl InterruptibleBody {
     fn new(body: ResponseBody, interrupt: Interrupt) -> Self {
-        let stream = Arc::new(Mutex::new(InterruptibleState { body: Some(body), status: None, waker: None }));
+        let stream = Arc::new(Mutex::new(InterruptibleState { body: Some(body), end: None, waker: None }));
         // A weak reference, so that this task does not keep a stream alive after its client has disconnected.
         let interrupted = Arc::downgrade(&stream);
         let task = tokio::spawn(async move {
@@ -527,7 +542,10 @@ impl InterruptibleBody {
                 let stream = &mut *lock(&interrupted);
                 let Some(mut body) = stream.body.take_if(|body| !body.is_end_recorded) else { return };
                 body.record_end(Some(&status));
-                stream.status = Some(without_kind(status));
+                // A client whose deadline has passed does not repeat its call.
+                let must_reset = body.is_within_message() && status.code() != Code::DeadlineExceeded;
+                stream.end =
+                    Some(if must_reset { Err(reset(status)) } else { Ok(body::trailers(&without_kind(status))) });
                 (body, stream.waker.take())
             };
             drop(body);
@@ -550,12 +568,12 @@ impl http_body::Body for InterruptibleBody {
             stream.waker = polled.is_pending().then(|| cx.waker().clone());
             return polled;
         }
-        Poll::Ready(stream.status.take().map(|status| Ok(body::trailers(&status))))
+        Poll::Ready(stream.end.take())
     }
 
     fn is_end_stream(&self) -> bool {
         let stream = lock(&self.stream);
-        stream.body.as_ref().map_or(stream.status.is_none(), http_body::Body::is_end_stream)
+        stream.body.as_ref().map_or(stream.end.is_none(), http_body::Body::is_end_stream)
     }
 }
 
@@ -687,6 +705,20 @@ mod tests {
         let trailers = response.body_mut().frame().await.expect("a frame").expect("no error").into_trailers();
         assert_eq!(trailers.expect("trailers")["grpc-status"], "4");
         assert!(response.body_mut().frame().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn only_an_error_within_a_message_resets_the_stream() {
+        for (data, is_reset) in [(&b"\0\0\0\0\x08half"[..], true), (b"\0\0\0\0\x04full", false)] {
+            let frames = [Frame::data(Bytes::from_static(data)), body::trailers(&Status::out_of_range("compacted"))];
+            let body = http_body_util::StreamBody::new(tokio_stream::iter(frames.map(Ok::<_, Status>)));
+            let (request, (origin, _dir)) = (RequestProgress::new(&Client::unlimited()), origin());
+            let call = PendingCall::new(start_call("/etcdserverpb.KV/Range"), origin, &request, Duration::ZERO);
+            let response = call.meter(http::Response::new(Body::new(body)), Duration::ZERO, None, Client::unlimited());
+            let error = response.into_body().collect().await.err();
+            let reason = error.and_then(|e| std::error::Error::source(&e)?.downcast_ref::<h2::Error>()?.reason());
+            assert_eq!(reason, is_reset.then_some(h2::Reason::REFUSED_STREAM));
+        }
     }
 
     #[test]

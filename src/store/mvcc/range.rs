@@ -1,6 +1,6 @@
 //! Reads a range of keys at one revision, either completely or in chunks.
 
-use std::cell::Cell;
+use std::{cell::Cell, sync::Arc};
 
 use actd_client::pb::{
     etcdserverpb::{
@@ -18,10 +18,11 @@ use super::{
     error::Error,
     index::{Index, KeyMeta, Walk},
     revision::ROW_KEY_LEN,
-    rows::{RowReader, StorageRows, WantedRow},
+    rows::{RowReader, SnapshotRows, StorageRows, WantedRow},
+    store::newest_compaction,
     view::View,
 };
-use crate::storage::{Fetch, Storage};
+use crate::storage::{Fetch, Snapshot, Storage};
 
 /// Reads a range of keys. The header of the response contains only the revision.
 pub fn range(view: &View, storage: &dyn Storage, req: &RangeRequest) -> Result<RangeResponse, Error> {
@@ -43,7 +44,7 @@ pub fn range_with_limits(
 
 /// The whole range counts, because the other pages will probably be read, too.
 fn fetch_for_list(view: &View, req: &RangeRequest) -> Fetch {
-    /// An eighth of the default cache.
+    /// An eighth of the smallest default cache.
     const CACHED_BYTES_MAX: u64 = 4 << 20;
     let sum = view.index.summary(KeyRange::new(&req.key, &req.range_end));
     // The values of an older revision may have been deleted since.
@@ -439,6 +440,27 @@ impl RangePlan {
     }
 }
 
+/// Keeps one revision readable, whatever is compacted later.
+pub struct PinnedView {
+    view: Arc<View>,
+    rows: Snapshot,
+    revision: i64,
+}
+
+impl PinnedView {
+    /// Fails with [`Error::ViewOutdated`] if a compaction has passed `revision`.
+    pub fn new(view: Arc<View>, storage: &dyn Storage, revision: i64) -> Result<Self, Error> {
+        let rows = storage.snapshot();
+        // A compaction stores its revision before it deletes rows. So this check must follow the snapshot.
+        let is_passed = view.compact_revision.max(newest_compaction(storage)?) > revision;
+        if is_passed { Err(Error::ViewOutdated) } else { Ok(Self { view, rows, revision }) }
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+}
+
 /// Reads a long range in chunks. All chunks are read at the same revision, but each chunk uses the newest view.
 #[derive(Clone, Debug)]
 pub struct RangeCursor {
@@ -508,6 +530,10 @@ impl RangeCursor {
         self.more
     }
 
+    pub fn keys_left(&self) -> usize {
+        self.keys_left
+    }
+
     pub fn is_done(&self) -> bool {
         self.done
     }
@@ -544,6 +570,26 @@ impl RangeCursor {
         max_keys: usize,
         max_bytes: usize,
     ) -> Result<RangeResponse, Error> {
+        self.read_chunk(view, &StorageRows::new(view, storage, self.fetch), max_keys, max_bytes)
+    }
+
+    /// Like [`Self::next_chunk`], after a compaction has passed the revision of this cursor.
+    pub fn next_pinned_chunk(
+        &mut self,
+        pinned: &PinnedView,
+        storage: &dyn Storage,
+        max_bytes: usize,
+    ) -> Result<RangeResponse, Error> {
+        self.read_chunk(&pinned.view, &SnapshotRows { snapshot: &pinned.rows, storage }, usize::MAX, max_bytes)
+    }
+
+    fn read_chunk(
+        &mut self,
+        view: &View,
+        rows: &dyn RowReader,
+        max_keys: usize,
+        max_bytes: usize,
+    ) -> Result<RangeResponse, Error> {
         assert!(!self.done, "all chunks have been read");
         if self.revision < view.compact_revision {
             return Err(Error::Compacted);
@@ -570,8 +616,7 @@ impl RangeCursor {
             assert!(!selected.is_empty(), "keys at a fixed revision must not disappear");
         }
         let keys_left = self.keys_left - selected.len();
-        let rows = StorageRows::new(view, storage, self.fetch);
-        let state = KeySpaceState::for_view(view, &rows);
+        let state = KeySpaceState::for_view(view, rows);
         let kvs = if self.keys_only { state.records_without_values(selected)? } else { state.fetch(&selected)? };
 
         let mut chunk = RangeResponse { kvs, ..Default::default() };

@@ -514,15 +514,13 @@ fn txn_is_read_only_if_it_contains_only_ranges() {
     db.put("a", "1");
     let req =
         txn(vec![compare("a", "", 0, Value("1".into()))], vec![op(range("a", "")), op(range_at("a", "", -1))], vec![]);
-    let (answer, lookups) = txn_read_only(&db.store.view(), &*db.storage, ReadLimits::NONE, Fetch::Disk, &req).unwrap();
+    let run = |req| txn_read_only(&db.store.view(), &*db.storage, ReadLimits::NONE, Fetch::Disk, req);
+    let (answer, lookups) = run(&req).unwrap();
     assert_eq!(lookups, 3);
     assert_eq!((answer.succeeded, answer.header.unwrap().revision, answer.responses.len()), (true, 2, 2));
     assert_eq!(header_revision(&answer.responses[0]), 2);
     let future = txn(vec![], vec![op(range_at("a", "", 3))], vec![]);
-    assert!(matches!(
-        txn_read_only(&db.store.view(), &*db.storage, ReadLimits::NONE, Fetch::Disk, &future),
-        Err(Error::FutureRev)
-    ));
+    assert!(matches!(run(&future), Err(Error::FutureRev)));
 }
 
 #[test]

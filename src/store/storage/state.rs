@@ -313,6 +313,11 @@ impl Snapshot {
         self.state.get(bucket, key)
     }
 
+    /// See [`Storage::get_row`](super::Storage::get_row).
+    pub fn get_row(&self, key: &[u8], fetch: Fetch) -> Result<Option<Bytes>, Error> {
+        self.state.get_row(key, fetch)
+    }
+
     /// Returns the highest key of `Bucket::Key`. Its row may be deleted.
     pub fn last_key(&self) -> Option<&[u8]> {
         self.state.new.rows.get_max().map(|(key, _)| key).or(self.state.last_old_key()).map(|key| &key[..])

@@ -11,6 +11,7 @@ use super::{
     responses,
     watcher::{Options, SharedRange},
 };
+use crate::mvcc::change::Change;
 
 /// Maximum number of revisions in one response. The same as in etcd.
 const REVISIONS_MAX: usize = 1000;
@@ -28,15 +29,21 @@ pub struct Step {
 }
 
 #[derive(Debug)]
-pub enum Found {
+pub enum Found<E = RawEvent> {
     /// All events of the watcher below `next_revision`. There may be none.
-    Events { events: Vec<RawEvent>, last_revision: i64, next_revision: i64 },
+    Events { events: Vec<E>, last_revision: i64, next_revision: i64 },
     /// The next events of the watcher are long.
     Long(Arc<LongEvents>),
 }
 
 impl Step {
     pub fn run(&self, history: &mut dyn History) -> Result<Found, HistoryError> {
+        let changes = self.find_changes(history)?;
+        self.to_events(changes, history)
+    }
+
+    /// Reads no previous records.
+    pub(super) fn find_changes(&self, history: &mut dyn History) -> Result<Found<Arc<Change>>, HistoryError> {
         let Self { first_revision, options, .. } = *self;
         let compact_revision = history.view().compact_revision;
         if first_revision < compact_revision {
@@ -49,7 +56,8 @@ impl Step {
             page.changes.iter().all(|change| (first_revision..page.next_from).contains(&change.revision.main)),
             "a page must contain only changes of the requested revisions"
         );
-        let changes: Vec<_> = page.changes.iter().map(Arc::as_ref).filter(|change| options.lets_pass(change)).collect();
+        let mut changes = page.changes;
+        changes.retain(|change| options.lets_pass(change));
         let mut next_revision = page.next_from;
         let mut last_revision = first_revision;
         let mut taken_changes = 0;
@@ -58,7 +66,7 @@ impl Step {
         let taken_bytes_max = self.bytes_max.saturating_mul(if options.prev_kv { 1 } else { READ_SIZE_FACTOR });
         for changes in changes.chunk_by(|a, b| a.revision.main == b.revision.main) {
             let revision = changes[0].revision.main;
-            let changes = changes.iter().copied();
+            let changes = changes.iter().map(Arc::as_ref);
             let bytes = responses::event_bytes_max(changes.clone(), options.prev_kv);
             let is_long = bytes >= self.long_events_bytes;
             if is_long && taken_changes == 0 {
@@ -73,7 +81,17 @@ impl Step {
             taken_changes += changes.len();
             taken_bytes += bytes;
         }
-        let events = responses::events(changes[..taken_changes].iter().copied(), options.prev_kv, history)?;
-        Ok(Found::Events { events, last_revision, next_revision })
+        changes.truncate(taken_changes);
+        Ok(Found::Events { events: changes, last_revision, next_revision })
+    }
+
+    pub(super) fn to_events(&self, found: Found<Arc<Change>>, history: &dyn History) -> Result<Found, HistoryError> {
+        Ok(match found {
+            Found::Events { events: changes, last_revision, next_revision } => {
+                let events = responses::events(changes.iter().map(Arc::as_ref), self.options.prev_kv, history)?;
+                Found::Events { events, last_revision, next_revision }
+            }
+            Found::Long(events) => Found::Long(events),
+        })
     }
 }

@@ -47,7 +47,7 @@ pub trait History {
     ) -> Result<HistoryPage, HistoryError>;
 
     /// Returns the record that a put of `key` has stored at `revision`, or `None` if the record was deleted after a compaction.
-    fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
+    fn record_at(&self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
 
     /// Keeps the row of a put for [`Self::pinned_record`].
     fn pin(&self, revision: Revision) -> Option<PinnedRow>;
@@ -320,7 +320,7 @@ impl History for StoreHistory {
         }
     }
 
-    fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
+    fn record_at(&self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
         rows::record_at(&*self.storage, WantedRow::new(key, revision), self.fetch)
     }
 

@@ -515,6 +515,11 @@ impl Hub {
         self.loads.push(Load::Events { watcher: slot, stream: self.watchers[slot].stream, events });
     }
 
+    /// Returns some of the events that a watcher will load after its current ones.
+    pub(super) fn next_events(&self, slot: Slot) -> Vec<Arc<LongEvents>> {
+        self.waiting_events.next(slot)
+    }
+
     /// Returns the loads that the shell must start or cancel, in this order.
     pub fn take_loads(&mut self) -> Vec<Load> {
         std::mem::take(&mut self.loads)
@@ -537,6 +542,7 @@ impl Hub {
                 if let Some(events) = self.waiting_events.pop(slot) {
                     self.watchers[slot].next_revision = events.revision();
                     if self.has_room(stream, events.bytes) {
+                        self.answer_progress_request_while_loading(slot, events.revision() - 1, out);
                         return self.loads.push(Load::Events { watcher: slot, stream, events });
                     }
                     self.waiting_events.clear(slot);
@@ -667,6 +673,20 @@ impl Hub {
         // Like etcd, sends no answer if the stream has no watchers.
         if has_watchers {
             let header = Some(self.header(self.revision));
+            self.send(id, WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() }, out);
+        }
+    }
+
+    /// A watcher whose previous rows come from a slow disk may always wait for a load, although it keeps up. It has all events up to
+    /// `revision`, which can answer a progress request. Not if its stream has other watchers: these may have got later events, and
+    /// their clients would resume from the older revision.
+    fn answer_progress_request_while_loading(&mut self, slot: Slot, revision: i64, out: &mut Vec<Outgoing>) {
+        let Watcher { stream: id, min_progress_revision, .. } = self.watchers[slot];
+        let stream = self.stream_mut(id);
+        let is_due = |requested: &mut i64| revision >= min_progress_revision.max(*requested);
+        if stream.active_count == 1 && stream.progress_request_revision.take_if(is_due).is_some() {
+            self.progress_requests.remove(&id);
+            let header = Some(self.header(revision));
             self.send(id, WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() }, out);
         }
     }

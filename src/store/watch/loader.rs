@@ -1,6 +1,14 @@
 //! Runs loads for the shell: waits for their memory, and chooses their thread. [`super::long_events`] has the rules.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use actd_kit::{
     actor::{Gate, LARGE_BYTES, Permit, ReadKind, Reader, Source},
@@ -11,14 +19,20 @@ use actd_kit::{
 use bytes::Bytes;
 use futures_util::{
     FutureExt,
-    future::{BoxFuture, Shared},
+    future::{BoxFuture, Shared, try_join, try_join_all},
 };
 
-use super::{Found, HistoryError, Loaded, LongEvents, Step, StoreHistory, long_events::Selection};
-use crate::storage::Fetch;
+use super::{Found, HistoryError, Loaded, LongEvents, Step, StoreHistory, long_events::Selection, responses};
+use crate::{
+    mvcc::{self, change::Change},
+    storage::Fetch,
+};
 
 /// If the queue of a gate is full, a load tries again after this time.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// If one thread needs longer for the previous rows of a batch, the device is slow, and more threads join it.
+const ONE_THREAD_TIME_MAX: Duration = Duration::from_millis(1);
+const THREADS_PER_BATCH_MAX: usize = 8;
 
 /// Runs the loads of all hubs of a member.
 pub struct Loader {
@@ -37,6 +51,13 @@ struct Disk {
     gate: Gate,
 }
 
+/// The previous rows that some threads read together.
+struct Batch<T> {
+    rows: Vec<T>,
+    taken: AtomicUsize,
+    history: StoreHistory,
+}
+
 impl Disk {
     async fn read<T: Send + 'static>(
         &self,
@@ -46,6 +67,33 @@ impl Disk {
         let queued = self.reader.queue(ReadKind::Short);
         let permit = enter(&self.gate, source, 1).await;
         queued.run(move || (read(), permit).0).await
+    }
+
+    /// Calls `read` for each of `rows`, with several reads in flight if they are slow.
+    async fn read_batch<T: Send + Sync + 'static>(
+        &self,
+        source: Source,
+        rows: Vec<T>,
+        history: &StoreHistory,
+        read: fn(&T, &StoreHistory) -> Result<(), mvcc::Error>,
+    ) -> Result<(), HistoryError> {
+        let mut history = history.without_view(Fetch::DiskInBulk);
+        history.refresh();
+        let batch = Arc::new(Batch { rows, taken: 0.into(), history });
+        let read_on_one_thread = async || {
+            let batch = batch.clone();
+            let read_rest = move || {
+                let mut rest = std::iter::from_fn(|| batch.rows.get(batch.taken.fetch_add(1, Relaxed)));
+                rest.try_for_each(|row| read(row, &batch.history))
+            };
+            Ok::<_, HistoryError>(self.read(source, read_rest).await??)
+        };
+        let mut first = pin!(read_on_one_thread());
+        if let Ok(result) = tokio::time::timeout(ONE_THREAD_TIME_MAX, &mut first).await {
+            return result;
+        }
+        let helpers = batch.rows.len().saturating_sub(batch.taken.load(Relaxed).max(1)).min(THREADS_PER_BATCH_MAX - 1);
+        try_join(first, try_join_all((0..helpers).map(|_| read_on_one_thread()))).await.map(drop)
     }
 }
 
@@ -64,17 +112,31 @@ impl Loader {
     ) -> impl Future<Output = Result<(Found, StoreHistory), HistoryError>> + use<> {
         let disk = self.disk.clone();
         let mut history = history.for_disk(&step.range, step.first_revision);
-        let read = move || {
+        let find = move || {
             history.refresh();
-            Ok((step.run(&mut history)?, history))
+            Ok::<_, HistoryError>((step.find_changes(&mut history)?, step, history))
         };
-        async move { disk.read(source, read).await? }
+        async move {
+            let (found, step, history) = disk.read(source, find).await??;
+            if let Found::Events { events: changes, .. } = &found
+                && step.options.prev_kv
+                && changes.iter().any(|change| change.prev.is_some())
+            {
+                let read = |change: &Arc<Change>, history: &StoreHistory| {
+                    responses::event_with_prev(change, history).map(drop)
+                };
+                disk.read_batch(source, changes.clone(), &history, read).await?;
+            }
+            Ok((step.to_events(found, &history)?, history))
+        }
     }
 
-    /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped.
+    /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped. If they need the
+    /// disk, the previous rows of `next` are read with theirs.
     pub(super) fn load(
         &self,
         events: Arc<LongEvents>,
+        next: Vec<Arc<LongEvents>>,
         client: Client,
         source: Source,
         history: &StoreHistory,
@@ -86,7 +148,7 @@ impl Loader {
                 is_large && events.bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
             let gate = if is_alone { &self.large_revisions } else { clients.response_gate() }.clone();
             let history = history.without_view(Fetch::Memory);
-            let load = run_load(events, is_large, clients, gate.clone(), source, history, self.disk.clone());
+            let load = run_load((events, next), is_large, clients, gate.clone(), source, history, self.disk.clone());
             (gate, load.map(|result| result.map_err(Arc::new)).boxed().shared())
         });
         async move {
@@ -99,7 +161,7 @@ impl Loader {
 }
 
 async fn run_load(
-    events: Arc<LongEvents>,
+    (events, next): (Arc<LongEvents>, Vec<Arc<LongEvents>>),
     is_large: bool,
     clients: Clients,
     gate: Gate,
@@ -119,6 +181,16 @@ async fn run_load(
         }
     };
     let permit = Arc::new(permit);
+    if let Some(events) = events.clone().filter(|events| events.needs_batch(&history)) {
+        let mut rows = Vec::new();
+        for events in [events].into_iter().chain(next) {
+            rows.extend(events.unread_rows().map(|position| (events.clone(), position)));
+        }
+        // After an error, each load reads its own rows. So only the watchers that need the bad row fail.
+        let _ = disk
+            .read_batch(source, rows, &history, |(events, position), history| events.read_ahead(*position, history))
+            .await;
+    }
     let encode = move |fetch| {
         let mut history = history.without_view(fetch);
         history.refresh();

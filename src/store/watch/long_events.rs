@@ -13,27 +13,30 @@
 //! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last slice.
 //!
 //! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's next events
-//! wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind.
+//! wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind. A load that needs the disk
+//! also reads the previous rows of those events, so their own loads end at once, and in order.
 //!
 //! A load that must wait for memory drops its changes, and later reads them from the store. If a compaction comes first, its watchers are
 //! canceled like all that are too far behind. A load ends when its last watcher is canceled.
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
-use actd_client::pb::record::RawEvent;
+use actd_client::pb::record::{RawEvent, RawKeyValue};
 use bytes::Bytes;
 
 use super::{History, HistoryError, HistoryLimit, Step, StreamId, responses, watcher::Slot};
 use crate::{
-    mvcc::{KeyRange, change::Change, rows::WantedRow},
+    mvcc::{self, KeyRange, change::Change, rows::WantedRow},
     storage::PinnedRow,
 };
 
 /// Limit for the [`WaitingEvents`] of a hub.
 const WAITING_BYTES_MAX: usize = 16 << 20;
+/// Limit for the waiting events whose rows a load reads ahead. They are sent together, so they must fit into the queue of a stream.
+const READ_AHEAD_BYTES_MAX: usize = 384 << 10;
 
 /// What the hub asks of its shell.
 #[derive(Debug)]
@@ -66,7 +69,21 @@ pub struct LongEvents {
     /// An upper bound for the encoded size.
     pub(super) bytes: usize,
     /// Each with its previous row, if the event has one.
-    changes: Vec<(Change, Option<PinnedRow>)>,
+    changes: Vec<(Change, Option<PreviousRow>)>,
+}
+
+#[derive(Debug)]
+struct PreviousRow {
+    wanted: WantedRow,
+    pinned: PinnedRow,
+    /// Set if the row was read ahead.
+    record: OnceLock<Option<RawKeyValue>>,
+}
+
+impl PreviousRow {
+    fn read(&self, history: &dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
+        self.record.get().map_or_else(|| history.pinned_record(self.wanted, &self.pinned), |record| Ok(record.clone()))
+    }
 }
 
 /// The events that each watcher loads next, after its current load.
@@ -108,7 +125,11 @@ impl LongEvents {
         history: &dyn History,
     ) -> Self {
         let prev_kv = selection.prev_kv && selection.revision > history.view().compact_revision;
-        let pin = |change: &Change| change.prev.filter(|_| prev_kv).and_then(|prev| history.pin(prev.revision));
+        let pin = |change: &Change| {
+            let revision = change.prev.filter(|_| prev_kv)?.revision;
+            let wanted = WantedRow::new(&change.key, revision);
+            Some(PreviousRow { wanted, pinned: history.pin(revision)?, record: OnceLock::new() })
+        };
         let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
         Self { selection, bytes, changes: changes.map(|change| (change.clone(), pin(change))).collect() }
     }
@@ -119,15 +140,33 @@ impl LongEvents {
 
     pub fn encode(&self, history: &dyn History) -> Result<Bytes, HistoryError> {
         let mut encoded = Vec::with_capacity(self.bytes);
-        for (change, pinned) in &self.changes {
-            let prev = match change.prev.zip(pinned.as_ref()) {
-                Some((prev, row)) => history.pinned_record(WantedRow::new(&change.key, prev.revision), row)?,
-                None => None,
-            };
+        for (change, previous) in &self.changes {
+            let prev = previous.as_ref().map_or(Ok(None), |row| row.read(history))?;
             responses::begin_event(RawEvent::len_of(change.is_delete, &change.kv, prev.as_ref()), &mut encoded);
             RawEvent::write(change.is_delete, &change.kv, prev.as_ref(), &mut encoded);
         }
         Ok(encoded.into())
+    }
+
+    /// Returns the positions of the changes whose previous rows [`Self::read_ahead`] has not read.
+    pub(super) fn unread_rows(&self) -> impl Iterator<Item = usize> {
+        let is_unread =
+            |position: &usize| self.changes[*position].1.as_ref().is_some_and(|row| row.record.get().is_none());
+        (0..self.changes.len()).filter(is_unread)
+    }
+
+    /// Returns whether these events are short enough to begin a batch, and lack a row. `history` must read only the memory.
+    pub(super) fn needs_batch(&self, history: &dyn History) -> bool {
+        self.bytes <= READ_AHEAD_BYTES_MAX
+            && self.unread_rows().any(|position| self.read_ahead(position, history).is_err())
+    }
+
+    /// Reads the previous row of one change, and keeps it for [`Self::encode`].
+    pub(super) fn read_ahead(&self, position: usize, history: &dyn History) -> Result<(), mvcc::Error> {
+        if let Some(row) = &self.changes[position].1 {
+            let _ = row.record.set(row.read(history)?);
+        }
+        Ok(())
     }
 
     fn memory_bytes(&self) -> usize {
@@ -153,6 +192,16 @@ impl WaitingEvents {
         };
         self.bytes -= events.memory_bytes();
         Some(events)
+    }
+
+    /// Returns the first events of a watcher, as far as their rows may be read ahead.
+    pub(super) fn next(&self, watcher: Slot) -> Vec<Arc<LongEvents>> {
+        let mut bytes = 0;
+        let fits = |events: &&Arc<LongEvents>| {
+            bytes += events.memory_bytes();
+            bytes <= READ_AHEAD_BYTES_MAX
+        };
+        self.by_watcher.get(&watcher).into_iter().flatten().take_while(fits).cloned().collect()
     }
 
     pub(super) fn clear(&mut self, watcher: Slot) {

@@ -188,7 +188,7 @@ impl History for Model {
         Ok(row.get(Fetch::Memory)?.map(RawKeyValue))
     }
 
-    fn record_at(&mut self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
+    fn record_at(&self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error> {
         if self.is_cold {
             return Err(mvcc::Error::NotInMemory);
         }

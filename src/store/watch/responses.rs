@@ -107,19 +107,24 @@ pub(super) fn event_bytes_max<'a>(changes: impl Iterator<Item = &'a Change>, pre
 pub(super) fn events<'a>(
     changes: impl ExactSizeIterator<Item = &'a Change>,
     prev_kv: bool,
-    history: &mut dyn History,
+    history: &dyn History,
 ) -> Result<Vec<RawEvent>, mvcc::Error> {
     let mut events = Vec::with_capacity(changes.len());
     for change in changes {
-        let event = if prev_kv { change.event_with_prev(|| prev_record(change, history))? } else { change.event() };
+        let event = if prev_kv { event_with_prev(change, history)? } else { change.event() };
         events.push(event.clone());
     }
     Ok(events)
 }
 
+/// The change keeps the event, so only the first call reads the previous record.
+pub(super) fn event_with_prev<'a>(change: &'a Change, history: &dyn History) -> Result<&'a RawEvent, mvcc::Error> {
+    change.event_with_prev(|| prev_record(change, history))
+}
+
 /// Returns `None` if the key is new, or if the revision before the change is compacted. Otherwise the record exists, even if it
 /// is older than the compaction, because a compaction keeps the newest record of each key.
-fn prev_record(change: &Change, history: &mut dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
+fn prev_record(change: &Change, history: &dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
     match change.prev.filter(|_| change.revision.main > history.view().compact_revision) {
         Some(prev) => history.record_at(&change.key, prev.revision),
         None => Ok(None),

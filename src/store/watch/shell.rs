@@ -470,9 +470,11 @@ impl Shell {
         while let Some(load) = loads.pop_front() {
             match load {
                 Load::Events { watcher, stream, events } => {
+                    let next =
+                        if events.needs_batch(&self.history) { self.hub.next_events(watcher) } else { Vec::new() };
                     let client = &self.streams[&stream].client;
                     let mut load =
-                        self.loader.load(events, client.memory.clone(), client.source, &self.history).boxed();
+                        self.loader.load(events, next, client.memory.clone(), client.source, &self.history).boxed();
                     match (&mut load).now_or_never() {
                         Some(loaded) => self.hub.on_loaded(watcher, loaded, &mut self.out),
                         None => self.add_load(watcher, load.map(LoadResult::Events)),

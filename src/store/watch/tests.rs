@@ -980,3 +980,20 @@ fn a_current_watcher_gets_its_previous_rows_from_a_slow_disk_in_spite_of_a_compa
     let events = test.take_responses().iter().flat_map(events).collect::<Vec<_>>();
     assert_eq!(Vec::from_iter(events.into_iter().map(|event| event.prev.unwrap().value)), ["1", "2", "3"]);
 }
+
+#[test]
+fn progress_is_answered_between_two_loads_unless_the_stream_has_other_watchers() {
+    for has_other_watcher in [false, true] {
+        let mut test = HubTest::new();
+        test.put("a", "1");
+        test.create("a", WatchCreateRequest { prev_kv: true, ..Default::default() });
+        has_other_watcher.then(|| test.watch("b"));
+        test.model.is_cold = true;
+        test.put("a", "2");
+        test.send(progress_request());
+        test.put("a", "3");
+        let sent = Vec::from_iter(test.take_responses().iter().map(|sent| (sent.watch_id, header_revision(sent))));
+        let expected = if has_other_watcher { [(0, 3), (0, 4), (-1, 4)] } else { [(0, 3), (-1, 3), (0, 4)] };
+        assert_eq!(sent, expected);
+    }
+}

@@ -123,6 +123,8 @@ pub struct Files {
 impl StoreWriter {
     pub fn new() -> (Self, StoreWriterInbox) {
         let (sender, inbox) = Inbox::new("store_writer", 1, usize::MAX);
+        // The registry takes the value that it first sees for the default.
+        inbox.stats.knob("cache_bytes").set(actd_kit::web::memory::value_cache_bytes());
         (Self { sender, status: Arc::default() }, inbox)
     }
 

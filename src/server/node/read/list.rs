@@ -7,25 +7,29 @@
 //!
 //! **Time.** The gate `lists` admits only a few chunks at a time, so that many lists leave time for short requests. Owners take
 //! turns there, by the rows that they visit and the bytes that they hold. A large chunk keeps its permit until it has been sent, but
-//! only for [`SEND_TIME_MAX`], because a slow client needs little time of the server.
+//! only for [`SEND_TIME_MAX`], because a slow client needs little time of the server. Among the lists of one owner and prefix,
+//! that with the fewest bytes left goes first. So a list that has begun is finished before an equal one begins.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use actd_kit::{
-    actor::{Permit, QueuedRead, ReadKind},
+    actor::{Permit, QueuedRead, ReadKind, Source},
     sim,
     web::clients::HeldResponse,
 };
 use actd_store::{
     apply::View,
-    mvcc::{KeyRange, range::RangeCursor},
+    mvcc::{
+        self, KeyRange,
+        range::{PinnedView, RangeCursor},
+    },
 };
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Delivery, FIRST_PART_KEYS_MAX, ROW_COST};
+use super::{Delivery, FIRST_PART_KEYS_MAX, ROW_COST, kept_rows::KeptRows};
 use crate::node::{Caller, Error, Replica, load::KeyUse};
 
 /// A row that is larger than these limits is a chunk of its own.
@@ -47,6 +51,10 @@ pub struct List {
     checked_auth_revision: u64,
     /// Number of rows in the previous chunk. The next one is expected to have as many.
     previous_rows: usize,
+    /// The average size of a row, plus [`ROW_COST`].
+    row_cost: usize,
+    /// Only for a message with several chunks.
+    kept_rows: Option<KeptRows>,
     /// It is read at once, so that most errors come before the response begins.
     first: Option<Chunk>,
 }
@@ -85,16 +93,22 @@ impl List {
         request: &RangeRequest,
         delivery: Delivery,
     ) -> Result<Box<Self>, Error> {
+        let sum = view.kv.index.summary(KeyRange::new(&request.key, &request.range_end));
+        let rows = usize::try_from(request.limit)
+            .ok()
+            .filter(|limit| *limit > 0)
+            .map_or(sum.keys, |limit| sum.keys.min(limit));
+        let row_bytes = if request.keys_only { 0 } else { sum.row_bytes as usize / sum.rows.max(1) };
+        let row_cost = ROW_COST + row_bytes;
         // To compute the length of a message, the first step visits all its rows.
-        let keys = view.kv.index.summary(KeyRange::new(&request.key, &request.range_end)).keys;
-        let rows = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).map_or(keys, |limit| keys.min(limit));
-        let (queued, turn) = Turn::wait(replica, caller, if delivery == Delivery::Stream { 0 } else { rows }).await?;
+        let visited_rows = if delivery == Delivery::Stream { 0 } else { rows };
+        let (queued, turn) = Turn::wait(replica, caller, visited_rows, rows * row_cost).await?;
         let (replica, caller, view, request) = (replica.clone(), caller.clone(), view.clone(), request.clone());
         let read_first = move || {
             let checked_auth_revision = view.auth.revision_if_enabled();
             let keys_max = if delivery == Delivery::Stream { FIRST_PART_KEYS_MAX } else { usize::MAX };
             // The length and the first chunk come from one view. It is newer than `view` if a compaction came in between.
-            let (view, (cursor, header, form, rows)) = replica.read(view, |view| {
+            let (view, (cursor, header, form, rows, pinned)) = replica.read(view, |view| {
                 let mut cursor = RangeCursor::new(&view.kv, &*replica.storage, &request)?;
                 let header = replica.header_of(view);
                 let form = match delivery {
@@ -102,7 +116,9 @@ impl List {
                     Delivery::Stream => Form::Stream { keys_max },
                 };
                 let rows = cursor.next_chunk(&view.kv, &*replica.storage, keys_max, turn.bytes_max())?;
-                Ok((cursor, Some(header), form, rows))
+                let pin = || PinnedView::new(view.kv.clone(), &*replica.storage, cursor.revision());
+                let pinned = (delivery == Delivery::OneMessage && !cursor.is_done()).then(pin).transpose()?;
+                Ok((cursor, Some(header), form, rows, pinned))
             })?;
             view.auth.check_unchanged(checked_auth_revision)?;
             replica.metrics.store.ranges.increment(1);
@@ -117,11 +133,14 @@ impl List {
                 form,
                 checked_auth_revision,
                 previous_rows: 0,
+                row_cost,
+                kept_rows: None,
                 first: None,
             };
-            Ok::<_, Error>((Box::new(list), rows, turn))
+            Ok::<_, Error>((Box::new(list), rows, pinned, turn))
         };
-        let (mut list, rows, turn) = queued.run(read_first).await??;
+        let (mut list, rows, pinned, turn) = queued.run(read_first).await??;
+        list.kept_rows = pinned.map(|pinned| KeptRows::start(list.replica.clone(), pinned));
         list.first = Some(list.make_chunk(rows, turn)?);
         Ok(list)
     }
@@ -143,7 +162,8 @@ impl List {
             self.replica.view.load().auth.check_unchanged(self.checked_auth_revision)?;
             return Ok(None);
         }
-        let (queued, turn) = Turn::wait(&self.replica, &self.caller, self.previous_rows).await?;
+        let cost_left = self.cursor.keys_left() * self.row_cost;
+        let (queued, turn) = Turn::wait(&self.replica, &self.caller, self.previous_rows, cost_left).await?;
         let read = move || Ok::<_, Error>((self.read_rows(turn.bytes_max())?, self, turn));
         let (rows, mut list, turn) = queued.run(read).await??;
         Ok(Some((list.make_chunk(rows, turn)?, list)))
@@ -153,7 +173,17 @@ impl List {
         let Self { replica, cursor, .. } = self;
         let keys_max = if let Form::Stream { keys_max } = self.form { keys_max } else { usize::MAX };
         let next = |view: &View| cursor.next_chunk(&view.kv, &*replica.storage, keys_max, bytes_max);
-        Ok(replica.read(replica.view.load_full(), next)?.1)
+        let read = replica.read(replica.view.load_full(), next);
+        let rows = match (read, self.kept_rows.as_ref().and_then(KeptRows::get)) {
+            (Err(mvcc::Error::Compacted), Some(pinned)) => {
+                sim::count_branch("a list goes on after a compaction");
+                cursor.next_pinned_chunk(&pinned, &*replica.storage, bytes_max)?
+            }
+            (read, _) => read?.1,
+        };
+        // On this thread, because an old index can take long to free.
+        self.kept_rows.take_if(|_| cursor.is_done());
+        Ok(rows)
     }
 
     fn make_chunk(&mut self, mut rows: RangeResponse, turn: Turn) -> Result<Chunk, Error> {
@@ -192,12 +222,18 @@ impl Form {
 }
 
 impl Turn {
-    /// Waits until the caller may read a chunk, for which it visits about `rows` rows.
-    async fn wait(replica: &Replica, caller: &Caller, rows: usize) -> Result<(QueuedRead, Self), Error> {
+    /// Waits until the caller may read a chunk, for which it visits about `rows` rows. `cost_left` is for the rest of its list.
+    async fn wait(
+        replica: &Replica,
+        caller: &Caller,
+        rows: usize,
+        cost_left: usize,
+    ) -> Result<(QueuedRead, Self), Error> {
         let clients = caller.memory().all();
         let chunk_bytes =
             || if clients.spare_response_bytes() >= CHUNK_BYTES { CHUNK_BYTES } else { SMALL_CHUNK_BYTES };
-        let enter_lists = || replica.limits.lists.enter_from(caller.source(), rows * ROW_COST + chunk_bytes());
+        let enter_lists =
+            || replica.limits.lists.enter_from(source(caller, cost_left), rows * ROW_COST + chunk_bytes());
         let queued = replica.limits.reader.queue(ReadKind::List);
         // In this order, the many lists that wait for their turn hold no memory.
         let list_permit = enter_lists().await?;
@@ -212,6 +248,11 @@ impl Turn {
     fn bytes_max(&self) -> usize {
         sim::constant("chunk_bytes", self.reserved.bytes())
     }
+}
+
+/// Returns the place of a read at the gate `lists`. `cost_left` is the size of its remaining rows, each with [`ROW_COST`].
+pub(super) fn source(caller: &Caller, cost_left: usize) -> Source {
+    Source { steps_left: u32::try_from(1 + cost_left / CHUNK_BYTES).unwrap_or(u32::MAX), ..caller.source() }
 }
 
 /// Releases the permit of the gate `lists` when the returned sender is dropped, or after [`SEND_TIME_MAX`].

@@ -14,10 +14,12 @@
 //!
 //! A large response also waits for its owner's budget of bytes, and a short one of that size for memory at `answers_unread`.
 //!
-//! - **A compaction** deletes rows of the view: the read is repeated with the newest view.
+//! - **A compaction** deletes rows of the view: the read is repeated with the newest view. A list that has begun keeps its rows ([`kept_rows`]),
+//!   but a stream fails.
 //! - **Users or roles change** before the rows are read: the read fails, because the caller may have lost its permission (KV-31).
 //! - **The caller gives up**: the read leaves its queue. If it has begun, its permits are released when its thread is done.
 
+mod kept_rows;
 pub(super) mod list;
 mod query;
 
@@ -287,7 +289,8 @@ impl<Q: Query> Read<Q> {
             ReadKind::List | ReadKind::Events => &limits.lists,
         };
         let queued = limits.reader.queue(kind);
-        let permit = gate.enter_from(self.caller.source(), cost).await?;
+        let source = if kind == ReadKind::List { list::source(&self.caller, cost) } else { self.caller.source() };
+        let permit = gate.enter_from(source, cost).await?;
         let read = self.clone();
         Ok(queued.run(move || (job(&read), permit).0).await?)
     }
