@@ -55,6 +55,7 @@ async fn a_compaction_ends_a_range_stream_but_no_range() {
     let list = start_range(channel(&server).await, &get_all()).await.unwrap();
     let mut kv = Client::connect(&server).await.kv.max_decoding_message_size(usize::MAX);
     let mut parts = kv.range_stream(get_all()).await.unwrap().into_inner();
+    assert_eq!(ranges() - earlier_ranges, 2.0);
     overtake(&mut client).await;
     run_successfully(&server, "defrag");
     expect_old_rows(list).await;
@@ -65,7 +66,6 @@ async fn a_compaction_ends_a_range_stream_but_no_range() {
         }
     };
     assert_eq!(error.message(), "etcdserver: mvcc: required revision has been compacted");
-    assert_eq!(ranges() - earlier_ranges, 2.0);
 }
 
 #[tokio::test]

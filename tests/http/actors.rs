@@ -139,6 +139,17 @@ fn a_panic_in_each_actor_ends_the_process_or_restarts_the_actor() {
             assert_eq!(server.run_to_end().code(), Some(2), "{}: {}", row.kind, server.stderr_tail());
         } else {
             server.restart();
+            if row.kind == "reader" {
+                let values = ["a", "b"].map(|key| PutRequest { value: vec![0; 200_000].into(), ..put(key) });
+                block_on(async {
+                    let mut client = Client::connect(&server).await;
+                    for value in values {
+                        client.kv.put(value).await.expect("a put");
+                    }
+                    client.range(common::calls::get_all()).await.expect_err("the first list meets the panic");
+                    client.range(common::calls::get_all()).await.expect("the next one succeeds");
+                });
+            }
             let restarts = format!("actd_actor_restarts_total{{actor=\"{}\"}}", row.kind);
             eventually(&format!("{restarts} is 1"), || server.metric(&restarts) == Some(1.0));
         }

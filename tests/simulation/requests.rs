@@ -247,9 +247,9 @@ async fn execute(node: &Node, caller: &Caller, request: Request) -> Result<Respo
         ($($kind:ident => $part:ident.$operation:ident,)* ; $($change:ident => $method:ident,)*) => {
             match request {
                 Request::DeleteRange(request) => {
-                    Response::DeleteRange(node.keys.delete_range(caller, request).await?.collect().await?)
+                    Response::DeleteRange(node.keys.delete_range(caller, request).await?.collect(caller).await?)
                 }
-                Request::Txn(request) => Response::Txn(node.keys.txn(caller, request).await?.collect().await?),
+                Request::Txn(request) => Response::Txn(node.keys.txn(caller, request).await?.collect(caller).await?),
                 $(Request::$kind(request) => Response::$kind(node.$part.$operation(caller, request).await?),)*
                 $(Request::$change(request) => node.users.$method(caller, request).await.map(|_| Response::$change(()))?,)*
                 other => unreachable!("clients do not send {other:?}"),
@@ -402,8 +402,12 @@ enum ReadCall {
 }
 
 /// Takes the chunks of a response, with a pause after each. Meanwhile the keys and the users change, and compactions run.
-async fn receive_slowly(answer: node::Answer<RangeResponse>, pause: Duration) -> Result<RangeResponse, node::Error> {
-    let node::Answer::Chunks(mut list) = answer else { return answer.collect().await };
+async fn receive_slowly(
+    caller: &Caller,
+    answer: node::Answer<RangeResponse>,
+    pause: Duration,
+) -> Result<RangeResponse, node::Error> {
+    let node::Answer::Chunks(mut list) = answer else { return answer.collect(caller).await };
     let (announced_bytes, mut encoded) = (list.message_bytes(), Vec::new());
     while let Some((chunk, rest)) = list.next().await? {
         (!encoded.is_empty()).then(|| count_branch("a list has several chunks"));
@@ -433,12 +437,12 @@ pub async fn read(machine: usize, user: &User, timeout: Duration, request: Range
     let sent = request.clone();
     let answer = call(machine, user, timeout, async move |node, caller| {
         let mut response = match read_call {
-            ReadCall::Range => receive_slowly(node.keys.range(caller, &sent).await?, pause).await?,
-            ReadCall::Stream => receive_slowly(node.keys.range_stream(caller, &sent).await?, pause).await?,
+            ReadCall::Range => receive_slowly(caller, node.keys.range(caller, &sent).await?, pause).await?,
+            ReadCall::Stream => receive_slowly(caller, node.keys.range_stream(caller, &sent).await?, pause).await?,
             ReadCall::Txn => {
                 let success = vec![RequestOp { request: Some(request_op::Request::RequestRange(sent)) }];
                 let txn = TxnRequest { success, ..Default::default() };
-                let mut response = node.keys.txn(caller, txn).await?.collect().await?;
+                let mut response = node.keys.txn(caller, txn).await?.collect(caller).await?;
                 match response.responses.pop().and_then(|op| op.response) {
                     Some(response_op::Response::ResponseRange(range)) => range,
                     _ => RangeResponse::default(),

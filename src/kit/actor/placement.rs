@@ -114,6 +114,7 @@ pub const ACTORS: &[ActorInfo] = &[
         kind: "reader",
         task: "reads long lists, and the rows of requests and watchers that are not in memory",
         thread: Thread::Reader,
+        is_vital: false,
         inbox_limit: InboxLimit::Gates,
         reason_against_pause: Some(
             "reads would hold their memory meanwhile; lower the slots of the gate lists instead",

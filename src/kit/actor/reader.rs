@@ -6,7 +6,7 @@
 //!
 //! - **When a gate is full**, reads wait. If too many wait, those of the greediest owner are refused.
 //! - **A caller that gives up** leaves the mailbox. A read that has begun keeps its permit to its end, because a thread cannot be stopped.
-//! - **A panic** fails only that read.
+//! - **A panic** fails only that read, and counts as a restart.
 
 use std::{
     collections::BTreeMap,
@@ -143,6 +143,7 @@ impl QueuedRead {
             drop(self);
             let number = reader.update(|reads, now| reads.begin(kind, now));
             let _running = RunningRead { reader, kind, number };
+            sim::panic_if_asked("reader");
             simulate_delay();
             let result = read();
             simulate_delay();
@@ -214,6 +215,9 @@ impl Drop for RunningRead {
             self.reader.stats.record_batch(1);
             reads.end(self.number, now)
         });
+        if std::thread::panicking() {
+            self.reader.stats.count_restart();
+        }
         self.reader.stats.record_service_time(self.kind as usize, 1, took);
         if self.kind == ReadKind::Short {
             self.reader.disk_times.record(took);

@@ -18,9 +18,14 @@ pub enum Answer<T> {
 
 impl<T: Message + Default> Answer<T> {
     /// Returns the response as a client would decode it. For callers that expect few rows.
-    pub async fn collect(self) -> Result<T, Error> {
+    pub async fn collect(self, caller: &Caller) -> Result<T, Error> {
         let mut list = match self {
-            Self::Short(response) | Self::Whole(response, _) => return Ok(response),
+            Self::Short(response) => return Ok(response),
+            Self::Whole(response, _memory) => {
+                // Without its permit, it counts like a short response. So it must wait for that memory first.
+                let _ = Box::pin(caller.reserve_unread(response.encoded_len())).await;
+                return Ok(response);
+            }
             Self::Chunks(list) => list,
         };
         let mut response = T::default();

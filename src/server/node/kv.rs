@@ -49,7 +49,7 @@ pub struct Keys {
 }
 
 /// A write that may be proposed.
-struct PlannedWrite<'a> {
+pub(super) struct PlannedWrite<'a> {
     caller: Cow<'a, Caller>,
     /// The memory for a large response. It must be kept until the response exists.
     memory: Option<Permit>,
@@ -72,18 +72,20 @@ impl Keys {
     }
 
     pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<Answer<TxnResponse>, Error> {
-        match txn::is_read_only(&request) {
-            true => self.read_only_txn(caller, &request).await,
-            false => self.write_txn(caller, request, None).await,
+        if txn::is_read_only(&request) {
+            return self.read_only_txn(caller, &request).await;
         }
+        let (response, planned) = self.write_txn(caller, request, None).await?;
+        self.answer_write(planned, response).await
     }
 
-    pub(super) async fn write_txn(
+    /// Waits for nothing once the response is there. So it always reaches either the caller or `on_late_response`.
+    pub(super) async fn write_txn<'a>(
         &self,
-        caller: &Caller,
+        caller: &'a Caller,
         request: TxnRequest,
         on_late_response: Option<OnLateResponse>,
-    ) -> Result<Answer<TxnResponse>, Error> {
+    ) -> Result<(TxnResponse, PlannedWrite<'a>), Error> {
         let planned = self.plan_write(caller, KeyRequest::Txn(&request)).await?;
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
         let has_counted_success_branch = !request.success.is_empty();
@@ -98,7 +100,7 @@ impl Keys {
             let prefixes = &self.replica.accounts.prefixes;
             prefixes.count_response(caller.runtime_number(), &key, read_to_count, response.encoded_len());
         }
-        self.answer_write(planned, response).await
+        Ok((response, planned))
     }
 
     /// Checks a write, in the order of etcd's errors, and waits for its budgets and for the memory of its response.

@@ -54,7 +54,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
             cluster_id: 1,
             member_id: 1,
             max_request_bytes: 1 << 20,
-            max_txn_ops: 1,
+            max_txn_ops: 128,
             max_txn_keys: 10,
             quota_bytes: None,
             configured_quota_bytes: 0,

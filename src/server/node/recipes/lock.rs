@@ -32,7 +32,7 @@ impl Recipes {
         let header = match may_read {
             true => self.release(caller, &key, None).await?,
             // As in etcd, the permission to write is enough. A compare would need more.
-            false => self.keys.delete_range(caller, DeleteRangeRequest::from(key)).await?.collect().await?.header,
+            false => self.keys.delete_range(caller, DeleteRangeRequest::from(key)).await?.collect(caller).await?.header,
         };
         Ok(UnlockResponse { header })
     }
