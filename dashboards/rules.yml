@@ -227,7 +227,7 @@ groups:
           summary: "{{ $labels.instance }}: The disks of too many members are almost full"
           description: "Puts fail on all members. Reads and small deletions work as long as these disks have room for the log. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
       - alert: actdActorStuck
-        expr: actd_actor_doing_seconds > 10
+        expr: actd_actor_doing_seconds{actor!="reader"} > 10
         for: 30s
         labels: {severity: critical}
         annotations:

@@ -9,6 +9,7 @@ tests:
       - {series: 'up{job="actd", instance="a"}', values: "1x60"}
       - {series: 'etcd_server_has_leader{job="actd", instance="a"}', values: "1x60"}
       - {series: 'actd_actor_doing_seconds{job="actd", instance="a", actor="wal"}', values: "0.001x60"}
+      - {series: 'actd_actor_doing_seconds{job="actd", instance="a", actor="reader"}', values: "20x60"}
       - {series: 'actd_actor_inbox_messages{job="actd", instance="a", actor="wal"}', values: "10x60"}
       - {series: 'actd_actor_inbox_capacity_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
     promql_expr_test:

@@ -4,6 +4,7 @@
 use std::{net::Ipv4Addr, process::Command};
 
 use actd_client::pb::etcdserverpb::WatchCreateRequest;
+use actd_client::pb::v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient};
 use common::{
     Client, Server,
     calls::{Op, WatchStream, block_on, delete, etcd_error, get, get_range, put, refusal, unconditional_txn},
@@ -282,4 +283,19 @@ fn with_authentication_only_listed_prefixes_are_public() {
     assert!(of_alice.contains("Log in as root to see all"), "{of_alice}");
     assert_eq!(prefix_metric(&server, "requests_total write", "/public/"), Some(1.0));
     wait_for_output(&[server], "--user=root:pw top", &["/public/", "/secret/", "/private/"]);
+}
+
+#[test]
+fn a_rate_limit_of_a_prefix_refuses_no_step_of_a_lock() {
+    let server = start(&[]);
+    run_successfully(&server, "limit prefix /locks/ requests_per_second=1");
+    block_on(async {
+        let locks = LockClient::new(common::raw::channel(&server).await);
+        let take_turn = async |_| {
+            let request = LockRequest { name: "/locks/a".into(), lease: 0 };
+            let key = locks.clone().lock(request).await.expect("the lock").into_inner().key;
+            locks.clone().unlock(UnlockRequest { key }).await.expect("the release");
+        };
+        join_all((0..20).map(take_turn)).await;
+    });
 }

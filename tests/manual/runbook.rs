@@ -16,7 +16,7 @@ const CONDITIONS: [(&str, &str, &str); 8] = [
     ("etcdHighNumberOfLeaderChanges", r#"max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4"#, "5m"),
     ("etcdHighFsyncDurations", r#"count_over_time(max by (job, instance) (actd_problem{problem="disk_slow"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5"#, "10m"),
     ("etcdDatabaseQuotaLowSpace", r#"actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95"#, "10m"),
-    ("actdActorStuck", "actd_actor_doing_seconds > 10", "30s"),
+    ("actdActorStuck", r#"actd_actor_doing_seconds{actor!="reader"} > 10"#, "30s"),
     ("actdActorPaused", r#"actd_problem{problem="actor_paused"} == 1"#, "15m"),
 ];
 

@@ -7,9 +7,9 @@
 //! The member's own requests get up to every second admission, so that it can, for example, revoke leases.
 //!
 //! Work that enters a gate again for each of its steps says how many are left ([`Source::steps_left`]). Within a prefix, the work with
-//! the fewest steps then goes first, whatever its connection. So what has begun is finished before equal work begins, and short work
-//! passes long work. Otherwise all would advance together, and time out together. Every eighth admission is a plain turn, so that
-//! long work never starves.
+//! the fewest steps then goes first. So what has begun is finished before equal work begins, and short work passes long work. Otherwise
+//! all would advance together, and time out together. Among equal work, a connection with few requests goes first. Every eighth admission
+//! is a plain turn of the connections, so that long work never starves.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -33,7 +33,7 @@ pub struct Source {
     pub prefix: u64,
     /// Id of the client's connection.
     pub connection: u64,
-    /// The number of admissions that the work still needs, including this one. At a gate, either all requests have 0, or none.
+    /// The number of admissions that the work still needs, including this one. 0 for a single request.
     pub steps_left: u32,
 }
 
@@ -81,13 +81,27 @@ struct Owner<T> {
 
 #[derive(Debug)]
 struct Prefix<T> {
-    /// By connection, or by the steps that are left.
-    requests: RoundRobin<VecDeque<Waiting<T>>>,
+    by_connection: RoundRobin<VecDeque<Waiting<T>>>,
+    /// The requests that have steps.
+    shortest_first: BTreeSet<Place>,
+    arrivals: u64,
+    admissions: u64,
     len: usize,
+}
+
+/// Sorts the requests of a prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    steps_left: u32,
+    /// The number of requests of its connection that were waiting when it came.
+    earlier_requests: usize,
+    arrival: u64,
+    connection: u64,
 }
 
 #[derive(Debug)]
 struct Waiting<T> {
+    place: Place,
     cost: u64,
     request: T,
 }
@@ -96,25 +110,17 @@ struct Waiting<T> {
 #[derive(Debug)]
 struct RoundRobin<Q> {
     queues: BTreeMap<u64, Q>,
-    /// The queue that had the last turn. The one with the next greater id follows.
+    /// The queue whose request was admitted last. The one with the next greater id follows.
     last: u64,
-    /// Whether most admissions go to the lowest id instead.
-    prefers_lowest: bool,
-    admissions: u64,
 }
 
 impl<Q> RoundRobin<Q> {
-    fn new(prefers_lowest: bool) -> Self {
-        Self { queues: BTreeMap::new(), last: 0, prefers_lowest, admissions: 0 }
-    }
-
-    fn is_plain_turn(&self) -> bool {
-        !self.prefers_lowest || (self.admissions + 1).is_multiple_of(PLAIN_TURN_INTERVAL)
+    fn new() -> Self {
+        Self { queues: BTreeMap::new(), last: 0 }
     }
 
     fn next(&self) -> Option<(u64, &Q)> {
-        let after = if self.is_plain_turn() { Bound::Excluded(self.last) } else { Bound::Unbounded };
-        let mut later = self.queues.range((after, Bound::Unbounded));
+        let mut later = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded));
         later.next().or_else(|| self.queues.first_key_value()).map(|(id, queue)| (*id, queue))
     }
 
@@ -125,11 +131,75 @@ impl<Q> RoundRobin<Q> {
         if is_empty {
             self.queues.remove(&id);
         }
-        if is_admitted && self.is_plain_turn() {
+        if is_admitted {
             self.last = id;
         }
-        self.admissions += u64::from(is_admitted);
         Some(request)
+    }
+}
+
+impl<T> Prefix<T> {
+    fn new() -> Self {
+        Self { by_connection: RoundRobin::new(), shortest_first: BTreeSet::new(), arrivals: 0, admissions: 0, len: 0 }
+    }
+
+    fn push(&mut self, source: Source, cost: u64, request: T) {
+        let Source { steps_left, connection, .. } = source;
+        let requests = self.by_connection.queues.entry(connection).or_default();
+        let place = Place { steps_left, earlier_requests: requests.len(), arrival: self.arrivals, connection };
+        requests.push_back(Waiting { place, cost, request });
+        if steps_left > 0 {
+            self.shortest_first.insert(place);
+        }
+        self.arrivals += 1;
+        self.len += 1;
+    }
+
+    /// Returns the connection and the position of the shortest work, unless a plain turn is next.
+    fn shortest(&self) -> Option<(u64, usize)> {
+        let is_plain_turn = (self.admissions + 1).is_multiple_of(PLAIN_TURN_INTERVAL);
+        let place = self.shortest_first.first().filter(|_| !is_plain_turn)?;
+        let requests = self.by_connection.queues.get(&place.connection)?;
+        Some((place.connection, requests.partition_point(|waiting| waiting.place.arrival < place.arrival)))
+    }
+
+    fn next(&self) -> Option<&Waiting<T>> {
+        match self.shortest() {
+            Some((connection, position)) => self.by_connection.queues.get(&connection)?.get(position),
+            None => self.by_connection.next()?.1.front(),
+        }
+    }
+
+    fn pop(&mut self, is_admitted: bool) -> Option<Waiting<T>> {
+        let waiting = match self.shortest() {
+            Some((connection, position)) => {
+                let requests = self.by_connection.queues.get_mut(&connection)?;
+                let waiting = requests.remove(position)?;
+                if requests.is_empty() {
+                    self.by_connection.queues.remove(&connection);
+                }
+                waiting
+            }
+            None => self.by_connection.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?,
+        };
+        self.shortest_first.remove(&waiting.place);
+        self.admissions += u64::from(is_admitted);
+        self.len -= 1;
+        Some(waiting)
+    }
+
+    fn remove_cancelled(&mut self, is_cancelled: impl Fn(&T) -> bool) {
+        self.by_connection.queues.retain(|_, requests| {
+            requests.retain(|waiting| {
+                let must_go = is_cancelled(&waiting.request);
+                if must_go {
+                    self.shortest_first.remove(&waiting.place);
+                }
+                !must_go
+            });
+            !requests.is_empty()
+        });
+        self.len = self.by_connection.queues.values().map(VecDeque::len).sum();
     }
 }
 
@@ -185,7 +255,7 @@ impl<T> FairQueue<T> {
         let owner = self.owners.entry(source.owner).or_insert_with(|| Owner {
             used_share: start,
             weight: source.weight,
-            by_prefix: RoundRobin::new(false),
+            by_prefix: RoundRobin::new(),
             len: 0,
         });
         owner.weight = source.weight;
@@ -194,12 +264,7 @@ impl<T> FairQueue<T> {
             self.order.insert((owner.used_share, source.owner));
         }
         owner.len += 1;
-        let has_steps = source.steps_left > 0;
-        let new_prefix = || Prefix { requests: RoundRobin::new(has_steps), len: 0 };
-        let prefix = owner.by_prefix.queues.entry(source.prefix).or_insert_with(new_prefix);
-        prefix.len += 1;
-        let id = if has_steps { source.steps_left.into() } else { source.connection };
-        prefix.requests.queues.entry(id).or_default().push_back(Waiting { cost, request });
+        owner.by_prefix.queues.entry(source.prefix).or_insert_with(Prefix::new).push(source, cost, request);
     }
 
     fn is_own_turn(&self) -> bool {
@@ -213,8 +278,7 @@ impl<T> FairQueue<T> {
         }
         let (_, owner_id) = self.order.first()?;
         let (_, prefix) = self.owners.get(owner_id)?.by_prefix.next()?;
-        let (_, requests) = prefix.requests.next()?;
-        requests.front().map(|waiting| &waiting.request)
+        prefix.next().map(|waiting| &waiting.request)
     }
 
     /// Removes the request that [`Self::next`] returns. If the request is not admitted, for example because its caller
@@ -227,11 +291,8 @@ impl<T> FairQueue<T> {
         }
         let (used_share, id) = *self.order.first()?;
         let owner = self.owners.get_mut(&id)?;
-        let Waiting { cost, request } = owner.by_prefix.pop(is_admitted, |prefix| {
-            let request = prefix.requests.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?;
-            prefix.len -= 1;
-            Some((request, prefix.len == 0))
-        })?;
+        let Waiting { cost, request, .. } =
+            owner.by_prefix.pop(is_admitted, |prefix| Some((prefix.pop(is_admitted)?, prefix.len == 0)))?;
         owner.len -= 1;
         self.len -= 1;
         self.order.pop_first();
@@ -254,11 +315,7 @@ impl<T> FairQueue<T> {
         self.len = self.own.len();
         for (id, owner) in &mut self.owners {
             owner.by_prefix.queues.retain(|_, prefix| {
-                prefix.requests.queues.retain(|_, requests| {
-                    requests.retain(|waiting| !is_cancelled(&waiting.request));
-                    !requests.is_empty()
-                });
-                prefix.len = prefix.requests.queues.values().map(VecDeque::len).sum();
+                prefix.remove_cancelled(&is_cancelled);
                 prefix.len > 0
             });
             let len = owner.by_prefix.queues.values().map(|prefix| prefix.len).sum();
@@ -337,12 +394,26 @@ mod tests {
     }
 
     #[test]
-    fn long_work_does_not_starve() {
+    fn neither_long_work_nor_another_connection_waits_for_a_flood() {
+        let position_behind_flood = |connection, steps_left| {
+            let mut queue = FairQueue::default();
+            (0..100).for_each(|_| queue.push(Source { steps_left: 1, ..source(1, 1) }, 1, 'f'));
+            queue.push(Source { steps_left: 1, ..source(1, 3) }, 1, 'c');
+            queue.push(Source { steps_left, ..source(1, connection) }, 1, 'x');
+            assert_eq!(queue.remove_cancelled(|name| *name == 'c'), 1);
+            admit_all(&mut queue).iter().position(|name| *name == 'x')
+        };
+        assert_eq!(position_behind_flood(2, 1), Some(1));
+        assert_eq!(position_behind_flood(2, 1_000), Some(15));
+    }
+
+    #[test]
+    fn long_work_does_not_starve_behind_later_work_of_its_connection() {
         let mut queue = FairQueue::default();
         let with_steps = |steps_left| Source { steps_left, ..source(1, 0) };
         queue.push(with_steps(1_000), 1, 'l');
         (0..100).for_each(|_| queue.push(with_steps(1), 1, 's'));
-        assert_eq!(admit_all(&mut queue).iter().position(|name| *name == 'l'), Some(15));
+        assert_eq!(admit_all(&mut queue).iter().position(|name| *name == 'l'), Some(7));
     }
 
     #[test]

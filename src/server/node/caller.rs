@@ -35,6 +35,9 @@ pub struct Caller {
     pub owner: Option<Owner>,
     /// Whether the call must not wait behind those of greedy clients.
     is_ahead: bool,
+    /// Whether this is a step of a lock or an election. The rate limits of prefixes and large responses do not apply to it, because a
+    /// waiter must not be refused when its turn comes.
+    pub(super) is_recipe: bool,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,
     /// Counts the memory of the responses. `None` if there is no connection.
@@ -61,6 +64,7 @@ impl Caller {
         is_member: true,
         owner: None,
         is_ahead: false,
+        is_recipe: false,
         connection: 0,
         memory: None,
         prefix: 0,
@@ -117,6 +121,10 @@ impl Caller {
     /// Waits until unread responses leave room for `bytes` more.
     pub(super) async fn reserve_unread(&self, bytes: usize) -> Result<Permit, QueueFull> {
         self.memory().reserve_response(self.source(), bytes).await
+    }
+
+    pub(super) fn for_recipe(&self) -> Self {
+        Self { is_recipe: true, ..self.clone() }
     }
 
     /// Returns the same caller without its deadline, for work that continues after the call.

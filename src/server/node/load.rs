@@ -123,7 +123,7 @@ impl Replica {
     }
 
     pub(super) fn has_prefix_limits(&self, caller: &Caller) -> bool {
-        self.accounts.prefixes.has_rate_limits() && !caller.is_member
+        !caller.is_recipe && self.accounts.prefixes.has_rate_limits() && !caller.is_member
     }
 
     /// Counts a request towards the rate limits of its prefixes, and waits for them or refuses it. A transaction counts as one request
@@ -190,7 +190,7 @@ impl Replica {
 
     /// Waits until the owner and the prefixes of a request have the budget for a large response. Fails if this would take too long.
     pub(super) async fn admit_large_response(&self, caller: &Caller, request: KeyRequest<'_>) -> Result<(), Error> {
-        let Some(owner) = caller.limited_owner() else { return Ok(()) };
+        let Some(owner) = caller.limited_owner().filter(|_| !caller.is_recipe) else { return Ok(()) };
         let now = Instant::now();
         let mut wait = owner.limits.check_large(now).map_err(|limit| refuse_owner(owner, limit));
         request.for_each_use(Branches::Both, &mut |KeyUse { key, .. }| {
