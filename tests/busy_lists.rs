@@ -18,7 +18,7 @@ use common::{
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::timeout;
-use tonic::{Code, Streaming, transport::Endpoint};
+use tonic::{Streaming, transport::Endpoint};
 
 use crate::{
     http::proxy::Proxy,
@@ -79,7 +79,8 @@ async fn a_list_whose_rows_have_expired_can_be_repeated() {
     tokio::time::sleep(Duration::from_secs(30)).await;
     expect_old_rows(kept).await;
     tokio::time::sleep(Duration::from_secs(50)).await;
-    assert_eq!(expired.message().await.unwrap_err().code(), Code::Unavailable);
+    let error = format!("{:?}", expired.message().await.unwrap_err());
+    assert!(error.contains("REFUSED_STREAM, Remote"), "{error}");
     assert_eq!(read_range(channel(&server).await, &get_all()).await.unwrap().kvs.len(), KEYS);
 }
 
