@@ -25,6 +25,10 @@ fn key(n: usize) -> String {
 async fn start_with_cold_rows() -> (Server, Client) {
     let server = start(&[]);
     run_successfully(&server, "limit actor store_writer cache_bytes=16MiB");
+    // A larger cache would take all rows, and later drop any of them.
+    let ticks = || server.metric(r#"actd_actor_messages_total{actor="store_writer"}"#).unwrap();
+    let earlier_ticks = ticks();
+    eventually("the store writer has resized the cache", || ticks() >= earlier_ticks + 3.0);
     let mut client = Client::connect(&server).await;
     for n in 0..KEYS {
         client.set(key(n), vec![n as u8; VALUE_BYTES]).await;

@@ -175,8 +175,11 @@ pub fn set_state(port: u16, actor: &str, state: &str) -> bool {
 fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
-        let (full, _) = cluster.wait_for_agreement().await;
-        let other = (full + 1) % 3;
+        // The member must miss no entry, or it would also be behind. So it is no leader, whose successor would append one.
+        let (other, _) = cluster.wait_for_agreement().await;
+        let full = (other + 2) % 3;
+        eventually_async(async || get(&cluster.members[full], "/version").contains(r#""etcdcluster":"3.7.0""#)).await;
+        cluster.wait_until_equal().await;
         // No disk has so much free space.
         let flag = format!("--disk-reserve-bytes={}", i64::MAX);
         cluster.members[full].terminate().await;
