@@ -120,7 +120,7 @@ async fn lists_through_the_gateway_and_the_proxy_survive_compactions() {
 async fn slow_lists_leave_memory_for_gets_and_still_finish() {
     let (server, mut client) = start_with_keys(&["--max-client-memory-bytes=33554432"]).await;
     let mut lists = Vec::new();
-    for _ in 0..16 {
+    for _ in 0..28 {
         lists.push(start_range(channel(&server).await, &get_all()).await.unwrap());
     }
     let metric = |name| gate_metric(&server, "answers_unread", name);
