@@ -21,22 +21,21 @@ fn key(n: usize) -> String {
     format!("k{n:03}")
 }
 
-/// Returns a server whose cache has room for less than half of its rows. Those in the middle are only on disk.
+/// Returns a server whose rows are only on disk. Its cache has room for less than half of them.
 async fn start_with_cold_rows() -> (Server, Client) {
-    let server = start(&[]);
+    let mut server = start(&[]);
     run_successfully(&server, "limit actor store_writer cache_bytes=16MiB");
-    // A larger cache would take all rows, and later drop any of them.
-    let ticks = || server.metric(r#"actd_actor_messages_total{actor="store_writer"}"#).unwrap();
-    let earlier_ticks = ticks();
-    eventually("the store writer has resized the cache", || ticks() >= earlier_ticks + 3.0);
     let mut client = Client::connect(&server).await;
     for n in 0..KEYS {
         client.set(key(n), vec![n as u8; VALUE_BYTES]).await;
     }
-    // This writes all rows.
-    run_successfully(&server, "defrag");
-    let cached = || server.metric(r#"actd_memory_bytes{part="value_cache"}"#).unwrap();
-    eventually("the cache has its new size", || cached() <= f64::from(16 << 20));
+    // This writes all rows. Afterwards, no checkpoint adds rows to the cache.
+    server.terminate();
+    server.restart();
+    let ticks = || server.metric(r#"actd_actor_messages_total{actor="store_writer"}"#).unwrap();
+    let earlier_ticks = ticks();
+    eventually("the store writer has resized the cache", || ticks() >= earlier_ticks + 3.0);
+    let client = Client::connect(&server).await;
     (server, client)
 }
 
