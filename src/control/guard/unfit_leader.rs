@@ -4,8 +4,8 @@
 //! A leader with a stalled disk is unfit if it has also lost a link, and so commits nothing. Raft cannot decide this: it does not know
 //! whether the voter that it misses is down, in which case no other leader could be elected.
 //!
-//! The same holds if a voter needs a snapshot, and this leader's reads hang, too. A snapshot that is only slow is no reason: the next
-//! leader would have to begin it again.
+//! The same holds if a voter needs a snapshot, and this leader's reads hang, too. The leader stays if the snapshot is only slow,
+//! because a new leader would have to send it again from the start.
 
 use std::time::Duration;
 

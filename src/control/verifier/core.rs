@@ -106,8 +106,8 @@ impl actor::Message for Message {
     }
 }
 
-/// The ids of other members, and how many revisions more than this one they had after the same log entry. Lacks the members for
-/// which that cannot be measured now.
+/// For each other member: its id, and its revision minus that of this member, after the same log entry. A member is left out while
+/// this difference cannot be measured.
 pub type RevisionDifferences = Vec<(u64, i32)>;
 
 /// The hash of this member's data, with facts about the view from which it was computed.

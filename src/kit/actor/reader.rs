@@ -191,7 +191,7 @@ impl Reads {
         took
     }
 
-    /// Only short reads count. The others can also take long because of their size, or their low priority.
+    /// Looks only at short reads. Lists and searches can be slow on a healthy disk, because they are large and have a low priority.
     fn oldest_disk_read(&self, now: Instant) -> Duration {
         let oldest = self.running.values().find(|(kind, _)| *kind == ReadKind::Short);
         oldest.map_or(Duration::ZERO, |(_, began)| now - *began)

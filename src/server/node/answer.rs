@@ -22,7 +22,7 @@ impl<T: Message + Default> Answer<T> {
         let mut list = match self {
             Self::Short(response) => return Ok(response),
             Self::Whole(response, _memory) => {
-                // Without its permit, it counts like a short response. So it must wait for that memory first.
+                // The permit ends here. From then on the response counts at `answers_unread`, so wait for room there.
                 let _ = Box::pin(caller.reserve_unread(response.encoded_len())).await;
                 return Ok(response);
             }

@@ -35,8 +35,8 @@ pub struct Caller {
     pub owner: Option<Owner>,
     /// Whether the call must not wait behind those of greedy clients.
     is_ahead: bool,
-    /// Whether this is a step of a lock or an election. The rate limits of prefixes and large responses do not apply to it, because a
-    /// waiter must not be refused when its turn comes.
+    /// Whether this is a step of a lock or an election. Such a step skips the rate limits of prefixes, and the budgets for
+    /// large responses. Otherwise a waiter could be refused just when it gets the lock.
     pub(super) is_recipe: bool,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,

@@ -250,7 +250,7 @@ impl Turn {
     }
 }
 
-/// Returns the place of a read at the gate `lists`. `cost_left` is the size of its remaining rows, each with [`ROW_COST`].
+/// Returns the source under which a read waits at the gate `lists`. `cost_left` is the size of its remaining rows, each with [`ROW_COST`].
 pub(super) fn source(caller: &Caller, cost_left: usize) -> Source {
     Source { steps_left: u32::try_from(1 + cost_left / CHUNK_BYTES).unwrap_or(u32::MAX), ..caller.source() }
 }
