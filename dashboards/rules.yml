@@ -9,8 +9,8 @@ groups:
         expr: histogram_quantile(0.99, sum by (le, job, instance) (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m])))
       - record: instance_actor:actd_actor_busy:ratio_rate5m
         expr: max without (thread) (rate(actd_actor_busy_seconds_total[5m]))
-      - record: instance_actor:actd_actor_inbox:usage
-        expr: actd_actor_inbox_messages / actd_actor_inbox_capacity_messages
+      - record: instance_actor:actd_actor_mailbox:usage
+        expr: actd_actor_mailbox_messages / actd_actor_mailbox_capacity_messages
 
   - name: etcd
     rules:
@@ -84,13 +84,13 @@ groups:
 
   - name: actd
     rules:
-      - alert: actdInboxFull
-        expr: instance_actor:actd_actor_inbox:usage > 0.8
+      - alert: actdMailboxFull
+        expr: instance_actor:actd_actor_mailbox:usage > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          runbook_url: config/manual/runbook.md#actdinboxfull
-          summary: "The inbox of {{ $labels.actor }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          runbook_url: config/manual/runbook.md#actdmailboxfull
+          summary: "The mailbox of {{ $labels.actor }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
       - alert: actdDifferentData
         expr: max by (job) (actd_members_with_different_data) > 0

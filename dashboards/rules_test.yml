@@ -10,8 +10,8 @@ tests:
       - {series: 'etcd_server_has_leader{job="actd", instance="a"}', values: "1x60"}
       - {series: 'actd_actor_doing_seconds{job="actd", instance="a", actor="wal"}', values: "0.001x60"}
       - {series: 'actd_actor_doing_seconds{job="actd", instance="a", actor="reader"}', values: "20x60"}
-      - {series: 'actd_actor_inbox_messages{job="actd", instance="a", actor="wal"}', values: "10x60"}
-      - {series: 'actd_actor_inbox_capacity_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
+      - {series: 'actd_actor_mailbox_messages{job="actd", instance="a", actor="wal"}', values: "10x60"}
+      - {series: 'actd_actor_mailbox_capacity_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
     promql_expr_test:
       - {expr: "count(ALERTS) or vector(0)", eval_time: 25m, exp_samples: [{labels: "{}", value: 0}]}
   - name: members that are down
@@ -38,12 +38,12 @@ tests:
               runbook_url: config/manual/runbook.md#etcdnoleader
               summary: "a: There is no leader"
               description: "All writes and linearizable reads through this member fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
-  - name: an actor that hangs while its inbox fills up
+  - name: an actor that hangs while its mailbox fills up
     interval: 30s
     input_series:
       - {series: 'actd_actor_doing_seconds{job="actd", instance="a", actor="wal"}', values: "0+30x60"}
-      - {series: 'actd_actor_inbox_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
-      - {series: 'actd_actor_inbox_capacity_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
+      - {series: 'actd_actor_mailbox_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
+      - {series: 'actd_actor_mailbox_capacity_messages{job="actd", instance="a", actor="wal"}', values: "64x60"}
     alert_rule_test:
       - eval_time: 2m
         alertname: actdActorStuck
@@ -54,12 +54,12 @@ tests:
               summary: "a: The disk does not respond"
               description: "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there. Check the disk and the kernel's log. If the other members are healthy, stop this one."
       - eval_time: 10m
-        alertname: actdInboxFull
+        alertname: actdMailboxFull
         exp_alerts:
           - exp_labels: {severity: warning, job: actd, instance: a, actor: wal}
             exp_annotations:
-              runbook_url: config/manual/runbook.md#actdinboxfull
-              summary: The inbox of wal on a is 100% full
+              runbook_url: config/manual/runbook.md#actdmailboxfull
+              summary: The mailbox of wal on a is 100% full
               description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
   - name: a problem that a member has found
     interval: 30s

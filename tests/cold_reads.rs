@@ -108,7 +108,7 @@ async fn hanging_lists_are_timed_and_stop_no_search() {
         tokio::spawn(async move { client.range(get_range(key(100), key(105))).await })
     });
     let reader = |name: &str| server.metric(&format!("actd_actor_{name}{{actor=\"reader\"}}")).unwrap();
-    eventually("one list hangs, and one waits", || reader("doing_seconds") > 1.0 && reader("inbox_messages") == 1.0);
+    eventually("one list hangs, and one waits", || reader("doing_seconds") > 1.0 && reader("mailbox_messages") == 1.0);
     let newest = RangeRequest {
         sort_target: SortTarget::Create.into(),
         sort_order: SortOrder::Descend.into(),

@@ -142,7 +142,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     // Slow work for an actor.
     ("replica/backup/target.rs", 3, "the library for buckets needs a runtime; its tasks read ahead, and abort a dropped upload"),
     ("replica/snapshot/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
-    ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's inbox"),
+    ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's mailbox"),
     // Connections to other members.
     ("replica/peer/dial.rs", 2, "moves slow work away from raft's thread; hyper needs a task for each connection"),
     ("replica/peer/listener.rs", 2, "a task for each peer port, and for each connection to it"),
@@ -195,11 +195,11 @@ fn starts_task_or_thread(name: &str) -> bool {
     name.split('_').any(|word| word == "spawn") || ["start_thread", "new_multi_thread", "with_tokio_rt"].contains(&name)
 }
 
-/// Commands go through inboxes, state is published as immutable values, and counters are atomic.
+/// Commands go through mailboxes, state is published as immutable values, and counters are atomic.
 #[test]
 fn each_lock_has_a_reason() {
     let errors = check_exceptions(&read_sources("src"), is_lock, LOCKS);
-    assert!(errors.is_empty(), "use an inbox, a published value or an atomic, or else update `LOCKS`: {errors:#?}");
+    assert!(errors.is_empty(), "use a mailbox, a published value or an atomic, or else update `LOCKS`: {errors:#?}");
 }
 
 #[test]

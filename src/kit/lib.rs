@@ -1,6 +1,6 @@
 //! The building blocks of all parts of actd. It has no code for keys, raft or flags.
 //!
-//! - [`actor`]: inboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here. A new actor
+//! - [`actor`]: mailboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here. A new actor
 //!   needs a row in [`actor::placement`].
 //! - [`disk`]: the file system behind a trait, a disk for tests, and the atomic replacement of a file.
 //! - [`web`]: listening sockets, limits for clients, and simple HTTP responses.

@@ -156,7 +156,7 @@ pub enum Bug {
     RenewalWithoutQuorum,
     /// A follower forwards the renewal of a lease without checking the permission.
     UncheckedForwardedRenewal,
-    /// A watch hub whose inbox was full waits for the next write before it reads the changes that it has missed.
+    /// A watch hub whose mailbox was full waits for the next write before it reads the changes that it has missed.
     HubIgnoresDroppedViews,
     /// A start does not complete the installation of a snapshot.
     StartForgetsSnapshot,

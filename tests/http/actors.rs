@@ -362,7 +362,7 @@ fn a_sighup_during_the_start_does_not_end_the_server() {
 /// Waits until `/actors` and `/metrics` show that messages wait for `actor`.
 async fn wait_for_queue(server: &Server, actor: &str, label: &str) {
     eventually_async(async || get(server, &format!("/actors/{actor}"))["messages"].as_u64() > Some(0)).await;
-    assert!(server.metric(&format!("actd_actor_inbox_messages{{actor=\"{label}\"}}")) > Some(0.0));
+    assert!(server.metric(&format!("actd_actor_mailbox_messages{{actor=\"{label}\"}}")) > Some(0.0));
 }
 
 /// Starts 50 puts in the background. While an actor is paused, they wait. Dropping the returned `JoinSet` cancels them.

@@ -147,7 +147,7 @@ impl World {
         if watchers.is_empty() {
             return;
         }
-        // The last changes must arrive although they overflow the inbox of a hub, and although no request follows.
+        // The last changes must arrive although they overflow the mailbox of a hub, and although no request follows.
         let machine = self.serving_voters()[0];
         self.machines.iter().for_each(|machine| set_hub(machine, ActorState::Paused));
         self.run_client(async move {

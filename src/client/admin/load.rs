@@ -71,7 +71,7 @@ pub struct MemberConnection {
 pub struct ActorLoad {
     pub name: String,
     pub about: String,
-    /// Number of messages in the inbox.
+    /// Number of messages in the mailbox.
     pub messages: usize,
     pub bytes: usize,
     pub oldest_seconds: f64,

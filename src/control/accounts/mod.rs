@@ -13,7 +13,7 @@
 //!
 //! The monitor uses the handle, too: it reads the load of owners and prefixes.
 //!
-//! The inbox gets changes of limits and searches for authors. The limits of the cluster come from the view. The effects are the files,
+//! The mailbox gets changes of limits and searches for authors. The limits of the cluster come from the view. The effects are the files,
 //! setting the limits, and proposals that end trials or repair old rows. Each file has at most one effect in flight.
 //!
 //! Invariants:
@@ -37,7 +37,7 @@ mod tests;
 
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
 
-use actd_kit::actor::{Inbox, Owner, Permit, Sender, timers::unix_time, tuning::Tuning};
+use actd_kit::actor::{Mailbox, Owner, Permit, Sender, timers::unix_time, tuning::Tuning};
 use actd_store::limits::Record;
 use metrics::Counter;
 use tokio::sync::oneshot;
@@ -57,7 +57,7 @@ use self::{
 const UNSAVED_CHANGES_MAX: usize = 200_000;
 /// Limit on the refusals that are noted in a second. One is enough to report a prefix as full.
 const REFUSALS_MAX: usize = 10_000;
-/// Limit on the changes of limits that wait in the inbox, and on those that wait for the disk or for a quorum.
+/// Limit on the changes of limits that wait in the mailbox, and on those that wait for the disk or for a quorum.
 const UPDATES_MAX: usize = 100;
 const TOO_MANY_UPDATES: &str =
     "too many changes of limits are waiting; check the disk of this member and the quorum, and try again";
@@ -76,14 +76,14 @@ pub struct Accounts {
 
 impl Accounts {
     /// Also returns what the actor reads. `audit` selects the events of the audit log, and counts those that are dropped.
-    pub fn new(owners: Owners, audit: Option<(Filter, Counter)>) -> (Self, Inbox<Message, Control>, Queues) {
-        let (actor, inbox) = Inbox::new("accounts", UPDATES_MAX, usize::MAX);
+    pub fn new(owners: Owners, audit: Option<(Filter, Counter)>) -> (Self, Mailbox<Message, Control>, Queues) {
+        let (actor, mailbox) = Mailbox::new("accounts", UPDATES_MAX, usize::MAX);
         let (changes, changes_rx) = records::queue(UNSAVED_CHANGES_MAX, |_| 1);
         let (refusals, refusals_rx) = records::queue(REFUSALS_MAX, |_| 1);
         let (audit_log, lines_rx) = audit.map(|(filter, dropped)| AuditLog::new(filter, dropped)).unzip();
         let budgets = Arc::default();
         let queues = Queues { changes: changes_rx, refusals: refusals_rx, audit_lines: lines_rx };
-        (Self { owners, prefixes: Prefixes::default(), budgets, actor, changes, refusals, audit_log }, inbox, queues)
+        (Self { owners, prefixes: Prefixes::default(), budgets, actor, changes, refusals, audit_log }, mailbox, queues)
     }
 
     /// Applies and saves values that are only for this member.

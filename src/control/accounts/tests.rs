@@ -25,7 +25,7 @@ const NOW: Duration = Duration::from_secs(1_800_000_000);
 
 struct Member {
     accounts: Arc<Accounts>,
-    inbox: Inbox<Message, Control>,
+    mailbox: Mailbox<Message, Control>,
     core: Core,
     view: ViewCell,
     now: Instant,
@@ -39,10 +39,10 @@ impl Member {
     /// Another member reports `other`: an applied index, and the version of its limits.
     fn with(local: Local, other: (u64, Version)) -> Self {
         let audit = Some((Filter::default(), Counter::noop()));
-        let (accounts, inbox, queues) = Accounts::new(Owners::default(), audit);
+        let (accounts, mailbox, queues) = Accounts::new(Owners::default(), audit);
         let (view, limits) = (ViewCell::new(View::empty()), Limits { local, ..Limits::default() });
         let core = Core::new(queues, view.clone(), Box::new(move || vec![other]), accounts.budgets.clone(), limits);
-        Self { accounts: Arc::new(accounts), inbox, core, view, now: Instant::now() }
+        Self { accounts: Arc::new(accounts), mailbox, core, view, now: Instant::now() }
     }
 
     /// Applies the next log entry, or a snapshot, which makes this change of the limits.
@@ -68,13 +68,13 @@ impl Member {
         effects.filter_map(|effect| if let Effect::Propose(change) = effect { Some(change) } else { None }).collect()
     }
 
-    /// Runs a turn with `messages` and the inbox. Returns the effects for files and members.
+    /// Runs a turn with `messages` and the mailbox. Returns the effects for files and members.
     fn turn(&mut self, messages: impl IntoIterator<Item = Message>) -> Vec<Effect> {
         let mut turn = Turn { unix_time: NOW, ..Turn::new(self.now) };
-        if let Some(control) = self.inbox.try_recv_control() {
+        if let Some(control) = self.mailbox.try_recv_control() {
             self.core.on_control(control, &mut turn);
         }
-        for message in messages.into_iter().chain(std::iter::from_fn(|| self.inbox.try_recv())) {
+        for message in messages.into_iter().chain(std::iter::from_fn(|| self.mailbox.try_recv())) {
             self.core.on_message(message, &mut turn);
         }
         self.core.on_turn_end(&mut turn);

@@ -133,7 +133,7 @@ impl Core {
     fn on_tick(&mut self, turn: &mut Turn<Self>) {
         match &self.asking {
             Some(request) if turn.now < request.sent_at + ASK_TIMEOUT => return self.flush_if_shipping(),
-            // Decide without the answers: they stay in the inbox while the actor is paused.
+            // Decide without the answers: they stay in the mailbox while the actor is paused.
             Some(_) => return self.decide(&[], &[], turn),
             None => {}
         }
@@ -245,8 +245,8 @@ impl Core {
         let second = self.wiring.state.timeline.last_second();
         let position = Position::of(&self.wiring.view.load());
         let flush = Message::Flush { position, second, is_last };
-        let inbox = &self.wiring.own.sender;
-        let _ = if is_last { inbox.send_unlimited(flush) } else { inbox.try_send(flush) };
+        let mailbox = &self.wiring.own.sender;
+        let _ = if is_last { mailbox.send_unlimited(flush) } else { mailbox.try_send(flush) };
     }
 
     fn upload_next(&mut self, turn: &mut Turn<Self>) {

@@ -29,7 +29,7 @@ pub enum Message {
         to: Position,
         records: Vec<u8>,
     },
-    /// From the actor itself, through its inbox. So all batches up to `position` come before it, unless they were dropped.
+    /// From the actor itself, through its mailbox. So all batches up to `position` come before it, unless they were dropped.
     Flush {
         position: Position,
         second: u64,

@@ -12,7 +12,7 @@
 //!   Each writes under its own name, so two at once do no harm. Every member that stops uploads what is still missing.
 //! * **Changes.** The actor compresses the batches of the [`recorder`], and keeps them in a [`queue`]. One upload runs at a
 //!   time, as an [effect](messages::Effect) in the [`uploader`], and is repeated until it succeeds.
-//! * **Gaps.** The applier never waits for the backup. If the inbox or the queue is full, changes are dropped. After that, a
+//! * **Gaps.** The applier never waits for the backup. If the mailbox or the queue is full, changes are dropped. After that, a
 //!   restart or a change of the shipper, the uploader reads the missing rows from the store. If they are compacted, or if the
 //!   end of the series is no ancestor of this member's state, it begins a new series with a base.
 //! * **Holes.** Each minute, the shipper checks that all changes since the last base exist, and otherwise writes a base.

@@ -1,7 +1,7 @@
 //! Collects the changes for the backup: the [`Recorder`] runs in the applier, and the [`Compressor`] in the actor `backup`.
 //!
-//! The applier fills the actor's inbox without waking it, because a wake-up would cost more than all other work for a
-//! backup. A tick wakes the actor twice a second. If the inbox is full, batches are dropped, and the uploader reads them
+//! The applier fills the actor's mailbox without waking it, because a wake-up would cost more than all other work for a
+//! backup. A tick wakes the actor twice a second. If the mailbox is full, batches are dropped, and the uploader reads them
 //! from the store.
 
 use std::{
@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use actd_kit::actor::{Inbox, Sender};
+use actd_kit::actor::{Mailbox, Sender};
 use actd_replica::backup::{
     IDLE_SECONDS, Position, current_second, record,
     record::{BLOCK_BYTES, Mark, Record},
@@ -32,9 +32,9 @@ use super::{
     timeline::Timeline,
 };
 
-/// The inbox has room for the batches of several seconds.
-const INBOX_BATCHES_MAX: usize = 100_000;
-const INBOX_BYTES_MAX: usize = 64 << 20;
+/// The mailbox has room for the batches of several seconds.
+const MAILBOX_BATCHES_MAX: usize = 100_000;
+const MAILBOX_BYTES_MAX: usize = 64 << 20;
 
 /// Sends batches and ticks to the actor.
 #[derive(Clone)]
@@ -44,9 +44,9 @@ pub struct BackupSender {
     pub is_recording: Arc<AtomicBool>,
 }
 
-pub fn inbox() -> (BackupSender, Inbox<Message, Tick>) {
-    let (sender, inbox) = Inbox::new("backup", INBOX_BATCHES_MAX, INBOX_BYTES_MAX);
-    (BackupSender { sender, is_recording: Arc::default() }, inbox)
+pub fn mailbox() -> (BackupSender, Mailbox<Message, Tick>) {
+    let (sender, mailbox) = Mailbox::new("backup", MAILBOX_BATCHES_MAX, MAILBOX_BYTES_MAX);
+    (BackupSender { sender, is_recording: Arc::default() }, mailbox)
 }
 
 /// Notes the time of each batch of the applier, and passes the batch to the backup.

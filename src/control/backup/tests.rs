@@ -548,7 +548,7 @@ fn a_full_queue_drops_changes_and_shows_the_gap() {
 
 #[test]
 fn batches_that_were_not_recorded_are_a_gap() {
-    let (sender, inbox) = recorder::inbox();
+    let (sender, mailbox) = recorder::mailbox();
     let mut recorder = Recorder::new(Arc::default(), Some(sender), at(1));
     let (mut compressor, mut queue) = (Compressor::default(), Queue::default());
     let mut batch = WriteBatch::default();
@@ -557,7 +557,7 @@ fn batches_that_were_not_recorded_are_a_gap() {
     for (index, batch) in [(2, Some(&batch)), (3, None), (4, Some(&batch)), (5, None)] {
         recorder.record_at(10, at(index), batch);
     }
-    while let Some(messages::Message::Batch { from_index, to, records }) = inbox.try_recv() {
+    while let Some(messages::Message::Batch { from_index, to, records }) = mailbox.try_recv() {
         compressor.add(from_index, to, &records, &mut queue);
     }
     compressor.on_tick(at(5), 10, false, &mut queue);

@@ -31,7 +31,7 @@ mod unfit_leader;
 
 use std::sync::Arc;
 
-use actd_kit::actor::{Inbox, Sender};
+use actd_kit::actor::{Mailbox, Sender};
 use actd_replica::peer::{Obstacle, Speed};
 use arc_swap::ArcSwap;
 
@@ -46,7 +46,7 @@ pub use self::{
 /// While less than this multiple of the reserve is free, space counts as short. Much can be written in a second.
 const SHORT_SPACE_RESERVES: u64 = 8;
 /// Thousands of writes can exceed the quota in a second, and one notice is enough.
-const INBOX_MESSAGES_MAX: usize = 8;
+const MAILBOX_MESSAGES_MAX: usize = 8;
 
 #[derive(Clone, Debug, Default)]
 pub struct State {
@@ -99,12 +99,12 @@ pub struct Handle {
     sender: Sender<Message, ()>,
 }
 
-pub type GuardInbox = Inbox<Message, ()>;
+pub type GuardMailbox = Mailbox<Message, ()>;
 
 impl Handle {
-    pub fn new() -> (Self, GuardInbox) {
-        let (sender, inbox) = Inbox::new("guard", INBOX_MESSAGES_MAX, usize::MAX);
-        (Self { state: ArcSwap::default(), sender }, inbox)
+    pub fn new() -> (Self, GuardMailbox) {
+        let (sender, mailbox) = Mailbox::new("guard", MAILBOX_MESSAGES_MAX, usize::MAX);
+        (Self { state: ArcSwap::default(), sender }, mailbox)
     }
 
     /// Returns the newest state. Takes no lock.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use actd_kit::actor::{Environment, stepped::SteppedActor};
-use actd_replica::raft::{self, CurrentState, RaftInbox};
+use actd_replica::raft::{self, CurrentState, RaftMailbox};
 use actd_store::apply::{View, ViewCell};
 
 use super::{activity::Work, *};
@@ -61,7 +61,7 @@ struct Run {
     actor: SteppedActor<Guard>,
     world: Rc<RefCell<World>>,
     handle: Arc<Handle>,
-    raft_inbox: RaftInbox,
+    raft_mailbox: RaftMailbox,
     raft_status: Arc<raft::Status>,
     now: Instant,
 }
@@ -69,8 +69,8 @@ struct Run {
 impl Run {
     /// The guard of one of three members has not had a turn yet.
     fn new(free_bytes: u64) -> Self {
-        let (raft, raft_inbox) = Inbox::new("raft", 10, 1 << 20);
-        let (handle, inbox) = Handle::new();
+        let (raft, raft_mailbox) = Mailbox::new("raft", 10, 1 << 20);
+        let (handle, mailbox) = Handle::new();
         let handle = Arc::new(handle);
         let raft_status = Arc::new(raft::Status::default());
         let wiring = Wiring {
@@ -86,8 +86,8 @@ impl Run {
         let now = Instant::now();
         let guard = Guard::new(wiring, world.disks(), now);
         let world = Rc::new(RefCell::new(world));
-        let actor = SteppedActor::with_effects(inbox, guard, world.clone());
-        Self { actor, world, handle, raft_inbox, raft_status, now }
+        let actor = SteppedActor::with_effects(mailbox, guard, world.clone());
+        Self { actor, world, handle, raft_mailbox, raft_status, now }
     }
 
     fn pass(&mut self, millis: u64) {
@@ -103,7 +103,7 @@ impl Run {
     /// Returns the last limit for log entries that raft has got since the previous call.
     fn entry_limit(&self) -> Option<Option<usize>> {
         let limit = |control| if let raft::Control::LimitEntries(bytes) = control { Some(bytes) } else { None };
-        std::iter::from_fn(|| self.raft_inbox.try_recv_control()).filter_map(limit).last()
+        std::iter::from_fn(|| self.raft_mailbox.try_recv_control()).filter_map(limit).last()
     }
 
     fn service_after(&mut self, millis: u64) -> Service {

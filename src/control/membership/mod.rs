@@ -16,7 +16,7 @@
 //! It does not own what ends with a request, such as `member add` or `member leave` (`node`). A member without data has no
 //! actors yet (`lifecycle::joining::auto_join`). In a final state, `server` ends the process or starts it again.
 //!
-//! **Messages.** The inbox gets the contacts with other clusters from the transport. If it is full, they are dropped, and the
+//! **Messages.** The mailbox gets the contacts with other clusters from the transport. If it is full, they are dropped, and the
 //! other side calls again. The applier sends the first request of the cluster. All other messages come from the actor's own timers and [effects](Effect).
 //!
 //! **Failures.** A job repeats a step that has failed. A panic ends the process.
@@ -24,7 +24,7 @@
 //! **Invariants.**
 //! 1. A job has at most one effect in progress, so its results arrive in order.
 //! 2. A result is compared with the current term and view before it is used. Raft checks the term of each proposal again.
-//! 3. The actor cannot be paused, so no result grows old in its inbox.
+//! 3. The actor cannot be paused, so no result grows old in its mailbox.
 //! 4. A final state never changes, and no job runs in it.
 //!
 //! Joining and leaving:
@@ -55,18 +55,18 @@ mod v2;
 mod versions;
 mod voters;
 
-use actd_kit::actor::{Inbox, Sender};
+use actd_kit::actor::{Mailbox, Sender};
 pub use messages::{Control, Effect, Failure, Message, ReleaseCheck};
 pub use v2::must_show_v2_support;
 
 pub use self::core::{Core, Settings, State, Wiring};
 
 pub type MembershipSender = Sender<Message, Control>;
-pub type MembershipInbox = Inbox<Message, Control>;
+pub type MembershipMailbox = Mailbox<Message, Control>;
 
 /// A refused member tries again ten times a second.
 const QUEUED_CONTACTS_MAX: usize = 64;
 
-pub fn inbox() -> (MembershipSender, MembershipInbox) {
-    Inbox::new("membership", QUEUED_CONTACTS_MAX, usize::MAX)
+pub fn mailbox() -> (MembershipSender, MembershipMailbox) {
+    Mailbox::new("membership", QUEUED_CONTACTS_MAX, usize::MAX)
 }

@@ -2,7 +2,7 @@
 //! It only reads, and the member serves without it. Acting on faults is the job of the [guard](crate::guard).
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
-//! Requests and `accounts` send it events for the incidents, and `membership` sends the problems that it has found. If the inbox
+//! Requests and `accounts` send it events for the incidents, and `membership` sends the problems that it has found. If the mailbox
 //! is full, they are dropped. The other messages are its timers and effects.
 //!
 //! | timer | interval | effects |
@@ -39,7 +39,7 @@ use actd_client::admin::{
     links::Link,
     problems::{Problem, REQUESTS_FAIL, Scope},
 };
-use actd_kit::actor::{Inbox, Sender};
+use actd_kit::actor::{Mailbox, Sender};
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, Guard};
 
@@ -91,15 +91,15 @@ pub struct Handle {
     pub sender: Sender<Message, Control>,
 }
 
-pub type MonitorInbox = Inbox<Message, Control>;
+pub type MonitorMailbox = Mailbox<Message, Control>;
 
 /// Events come from operators, so there are few of them.
-const INBOX_MESSAGES_MAX: usize = 256;
+const MAILBOX_MESSAGES_MAX: usize = 256;
 
 impl Handle {
-    pub fn new() -> (Self, MonitorInbox) {
-        let (sender, inbox) = Inbox::new("monitor", INBOX_MESSAGES_MAX, usize::MAX);
-        (Self { health: ArcSwap::default(), sender }, inbox)
+    pub fn new() -> (Self, MonitorMailbox) {
+        let (sender, mailbox) = Mailbox::new("monitor", MAILBOX_MESSAGES_MAX, usize::MAX);
+        (Self { health: ArcSwap::default(), sender }, mailbox)
     }
 
     /// Returns the newest state. Takes no lock.

@@ -60,7 +60,7 @@ struct Run {
 impl Run {
     /// The monitor has not had a turn yet.
     fn new() -> Self {
-        let (handle, inbox) = Handle::new();
+        let (handle, mailbox) = Handle::new();
         let (handle, now) = (Arc::new(handle), Instant::now());
         let wiring = Wiring {
             member_id: 1,
@@ -75,7 +75,7 @@ impl Run {
         let world = Rc::new(RefCell::new(World::default()));
         handle.restore(History::default(), incidents::Log::default(), 1, "a", Duration::ZERO);
         let monitor = Monitor::new(wiring.clone(), false);
-        let actor = SteppedActor::with_effects(inbox, monitor, world.clone());
+        let actor = SteppedActor::with_effects(mailbox, monitor, world.clone());
         Self { actor, world, handle, wiring, now }
     }
 

@@ -103,7 +103,7 @@ fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_a
         false => table::render(headings, &group_by_name(rows)),
     };
     Ok(String::from_iter(help)
-        + &table(&["actor", "member", "inbox", "messages/s", "busy", "wait p99", "work p99"], actors)
+        + &table(&["actor", "member", "mailbox", "messages/s", "busy", "wait p99", "work p99"], actors)
         + &table(&["limit", "member", "value", "used", "waited for it"], knobs)
         + &answers.missing_text())
 }

@@ -318,7 +318,7 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, block: Block<'_>, state: &Scre
             state.bars(member, &actor.name),
         ]
     });
-    let headings = ["actor", "inbox", "wait p99", "work p99", "busy", "per s", ""];
+    let headings = ["actor", "mailbox", "wait p99", "work p99", "busy", "per s", ""];
     draw_table(frame, area, block.title(format!(" Actors of {member} ")), &headings, rows.collect(), |_| Style::new());
 }
 

@@ -1,4 +1,4 @@
-//! The channel that carries one lane of an inbox. The inbox, not the channel, enforces limits and wakes the actor.
+//! The channel that carries one lane of a mailbox. The mailbox, not the channel, enforces limits and wakes the actor.
 //!
 //! flume could wake the receiver, too, but would hold the lock of its queue meanwhile. The receiver, which runs on another
 //! thread, would then often wait for this lock.

@@ -12,7 +12,7 @@ use actd_client::admin::limits::Kind;
 
 use super::{
     Controls, Gate, Registry, Stats, knobs,
-    placement::{self, InboxLimit},
+    placement::{self, MailboxLimit},
     tuning::{self, ActorState, Setting},
 };
 
@@ -25,8 +25,8 @@ impl Registry {
             return Err(tuning::unknown(Kind::Actor, name, self.actors().iter().map(|actor| actor.name)));
         };
         let info = placement::actor_info(name);
-        let reason = match info.inbox_limit {
-            InboxLimit::Clients => Some("it serves clients, including this request"),
+        let reason = match info.mailbox_limit {
+            MailboxLimit::Clients => Some("it serves clients, including this request"),
             _ => info.reason_against_pause.filter(|_| state != ActorState::Running),
         };
         if let Some(reason) = reason {

@@ -403,7 +403,7 @@ impl Gate {
     }
 
     /// Admits at most this number and size of requests at a time, even if the limits are higher. So the others wait at the
-    /// gate, where owners take turns, and not in the inboxes behind it, which are served in arrival order.
+    /// gate, where owners take turns, and not in the mailboxes behind it, which are served in arrival order.
     pub fn set_window(&self, slots: usize, bytes: usize) {
         self.0.window_slots.store(slots, SeqCst);
         self.0.window_bytes.store(bytes, SeqCst);

@@ -1,7 +1,7 @@
-//! Infrastructure that all actors share: inboxes, limits, statistics and threads.
+//! Infrastructure that all actors share: mailboxes, limits, statistics and threads.
 //!
 //! An actor consists of a core, which is a plain deterministic struct, and a shell that runs it. This module provides
-//! * the inbox: a bounded **data lane** and a small **control lane** that is served first ([`inbox`]),
+//! * the mailbox: a bounded **data lane** and a small **control lane** that is served first ([`mailbox`]),
 //! * **gates** that limit how much work is admitted ([`gate`]), and divide it between the [owners](owner) of requests
 //!   ([`fair_queue`]),
 //! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
@@ -13,17 +13,17 @@
 //! * threads for blocking work ([`jobs`]),
 //! * a [`watchdog`] that logs actors that hang.
 //!
-//! This module does not know what messages mean. Only [`inbox`] may call `do_send` of actix, because this method
-//! ignores the capacity of a mailbox. The inbox sends at most one wake-up at a time, so the mailbox cannot grow.
+//! This module does not know what messages mean. Only [`mailbox`] may call `do_send` of actix, because this method
+//! ignores the capacity of actix's own queue. Our mailbox sends at most one wake-up at a time, so that queue cannot grow.
 
 mod call_error;
 mod channel;
 pub mod control;
 pub(crate) mod fair_queue;
 pub mod gate;
-pub mod inbox;
 pub mod jobs;
 pub mod knobs;
+pub mod mailbox;
 pub(crate) mod owner;
 pub mod placement;
 mod rate_limits;
@@ -44,9 +44,9 @@ pub mod watchdog;
 pub use call_error::CallError;
 pub use fair_queue::Source;
 pub use gate::{Gate, Permit, QueueFull};
-pub use inbox::{Inbox, Sender};
 pub use jobs::Worker;
 pub use knobs::Knob;
+pub use mailbox::{Mailbox, Sender};
 pub use owner::{Failures, LastFailure, Owner};
 pub use rate_limits::{BUDGET_WAIT_MAX, LARGE_BYTES, RateLimits, ReachedLimit};
 pub use reader::{QueuedRead, ReadKind, Reader};
@@ -65,7 +65,7 @@ pub trait Message: Send + Unpin + 'static {
         0
     }
 
-    /// Approximate memory use of the message, which counts towards the size limit of the inbox.
+    /// Approximate memory use of the message, which counts towards the size limit of the mailbox.
     fn bytes(&self) -> usize {
         0
     }

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use super::{Actor, Environment, Inbox, Message, Registry, Sender, shell, threads};
+use super::{Actor, Environment, Mailbox, Message, Registry, Sender, shell, threads};
 use crate::sim;
 
 /// Threads that run actors.
@@ -29,10 +29,10 @@ impl Thread {
     }
 }
 
-/// The kind of limit on the messages in an inbox.
+/// The kind of limit on the messages in a mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InboxLimit {
-    /// The capacity of the inbox.
+pub enum MailboxLimit {
+    /// The capacity of the mailbox.
     Capacity,
     /// Each message holds a permit of a gate.
     Gates,
@@ -50,9 +50,9 @@ pub struct ActorInfo {
     pub thread: Thread,
     /// Whether a panic ends the process. If false, the actor is restarted after a panic.
     pub is_vital: bool,
-    pub inbox_limit: InboxLimit,
-    /// Whether the inbox uses the standard library's channel, which takes no lock, instead of flume.
-    pub has_lock_free_inbox: bool,
+    pub mailbox_limit: MailboxLimit,
+    /// Whether the mailbox uses the standard library's channel, which takes no lock, instead of flume.
+    pub has_lock_free_mailbox: bool,
     /// Whether the actor only looks after the member. The default views leave it out.
     pub is_housekeeping: bool,
     /// The reason why the actor cannot be paused. `None` if it can.
@@ -64,8 +64,8 @@ const DEFAULT_INFO: ActorInfo = ActorInfo {
     task: "",
     thread: Thread::Shared,
     is_vital: true,
-    inbox_limit: InboxLimit::Capacity,
-    has_lock_free_inbox: false,
+    mailbox_limit: MailboxLimit::Capacity,
+    has_lock_free_mailbox: false,
     is_housekeeping: false,
     reason_against_pause: None,
 };
@@ -78,22 +78,22 @@ pub const ACTORS: &[ActorInfo] = &[
         kind: "rpc",
         task: "serves the connections of clients",
         thread: Thread::Rpc,
-        inbox_limit: InboxLimit::Clients,
+        mailbox_limit: MailboxLimit::Clients,
         ..DEFAULT_INFO
     },
     ActorInfo {
         kind: "raft",
         task: "replicates log entries to the other members and decides which are committed",
         thread: Thread::Raft,
-        inbox_limit: InboxLimit::Gates,
-        has_lock_free_inbox: true,
+        mailbox_limit: MailboxLimit::Gates,
+        has_lock_free_mailbox: true,
         ..DEFAULT_INFO
     },
     ActorInfo {
         kind: "wal",
         task: "writes log entries to disk and syncs them",
         thread: Thread::Wal,
-        has_lock_free_inbox: true,
+        has_lock_free_mailbox: true,
         ..DEFAULT_INFO
     },
     ActorInfo {
@@ -106,7 +106,7 @@ pub const ACTORS: &[ActorInfo] = &[
         kind: "apply",
         task: "executes committed requests on the key space",
         thread: Thread::Apply,
-        has_lock_free_inbox: true,
+        has_lock_free_mailbox: true,
         ..DEFAULT_INFO
     },
     ActorInfo { kind: "watch_hub", task: "sends changes to watchers", thread: Thread::Rpc, ..DEFAULT_INFO },
@@ -115,7 +115,7 @@ pub const ACTORS: &[ActorInfo] = &[
         task: "reads long lists, and the rows of requests and watchers that are not in memory",
         thread: Thread::Reader,
         is_vital: false,
-        inbox_limit: InboxLimit::Gates,
+        mailbox_limit: MailboxLimit::Gates,
         reason_against_pause: Some(
             "reads would hold their memory meanwhile; lower the slots of the gate lists instead",
         ),
@@ -228,34 +228,34 @@ impl ActorThreads {
     /// has none. A panic of the actor ends the process.
     pub fn start<A: Actor>(
         &mut self,
-        inbox: Inbox<A::Message, A::Control>,
+        mailbox: Mailbox<A::Message, A::Control>,
         environment: impl Environment<A> + Send,
         make: impl FnOnce() -> A + Send + 'static,
     ) {
-        let thread = self.register(&inbox, true);
-        shell::spawn(&thread, inbox, environment, make);
+        let thread = self.register(&mailbox, true);
+        shell::spawn(&thread, mailbox, environment, make);
     }
 
-    /// Starts an actor that survives a panic: it keeps its inbox, and `make` creates a new core.
+    /// Starts an actor that survives a panic: it keeps its mailbox, and `make` creates a new core.
     pub fn start_restartable<A: Actor>(
         &mut self,
-        inbox: Inbox<A::Message, A::Control>,
+        mailbox: Mailbox<A::Message, A::Control>,
         environment: impl Environment<A> + Send,
         make: impl Fn() -> A + Send + 'static,
     ) {
-        let thread = self.register(&inbox, false);
-        shell::spawn_shell(&thread, inbox, environment, || (make(), Some(Box::new(make))));
+        let thread = self.register(&mailbox, false);
+        shell::spawn_shell(&thread, mailbox, environment, || (make(), Some(Box::new(make))));
     }
 
     /// Adds an actor to the registry, and returns its thread.
     fn register<M: Message, C: Send + 'static>(
         &mut self,
-        inbox: &Inbox<M, C>,
+        mailbox: &Mailbox<M, C>,
         is_vital: bool,
     ) -> actix_rt::ArbiterHandle {
-        let info = actor_info(inbox.stats.name);
+        let info = actor_info(mailbox.stats.name);
         assert_eq!(info.is_vital, is_vital, "{} must be started as its row in `ACTORS` says", info.kind);
-        self.registry.add_actor(&inbox.stats, inbox.wake_callback());
+        self.registry.add_actor(&mailbox.stats, mailbox.wake_callback());
         self.thread_handle(info.thread)
     }
 

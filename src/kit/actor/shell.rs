@@ -16,8 +16,8 @@ use futures_util::{FutureExt, future::LocalBoxFuture};
 use tokio::{sync::Semaphore, task::JoinHandle, time::Sleep};
 
 use super::{
-    Environment, Inbox, Message, Turn,
-    inbox::{Queued, WakeUp},
+    Environment, Mailbox, Message, Turn,
+    mailbox::{Queued, WakeUp},
     timers,
     turn::{Event, Request},
 };
@@ -49,7 +49,7 @@ pub trait Actor: Sized + Unpin + 'static {
     /// turn instead of once per message.
     fn on_turn_end(&mut self, _turn: &mut Turn<Self>) {}
 
-    /// Returns false to leave messages in the inbox. The core must then ask for a turn with [`Self::next_wake`].
+    /// Returns false to leave messages in the mailbox. The core must then ask for a turn with [`Self::next_wake`].
     fn takes_messages(&self) -> bool {
         true
     }
@@ -77,11 +77,11 @@ pub enum Flow {
 /// Starts an actor on the thread `arbiter`. A panic of the actor ends the process, so that nothing is acknowledged afterwards.
 pub fn spawn<A: Actor>(
     arbiter: &actix_rt::ArbiterHandle,
-    inbox: Inbox<A::Message, A::Control>,
+    mailbox: Mailbox<A::Message, A::Control>,
     environment: impl Environment<A> + Send,
     make: impl FnOnce() -> A + Send + 'static,
 ) {
-    spawn_shell(arbiter, inbox, environment, || (make(), None));
+    spawn_shell(arbiter, mailbox, environment, || (make(), None));
 }
 
 pub(super) type MakeCore<A> = Box<dyn Fn() -> A + Send>;
@@ -89,15 +89,15 @@ pub(super) type MakeCore<A> = Box<dyn Fn() -> A + Send>;
 /// `make` returns the first core. If a panic must not end the process, it also returns a function that creates a new one.
 pub(super) fn spawn_shell<A: Actor>(
     arbiter: &actix_rt::ArbiterHandle,
-    inbox: Inbox<A::Message, A::Control>,
+    mailbox: Mailbox<A::Message, A::Control>,
     environment: impl Environment<A> + Send,
     make: impl FnOnce() -> (A, Option<MakeCore<A>>) + Send + 'static,
 ) {
-    let waker = inbox.waker.clone();
+    let waker = mailbox.waker.clone();
     let start = move |_: &mut Context<Running<A>>| {
-        let _guard = PanicGuard(inbox.stats.name);
+        let _guard = PanicGuard(mailbox.stats.name);
         let (core, make_after_panic) = make();
-        let shell = Shell::new(inbox, core, environment);
+        let shell = Shell::new(mailbox, core, environment);
         Running { shell, make_after_panic, restarts: 0, waits: Vec::new(), wake_timer: None, is_busy: false }
     };
     let addr = <Running<A> as actix::Actor>::start_in_arbiter(arbiter, start);
@@ -129,12 +129,12 @@ impl<A: Actor> Handler<WakeUp> for Running<A> {
     type Result = ();
 
     fn handle(&mut self, _: WakeUp, ctx: &mut Context<Self>) {
-        if let Some(delay) = sim::machine().and_then(|machine| machine.turn_delay(self.shell.inbox.stats.name)) {
+        if let Some(delay) = sim::machine().and_then(|machine| machine.turn_delay(self.shell.mailbox.stats.name)) {
             ctx.run_later(delay, Self::run_turn);
         } else if self.waits.is_empty() || !self.is_busy {
             self.run_turn(ctx);
         } else {
-            // actix serves its mailbox first. Queue the turn behind timers and effects, so that they do not starve.
+            // actix serves its own queue first. Queue the turn behind timers and effects, so that they do not starve.
             ctx.spawn(wrap_future(async {}).map(|(), actor: &mut Self, ctx| actor.run_turn(ctx)));
         }
     }
@@ -143,7 +143,7 @@ impl<A: Actor> Handler<WakeUp> for Running<A> {
 impl<A: Actor> Running<A> {
     fn run_turn(&mut self, ctx: &mut Context<Self>) {
         // Clear the flag before reading the lanes. A message that arrives later then causes a new wake-up.
-        let scheduled = &self.shell.inbox.waker.clone().scheduled;
+        let scheduled = &self.shell.mailbox.waker.clone().scheduled;
         scheduled.store(false, Ordering::Release);
         // `AssertUnwindSafe` is correct here: after a panic, the inconsistent core is never used again.
         let turn = panic::catch_unwind(AssertUnwindSafe(|| {
@@ -173,7 +173,7 @@ impl<A: Actor> Running<A> {
         let timer = self.wake_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
         timer.as_mut().reset(at);
         // The timer wakes the actor like a sender does. It is polled only once, so tokio must not postpone this poll.
-        let waker = task::Waker::from(self.shell.inbox.waker.clone());
+        let waker = task::Waker::from(self.shell.mailbox.waker.clone());
         if tokio::task::coop::unconstrained(timer).poll_unpin(&mut task::Context::from_waker(&waker)).is_ready() {
             waker.wake();
         }
@@ -213,24 +213,24 @@ impl<A: Actor> Running<A> {
 
     fn deliver(&mut self, message: A::Message) {
         self.shell.add_result(message, Instant::now());
-        self.shell.inbox.waker.schedule();
+        self.shell.mailbox.waker.schedule();
     }
 
     /// Ends the process or, if the actor can be restarted, replaces its core.
     fn on_panic(&mut self, ctx: &mut Context<Self>) {
-        let name = self.shell.inbox.stats.name;
+        let name = self.shell.mailbox.stats.name;
         let Some(make) = &self.make_after_panic else {
             exit_after_panic(name);
             return ctx.stop();
         };
         tracing::error!(actor = name, "actor panicked and was restarted; the message that it was handling is lost");
         let _guard = PanicGuard(name);
-        self.shell.inbox.stats.count_restart();
+        self.shell.mailbox.stats.count_restart();
         self.restarts += 1;
         self.waits.iter_mut().filter_map(Option::take).for_each(|handle| _ = ctx.cancel_future(handle));
         (self.shell.core, self.shell.has_started) = (make(), false);
         self.shell.results.clear();
-        self.shell.inbox.waker.schedule();
+        self.shell.mailbox.waker.schedule();
         ctx.wait(wrap_future(tokio::task::yield_now()));
     }
 }
@@ -238,7 +238,7 @@ impl<A: Actor> Running<A> {
 /// The part of a shell that is the same on a server and in a `SteppedActor`.
 pub(super) struct Shell<A: Actor> {
     /// This field comes before `core`, so it is dropped first. New messages are then rejected before the core is gone.
-    pub inbox: Inbox<A::Message, A::Control>,
+    pub mailbox: Mailbox<A::Message, A::Control>,
     pub core: A,
     has_started: bool,
     /// The messages of timers, notices and effects that have ended.
@@ -259,7 +259,7 @@ pub(super) enum AfterTurn {
 }
 
 impl<A: Actor> Shell<A> {
-    pub(crate) fn new(inbox: Inbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
+    pub(crate) fn new(mailbox: Mailbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
         let shared = Rc::new((environment, Semaphore::new(A::EFFECTS_MAX)));
         let run_effect = Box::new(move |effect| {
             let shared = shared.clone();
@@ -270,7 +270,7 @@ impl<A: Actor> Shell<A> {
             }
             .boxed_local()
         });
-        Self { inbox, core, has_started: false, results: VecDeque::new(), run_effect }
+        Self { mailbox, core, has_started: false, results: VecDeque::new(), run_effect }
     }
 
     pub(crate) fn add_result(&mut self, message: A::Message, now: Instant) {
@@ -283,7 +283,7 @@ impl<A: Actor> Shell<A> {
         unix_time: Duration,
         clock_start: Instant,
     ) -> (AfterTurn, Vec<Request<A>>) {
-        let stats = self.inbox.stats.clone();
+        let stats = self.mailbox.stats.clone();
         let mut turn = Turn { unix_time, clock_start, ..Turn::new(now) };
         stats.record_turn_start(now);
         if !std::mem::replace(&mut self.has_started, true) {
@@ -293,7 +293,7 @@ impl<A: Actor> Shell<A> {
 
         let mut flow = Flow::Continue;
         while flow == Flow::Continue
-            && let Some(control) = self.inbox.try_recv_control()
+            && let Some(control) = self.mailbox.try_recv_control()
         {
             flow = self.core.on_control(control, &mut turn);
         }
@@ -316,7 +316,8 @@ impl<A: Actor> Shell<A> {
                     has_more_messages = true;
                     break;
                 }
-                let Some(Queued { message, queued_at }) = self.results.pop_front().or_else(|| self.inbox.take()) else {
+                let Some(Queued { message, queued_at }) = self.results.pop_front().or_else(|| self.mailbox.take())
+                else {
                     break;
                 };
                 let kind = message.kind();

@@ -115,7 +115,7 @@ pub struct Stats {
     /// Nanoseconds from `start` until the oldest message was queued; 0 if the lane is empty. This is approximate: after
     /// a turn that did not empty the lane, this is the time of a message that the actor has already handled.
     oldest_queued_nanos: AtomicU64,
-    /// For each kind of message: how long the messages were in the inbox.
+    /// For each kind of message: how long the messages were in the mailbox.
     wait_times: Vec<Arc<AtomicHistogram>>,
     /// For each kind of message: how long the actor worked on the messages.
     service_times: Vec<Arc<AtomicHistogram>>,
@@ -299,7 +299,7 @@ impl Stats {
     }
 
     /// Returns the free bytes in the data lane: 0 if the lane is full, otherwise at least 1. After a result of 0, the
-    /// sender that was passed to [`super::Inbox::wake_when_free`] is woken when half of the lane is free.
+    /// sender that was passed to [`super::Mailbox::wake_when_free`] is woken when half of the lane is free.
     pub fn room(&self) -> usize {
         let room = self.free_bytes();
         if room > 0 {
@@ -467,7 +467,7 @@ pub struct Snapshot {
 #[derive(Clone, Debug)]
 pub struct KindTimes {
     pub name: &'static str,
-    /// Time that the messages spent in the inbox.
+    /// Time that the messages spent in the mailbox.
     pub wait_times: Arc<AtomicHistogram>,
     /// Processing time of the messages. If several messages are processed together, each is recorded with their average
     /// time.

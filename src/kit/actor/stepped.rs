@@ -9,7 +9,7 @@ use std::{
 use futures_util::{FutureExt, future::LocalBoxFuture};
 
 use super::{
-    Actor, Environment, Inbox, Message, NoEffect,
+    Actor, Environment, Mailbox, Message, NoEffect,
     shell::{AfterTurn, Flow, Shell},
     timers::next_multiple,
     turn::{Event, Request},
@@ -39,17 +39,17 @@ struct Deadline<A: Actor> {
 }
 
 impl<A: Actor<Effect = NoEffect>> SteppedActor<A> {
-    pub fn new(inbox: Inbox<A::Message, A::Control>, core: A) -> Self {
-        Self::with_effects(inbox, core, ())
+    pub fn new(mailbox: Mailbox<A::Message, A::Control>, core: A) -> Self {
+        Self::with_effects(mailbox, core, ())
     }
 }
 
 impl<A: Actor> SteppedActor<A> {
     /// Creates the actor. Its turns have no time limit, so that the number of messages per turn does not depend on the
     /// real clock.
-    pub fn with_effects(inbox: Inbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
-        inbox.stats.controls.turn_micros_max.store(u64::MAX, Ordering::Relaxed);
-        let shell = Shell::new(inbox, core, environment);
+    pub fn with_effects(mailbox: Mailbox<A::Message, A::Control>, core: A, environment: impl Environment<A>) -> Self {
+        mailbox.stats.controls.turn_micros_max.store(u64::MAX, Ordering::Relaxed);
+        let shell = Shell::new(mailbox, core, environment);
         Self { shell, pending: Vec::new(), start: None, unix_time_at_start: Duration::ZERO }
     }
 
@@ -59,7 +59,7 @@ impl<A: Actor> SteppedActor<A> {
 
     /// Whether [`Self::turn`] should be called now. It must also be called once at the start, and at [`Self::next_deadline`].
     pub fn is_due(&self) -> bool {
-        self.shell.inbox.waker.scheduled.load(Ordering::Acquire) || self.shell.core.has_work()
+        self.shell.mailbox.waker.scheduled.load(Ordering::Acquire) || self.shell.core.has_work()
     }
 
     /// Returns the time of the next timer or timeout.
@@ -81,7 +81,7 @@ impl<A: Actor> SteppedActor<A> {
     }
 
     pub fn turn(&mut self, now: Instant) -> Flow {
-        let waker = self.shell.inbox.waker.clone();
+        let waker = self.shell.mailbox.waker.clone();
         waker.scheduled.store(false, Ordering::Release);
         let uptime = now - *self.start.get_or_insert(now);
         self.deliver_results(now);
@@ -120,7 +120,7 @@ impl<A: Actor> SteppedActor<A> {
     }
 
     fn deliver_results(&mut self, now: Instant) {
-        let waker = self.shell.inbox.waker.clone().into();
+        let waker = self.shell.mailbox.waker.clone().into();
         self.pending.retain_mut(|pending| {
             let message = match pending.future.as_mut().map(|f| f.poll_unpin(&mut Context::from_waker(&waker))) {
                 Some(Poll::Ready(message)) => Some(message),

@@ -1,4 +1,4 @@
-//! Tests of inboxes, of gates, and of actors on real threads.
+//! Tests of mailboxes, of gates, and of actors on real threads.
 
 use std::{
     sync::atomic::Ordering,
@@ -58,12 +58,12 @@ fn with_arbiter(test: impl FnOnce(actix_rt::ArbiterHandle)) {
 fn an_actor_receives_messages_that_were_queued_before_it_started() {
     with_arbiter(|arbiter| {
         let (seen_tx, seen) = flume::unbounded();
-        let (sender, inbox) = Inbox::new("recorder", 100, 10_000);
+        let (sender, mailbox) = Mailbox::new("recorder", 100, 10_000);
         for i in 0..20 {
             sender.try_send(Work(i)).unwrap();
         }
         sender.control(TestControl::Ping);
-        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
+        shell::spawn(&arbiter, mailbox, (), || Recorder(seen_tx));
         let first: Vec<_> = (0..21).map(|_| seen.recv_timeout(TIMEOUT).unwrap()).collect();
         assert_eq!(first[0], "control");
         assert_eq!(first[1..], (0..20).map(|i| i.to_string()).collect::<Vec<_>>());
@@ -99,8 +99,8 @@ impl Actor for BusyActor {
 fn other_tasks_run_between_the_turns_of_a_busy_actor() {
     with_arbiter(|arbiter| {
         let (turn_tx, turns) = flume::bounded(1);
-        let (_sender, inbox) = Inbox::new("busy", 1, 1);
-        shell::spawn(&arbiter, inbox, (), || BusyActor(turn_tx));
+        let (_sender, mailbox) = Mailbox::new("busy", 1, 1);
+        shell::spawn(&arbiter, mailbox, (), || BusyActor(turn_tx));
         turns.recv_timeout(TIMEOUT).expect("the actor has started");
         let (task_tx, task) = flume::bounded(1);
         arbiter.spawn(async move { task_tx.send(()).unwrap() });
@@ -110,7 +110,7 @@ fn other_tasks_run_between_the_turns_of_a_busy_actor() {
 
 #[test]
 fn full_lane_returns_the_message_and_counts_the_refusal() {
-    let (sender, inbox) = Inbox::<Work, ()>::new("full", 2, 1000);
+    let (sender, mailbox) = Mailbox::<Work, ()>::new("full", 2, 1000);
     sender.try_send(Work(1)).unwrap();
     sender.try_send(Work(2)).unwrap();
     let refused = sender.try_send(Work(3)).unwrap_err();
@@ -124,15 +124,15 @@ fn full_lane_returns_the_message_and_counts_the_refusal() {
     let now = sender.stats.snapshot(Instant::now());
     assert_eq!((now.depth, now.bytes, now.depth_max), (3, 30, 3));
     assert_eq!(now.refusals[..2], [("full", 1), ("full_bytes", 1)]);
-    assert_eq!(inbox.try_recv(), Some(Work(1)));
+    assert_eq!(mailbox.try_recv(), Some(Work(1)));
     assert_eq!(sender.stats.depth(), 2);
-    drop(inbox);
-    assert!(sender.try_send(Work(5)).is_err(), "the inbox is dropped");
+    drop(mailbox);
+    assert!(sender.try_send(Work(5)).is_err(), "the mailbox is dropped");
 }
 
 #[test]
 fn lane_below_its_limits_accepts_a_message_of_any_size() {
-    let (sender, inbox) = Inbox::<Work, ()>::new("small", 0, 0);
+    let (sender, mailbox) = Mailbox::<Work, ()>::new("small", 0, 0);
     assert_eq!(sender.stats.room(), 1, "an empty lane is never full");
     sender.try_send(Work(1)).expect("the lane is empty");
     assert_eq!(sender.stats.room(), 0);
@@ -142,38 +142,38 @@ fn lane_below_its_limits_accepts_a_message_of_any_size() {
     sender.stats.controls.capacity_bytes.store(21, Ordering::Relaxed);
     assert_eq!(sender.stats.room(), 1);
     sender.try_send(Work(3)).expect("one byte is free");
-    assert_eq!((1..=3).map(|n| inbox.try_recv() == Some(Work(n))).collect::<Vec<_>>(), [true; 3]);
+    assert_eq!((1..=3).map(|n| mailbox.try_recv() == Some(Work(n))).collect::<Vec<_>>(), [true; 3]);
 }
 
 #[test]
 fn waiting_sender_is_woken_once_when_half_of_the_lane_is_free() {
-    let (upstream, upstream_inbox) = Inbox::<Work, ()>::new("upstream", 1, 10);
-    let (sender, mut inbox) = Inbox::<Work, ()>::new("full", 4, 1_000);
-    inbox.wake_when_free(&upstream);
-    let is_woken = || upstream_inbox.waker.scheduled.swap(false, Ordering::Relaxed);
+    let (upstream, upstream_mailbox) = Mailbox::<Work, ()>::new("upstream", 1, 10);
+    let (sender, mut mailbox) = Mailbox::<Work, ()>::new("full", 4, 1_000);
+    mailbox.wake_when_free(&upstream);
+    let is_woken = || upstream_mailbox.waker.scheduled.swap(false, Ordering::Relaxed);
     let fill = || while sender.try_send(Work(0)).is_ok() {};
     fill();
-    while inbox.try_recv().is_some() {}
+    while mailbox.try_recv().is_some() {}
     assert!(!is_woken(), "no sender waits yet");
     fill();
     assert_eq!(sender.stats.room(), 0);
-    let woken: Vec<bool> = (0..4).map(|_| inbox.try_recv().is_some() && is_woken()).collect();
+    let woken: Vec<bool> = (0..4).map(|_| mailbox.try_recv().is_some() && is_woken()).collect();
     assert_eq!(woken, [false, true, false, false]);
 }
 
 #[test]
-fn queued_messages_are_dropped_with_the_inbox() {
+fn queued_messages_are_dropped_with_the_mailbox() {
     struct Question(#[allow(dead_code)] std::sync::mpsc::SyncSender<()>);
     impl Message for Question {
         const KINDS: &'static [&'static str] = &["question"];
     }
-    // The inbox of raft has the channel without a lock.
+    // The mailbox of raft has the channel without a lock.
     for name in ["ended", "raft"] {
-        let (sender, inbox) = Inbox::<Question, Question>::new(name, 1, 1);
+        let (sender, mailbox) = Mailbox::<Question, Question>::new(name, 1, 1);
         let (reply, answer) = std::sync::mpsc::sync_channel(1);
         sender.try_send(Question(reply.clone())).unwrap_or_else(|_| panic!("the lane is empty"));
         sender.control(Question(reply.clone()));
-        drop(inbox);
+        drop(mailbox);
         assert!(!sender.control(Question(reply)));
         assert_eq!(
             answer.try_recv(),
@@ -185,7 +185,7 @@ fn queued_messages_are_dropped_with_the_inbox() {
 
 #[tokio::test]
 async fn a_task_is_woken_by_both_lanes() {
-    let (sender, mut inbox) = Inbox::<Work, ()>::new("task", 1, 1);
+    let (sender, mut mailbox) = Mailbox::<Work, ()>::new("task", 1, 1);
     let sending = std::thread::spawn(move || {
         (0..1_000).for_each(|n| sender.send_unlimited(Work(n)).unwrap());
         assert!(sender.control(()));
@@ -193,11 +193,11 @@ async fn a_task_is_woken_by_both_lanes() {
     let received = async {
         let (mut count, mut has_control) = (0, false);
         while count < 1_000 || !has_control {
-            if let Some(work) = inbox.recv().await {
+            if let Some(work) = mailbox.recv().await {
                 assert_eq!(work, Work(count));
                 count += 1;
             }
-            has_control |= inbox.try_recv_control().is_some();
+            has_control |= mailbox.try_recv_control().is_some();
         }
     };
     tokio::time::timeout(TIMEOUT, received).await.expect("the task is woken");
@@ -207,22 +207,22 @@ async fn a_task_is_woken_by_both_lanes() {
 #[test]
 fn a_paused_task_is_woken_but_gets_no_data() {
     use futures_util::FutureExt;
-    let (sender, mut inbox) = Inbox::<Work, ()>::new("task", 1, 1);
+    let (sender, mut mailbox) = Mailbox::<Work, ()>::new("task", 1, 1);
     sender.stats.set_state(ActorState::Paused);
     sender.try_send(Work(1)).unwrap();
-    assert_eq!(inbox.recv().now_or_never(), Some(None));
-    assert_eq!(inbox.recv().now_or_never(), None);
+    assert_eq!(mailbox.recv().now_or_never(), Some(None));
+    assert_eq!(mailbox.recv().now_or_never(), None);
     sender.stats.set_state(ActorState::Running);
-    assert_eq!(inbox.recv().now_or_never(), Some(Some(Work(1))));
+    assert_eq!(mailbox.recv().now_or_never(), Some(Some(Work(1))));
 }
 
 #[test]
 fn paused_actor_serves_only_its_control_lane() {
     with_arbiter(|arbiter| {
         let (seen_tx, seen) = flume::unbounded();
-        let (sender, inbox) = Inbox::new("paused", 100, 10_000);
+        let (sender, mailbox) = Mailbox::new("paused", 100, 10_000);
         sender.stats.set_state(ActorState::Paused);
-        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
+        shell::spawn(&arbiter, mailbox, (), || Recorder(seen_tx));
         sender.try_send(Work(1)).unwrap();
         sender.control(TestControl::Ping);
         assert_eq!(seen.recv_timeout(TIMEOUT).unwrap(), "control");
@@ -239,8 +239,8 @@ fn paused_actor_serves_only_its_control_lane() {
 fn times_are_recorded_for_each_kind_of_message() {
     with_arbiter(|arbiter| {
         let (seen_tx, seen) = flume::unbounded();
-        let (sender, inbox) = Inbox::new("counted", 1000, 100_000);
-        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
+        let (sender, mailbox) = Mailbox::new("counted", 1000, 100_000);
+        shell::spawn(&arbiter, mailbox, (), || Recorder(seen_tx));
         for i in 0..100 {
             sender.try_send(Work(i)).unwrap();
         }
@@ -266,8 +266,8 @@ fn times_are_recorded_for_each_kind_of_message() {
 fn stopped_actor_rejects_messages() {
     with_arbiter(|arbiter| {
         let (seen_tx, seen) = flume::unbounded();
-        let (sender, inbox) = Inbox::new("stopped", 100, 10_000);
-        shell::spawn(&arbiter, inbox, (), || Recorder(seen_tx));
+        let (sender, mailbox) = Mailbox::new("stopped", 100, 10_000);
+        shell::spawn(&arbiter, mailbox, (), || Recorder(seen_tx));
         sender.control(TestControl::Stop);
         sender.control(TestControl::Ping);
         assert_eq!(seen.recv_timeout(TIMEOUT).unwrap(), "control");
@@ -443,7 +443,7 @@ async fn blocking_work_keeps_its_slot_if_the_caller_is_dropped() {
 #[test]
 fn watchdog_finds_a_hanging_actor() {
     let registry = Registry::default();
-    let (sender, _inbox) = Inbox::<Work, ()>::new("slow", 1, 100);
+    let (sender, _mailbox) = Mailbox::<Work, ()>::new("slow", 1, 100);
     registry.add_actor(&sender.stats, || {});
     let now = Instant::now();
     assert!(watchdog::hanging_actors(&registry, now).is_empty());
@@ -512,9 +512,9 @@ impl Actor for SlowActor {
 
 #[test]
 fn stepped_turn_has_no_time_limit() {
-    let (sender, inbox) = Inbox::new("slow", 100, 10_000);
+    let (sender, mailbox) = Mailbox::new("slow", 100, 10_000);
     (0..50).for_each(|n| sender.try_send(Work(n)).unwrap());
-    let mut stepped = stepped::SteppedActor::new(inbox, SlowActor(0));
+    let mut stepped = stepped::SteppedActor::new(mailbox, SlowActor(0));
     stepped.turn(Instant::now());
     assert_eq!(stepped.core().0, 50, "a stepped turn must handle all messages");
 }

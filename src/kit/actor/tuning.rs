@@ -4,7 +4,7 @@
 //! [`Setting`] knows which settings exist, and which values they accept. This depends only on the release, so a member can
 //! check a value for another one. `accounts::limits` decides which values are in force.
 //!
-//! Besides the [`knobs`], tests can lower the bounds of all inboxes and gates. The keys of these settings begin with `test_`,
+//! Besides the [`knobs`], tests can lower the bounds of all mailboxes and gates. The keys of these settings begin with `test_`,
 //! and no list or help text shows them.
 
 use std::{fmt, time::Duration};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     fair_queue::DEFAULT_WEIGHT,
     knobs::{self, KNOBS},
-    placement::{ACTORS, InboxLimit, kind_of, table_index},
+    placement::{ACTORS, MailboxLimit, kind_of, table_index},
 };
 use crate::go::GoDuration;
 
@@ -94,7 +94,8 @@ impl Setting {
     fn range_of_knob(&self) -> Result<(u64, u64), String> {
         let Self { kind, name, key } = self;
         let actor = table_index(name).map(|row| &ACTORS[row]).filter(|info| info.kind == name || self.is_of_one_peer());
-        let is_adjustable = *kind == Kind::Gate || actor.is_some_and(|info| info.inbox_limit != InboxLimit::Clients);
+        let is_adjustable =
+            *kind == Kind::Gate || actor.is_some_and(|info| info.mailbox_limit != MailboxLimit::Clients);
         let knob_range = knobs::of(*kind, name).find(|info| info.key == key).map(|info| info.range);
         let is_test_bound = ["test_capacity", "test_bytes", "test_batch", "test_slots"].contains(&key.as_str());
         let range = knob_range.or(is_test_bound.then_some((1, BYTES_MAX)));
@@ -189,12 +190,12 @@ pub fn unknown<'a>(kind: Kind, name: &str, known: impl Iterator<Item = &'a str>)
     format!("there is no {kind} {name:?}; there are {}", known.collect::<Vec<_>>().join(", "))
 }
 
-/// Whether an actor handles the messages in its inbox.
+/// Whether an actor handles the messages in its mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ActorState {
     Running,
-    /// The actor handles no messages, so they wait in the inbox. It still handles control messages, such as raft's
+    /// The actor handles no messages, so they wait in the mailbox. It still handles control messages, such as raft's
     /// ticks.
     Paused,
 }

@@ -8,8 +8,8 @@
 //! An effect is a plain value, such as "ask member 3 for its hash". The server and its tests each have their own
 //! [`Environment`] that carries it out.
 //!
-//! These messages are handled before those of the inbox, appear in the same statistics, and wait while the actor is paused.
-//! They need no room in the inbox, because the actor has asked for each of them. When a core is restarted after a panic,
+//! These messages are handled before those of the mailbox, appear in the same statistics, and wait while the actor is paused.
+//! They need no room in the mailbox, because the actor has asked for each of them. When a core is restarted after a panic,
 //! the requests of the old core no longer lead to messages.
 
 use std::time::{Duration, Instant};

@@ -34,7 +34,7 @@
 //! | `transport`, `post` | the snapshot whose reception can be resumed; the chunks of a snapshot that is being sent |
 //! | `wire`, `listener` | the limits on log lines about refusals; the read half of one connection |
 //!
-//! **Inbox.** Raft's thread fills the inbox of each peer actor. The limit is 4,096 messages or 64 MiB. Messages without
+//! **Mailbox.** Raft's thread fills the mailbox of each peer actor. The limit is 4,096 messages or 64 MiB. Messages without
 //! entries use the control lane, which has no limit, and overtake the others.
 //!
 //! **When a queue is full**, further messages are dropped and counted, and raft is told that the other member is

@@ -1,7 +1,7 @@
 //! The actor `peers`: owns the list of connections, and starts and stops one peer actor for each other member.
 //!
 //! The applier sends it each new member list, and `membership` admits members that had to wait. It runs on raft's thread, and
-//! cannot be paused. Raft may learn of a new member first. Its messages for an unknown member therefore pass through this inbox,
+//! cannot be paused. Raft may learn of a new member first. Its messages for an unknown member therefore pass through this mailbox,
 //! behind the list.
 //!
 //! **Members that are missing from the list.** A member's list can be old: the member was down while others joined, or it has just
@@ -19,7 +19,7 @@ use std::{
 
 use actd_client::pb::raftpb;
 use actd_kit::{
-    actor::{self, Actor, Environment, Inbox, Registry, Sender, Turn, shell, shell::Flow, turn::NO_TIMEOUT},
+    actor::{self, Actor, Environment, Mailbox, Registry, Sender, Turn, shell, shell::Flow, turn::NO_TIMEOUT},
     go::Url,
 };
 use actd_store::cluster::{Member, ids::hex};
@@ -37,11 +37,11 @@ use super::{
 };
 use crate::{metrics::Metrics, raft::SnapshotRequest};
 
-/// Limits for the inbox of one peer actor. The actor forwards messages at once, so its inbox is usually almost empty.
-const PEER_INBOX_MESSAGES_MAX: usize = 4096;
-const INBOX_BYTES_MAX: usize = 64 << 20;
-/// Limit on the inbox of this actor. Raft and refused senders both try again.
-const INBOX_MESSAGES_MAX: usize = 256;
+/// Limits for the mailbox of one peer actor. The actor forwards messages at once, so its mailbox is usually almost empty.
+const PEER_MAILBOX_MESSAGES_MAX: usize = 4096;
+const MAILBOX_BYTES_MAX: usize = 64 << 20;
+/// Limit on the mailbox of this actor. Raft and refused senders both try again.
+const MAILBOX_MESSAGES_MAX: usize = 256;
 /// Limit on peers that are not in this member's list.
 const UNLISTED_PEERS_MAX: usize = 64;
 /// Limit on members with metrics of their own, because those of removed members are kept. Further ones share the label 0.
@@ -124,7 +124,7 @@ pub(super) enum Control {
 }
 
 pub(super) enum Effect {
-    StartPeer { id: u64, peer: PeerHandle, inbox: Inbox<messages::Message, messages::Control> },
+    StartPeer { id: u64, peer: PeerHandle, mailbox: Mailbox<messages::Message, messages::Control> },
     FetchLists { urls: Vec<String>, sender_urls: Vec<String> },
     FetchSendersList(Vec<String>),
     ProbeOwnUrls,
@@ -141,8 +141,8 @@ pub(super) struct PeersEffects {
 
 /// Starts the actor, without connections.
 pub(super) fn start(effects: PeersEffects, metrics: Metrics) -> PeersSender {
-    let (sender, inbox) = Inbox::new("peers", INBOX_MESSAGES_MAX, INBOX_BYTES_MAX);
-    effects.registry.add_actor(&inbox.stats, inbox.wake_callback());
+    let (sender, mailbox) = Mailbox::new("peers", MAILBOX_MESSAGES_MAX, MAILBOX_BYTES_MAX);
+    effects.registry.add_actor(&mailbox.stats, mailbox.wake_callback());
     let peers = Peers {
         shared: effects.shared.clone(),
         metrics,
@@ -154,7 +154,7 @@ pub(super) fn start(effects: PeersEffects, metrics: Metrics) -> PeersSender {
         unanswered_fetches: 0,
         is_checking_address: false,
     };
-    shell::spawn(&effects.arbiter.clone(), inbox, effects, || peers);
+    shell::spawn(&effects.arbiter.clone(), mailbox, effects, || peers);
     sender
 }
 
@@ -221,12 +221,12 @@ impl Peers {
         }
     }
 
-    /// Messages can be sent to the result at once. They wait in the inbox until the actor runs.
+    /// Messages can be sent to the result at once. They wait in the mailbox until the actor runs.
     fn start_peer(&mut self, id: u64, urls: Vec<Url>, turn: &mut Turn<Self>) -> PeerHandle {
         // The registry needs static names, so the memory of the name is never freed. The leak is small, because
         // clusters are small and the number of senders outside the member list is limited.
         let name: &'static str = Box::leak(format!("peer-{}", hex(id)).into_boxed_str());
-        let (actor, inbox) = Inbox::new(name, PEER_INBOX_MESSAGES_MAX, INBOX_BYTES_MAX);
+        let (actor, mailbox) = Mailbox::new(name, PEER_MAILBOX_MESSAGES_MAX, MAILBOX_BYTES_MAX);
         if self.labels.len() < LABELS_MAX {
             self.labels.insert(id);
         }
@@ -238,7 +238,7 @@ impl Peers {
             hints: Arc::default(),
             is_unlisted: true,
         };
-        turn.run(Effect::StartPeer { id, peer: peer.clone(), inbox }, NO_TIMEOUT, Message::PeerStarted);
+        turn.run(Effect::StartPeer { id, peer: peer.clone(), mailbox }, NO_TIMEOUT, Message::PeerStarted);
         if !std::mem::replace(&mut self.is_checking_address, true) {
             turn.after(ADDRESS_CHECK_INTERVAL, Message::CheckAddress);
         }
@@ -354,7 +354,7 @@ impl Actor for Peers {
 impl Environment<Peers> for PeersEffects {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
-            Effect::StartPeer { id, peer, inbox } => {
+            Effect::StartPeer { id, peer, mailbox } => {
                 let shared = self.shared.clone();
                 let wiring = core::Wiring {
                     id,
@@ -363,9 +363,9 @@ impl Environment<Peers> for PeersEffects {
                     events: shared.events.clone(),
                     handle: peer.clone(),
                 };
-                self.registry.add_actor(&inbox.stats, inbox.wake_callback());
+                self.registry.add_actor(&mailbox.stats, mailbox.wake_callback());
                 let effects = Effects::new(Target { shared, peer, id }, self.registry.clone());
-                shell::spawn(&self.arbiter, inbox, effects, || Core::new(wiring, Instant::now()));
+                shell::spawn(&self.arbiter, mailbox, effects, || Core::new(wiring, Instant::now()));
                 Message::PeerStarted
             }
             Effect::FetchLists { urls, sender_urls } => {

@@ -36,7 +36,7 @@ pub(super) struct PeerHandle {
 }
 
 impl PeerHandle {
-    /// Puts a message of raft into the inbox. Returns false if it was dropped.
+    /// Puts a message of raft into the mailbox. Returns false if it was dropped.
     pub(super) fn send(&self, message: raftpb::Message) -> bool {
         let is_accepted = match is_control(&message) {
             true => self.actor.control(Control::Send(Box::new(message))),

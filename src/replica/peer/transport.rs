@@ -91,7 +91,7 @@ impl Transport {
         self.shared.peers.load().peers.iter().map(|(id, peer)| (*id, peer.actor.stats.clone())).collect()
     }
 
-    /// Sends messages without waiting. Messages that do not fit into an inbox are dropped, and raft is told that their
+    /// Sends messages without waiting. Messages that do not fit into a mailbox are dropped, and raft is told that their
     /// recipients are unreachable.
     pub fn send(&self, messages: Vec<Message>) {
         let list = self.shared.peers.load();

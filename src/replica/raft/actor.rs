@@ -25,8 +25,8 @@ use actd_store::{
 };
 
 use super::{
-    Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, InboxRoom, Input, Output, RaftInbox, Status,
-    backlogs::Backlogs, clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
+    Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, Input, MailboxRoom, Output, RaftMailbox,
+    Status, backlogs::Backlogs, clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
 };
 use crate::wal;
 
@@ -58,9 +58,9 @@ pub struct Wiring {
 /// between members.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
-/// Starts the raft actor with an existing inbox. The other actors need the sender of this inbox before raft starts.
-pub fn start(actor_threads: &mut ActorThreads, inbox: RaftInbox, core: Core, wiring: Wiring) {
-    actor_threads.start(inbox, (), move || RaftActor::new(core, wiring));
+/// Starts the raft actor with an existing mailbox. The other actors need the sender of this mailbox before raft starts.
+pub fn start(actor_threads: &mut ActorThreads, mailbox: RaftMailbox, core: Core, wiring: Wiring) {
+    actor_threads.start(mailbox, (), move || RaftActor::new(core, wiring));
 }
 
 pub struct RaftActor {
@@ -150,7 +150,7 @@ impl RaftActor {
             if let (Some(first), Some(last)) = (append.entries.first(), append.entries.last()) {
                 self.write_times.on_appended(append.number, first.index(), last.index(), now);
             }
-            // The log writer and the applier stop only after raft has stopped. So if the inbox of one of them is closed
+            // The log writer and the applier stop only after raft has stopped. So if the mailbox of one of them is closed
             // now, that actor has failed.
             if self.wiring.wal.send_unlimited(append).is_err() {
                 panic!("the log writer has failed");
@@ -297,7 +297,7 @@ impl Actor for RaftActor {
         self.core.unsynced_bytes_max = self.unsynced_bytes.value() as usize;
         let has_ticked = self.stopped_tx.is_none() && self.tick_if_due(turn.now);
         self.core.check_leader(turn.now);
-        let room = InboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
+        let room = MailboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
         let applied = self.wiring.applied.load(Ordering::Relaxed);
         if self.send_commit_at.is_some_and(|at| turn.now >= at) {
             self.send_commit_at = None;
@@ -352,8 +352,8 @@ impl Actor for RaftActor {
         times.into_iter().flatten().min()
     }
 
-    /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the inboxes
-    /// of the log writer and the applier have room for them. If an inbox is full, its actor wakes raft later.
+    /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the mailboxes
+    /// of the log writer and the applier have room for them. If a mailbox is full, its actor wakes raft later.
     fn has_work(&self) -> bool {
         let can_append = || self.core.can_propose() && self.wiring.wal.stats.room() > 0;
         (self.core.can_dispatch() || can_append()) && self.wiring.apply.stats.room() > 0

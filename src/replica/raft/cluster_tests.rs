@@ -31,7 +31,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
 use super::{
-    Core, CurrentState, InboxRoom, Options, Output, Proposal, ReadRequest, Recovered, SnapshotRequest, tests::options,
+    Core, CurrentState, MailboxRoom, Options, Output, Proposal, ReadRequest, Recovered, SnapshotRequest, tests::options,
 };
 
 /// The response to each proposal in these tests.
@@ -43,8 +43,8 @@ struct Node {
     output: Output,
     /// While this is true, the disk does not complete any writes.
     is_disk_stuck: bool,
-    /// Whether the inboxes of the log writer and of the applier are full.
-    are_inboxes_full: bool,
+    /// Whether the mailboxes of the log writer and of the applier are full.
+    are_mailboxes_full: bool,
     /// Whether the applier accepts entries but does not process them.
     is_applier_stuck: bool,
     /// Numbers of the log writes that the disk has not completed yet.
@@ -83,7 +83,7 @@ fn new_node_with(id: u64, conf_state: raftpb::ConfState) -> Node {
         core,
         output: Output::default(),
         is_disk_stuck: false,
-        are_inboxes_full: false,
+        are_mailboxes_full: false,
         is_applier_stuck: false,
         pending_writes: VecDeque::new(),
         disk: BTreeMap::new(),
@@ -192,7 +192,7 @@ impl Cluster {
     /// was anything to do.
     fn run_member(&mut self, id: u64) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
-        let room = InboxRoom { log: !node.are_inboxes_full, apply: usize::from(!node.are_inboxes_full) };
+        let room = MailboxRoom { log: !node.are_mailboxes_full, apply: usize::from(!node.are_mailboxes_full) };
         node.core.check_leader(self.now);
         node.core.poll(node.applied_index, room, &mut node.output);
         let mut made_progress = false;
@@ -751,7 +751,7 @@ fn leadership_transfer_loses_no_proposal() {
 }
 
 #[test]
-fn heartbeats_continue_despite_stuck_disks_and_full_inboxes() {
+fn heartbeats_continue_despite_stuck_disks_and_full_mailboxes() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let before = cluster.nodes[&leader].core.current_state();
     for (id, node) in &mut cluster.nodes {
@@ -762,12 +762,12 @@ fn heartbeats_continue_despite_stuck_disks_and_full_inboxes() {
     assert_eq!(cluster.nodes[&leader].core.current_state().term, before.term);
     assert_eq!(cluster.leader(), Some(leader), "the followers' disks are stuck");
     for node in cluster.nodes.values_mut() {
-        (node.is_disk_stuck, node.are_inboxes_full) = (false, true);
+        (node.is_disk_stuck, node.are_mailboxes_full) = (false, true);
     }
     cluster.run_ticks(50);
-    assert_eq!(cluster.leader(), Some(leader), "all inboxes are full");
+    assert_eq!(cluster.leader(), Some(leader), "all mailboxes are full");
     for (id, node) in &mut cluster.nodes {
-        (node.are_inboxes_full, node.is_applier_stuck) = (false, *id != leader);
+        (node.are_mailboxes_full, node.is_applier_stuck) = (false, *id != leader);
     }
     cluster.propose_change(leader, &Change::Update { id: leader, peer_urls: Vec::new() });
     cluster.run_ticks(50);
@@ -845,7 +845,7 @@ fn entry_of_a_membership_change_is_kept_until_it_takes_effect() {
                 continue;
             }
             let node = cluster.node(leader);
-            node.core.poll(node.applied_index, InboxRoom::UNLIMITED, &mut node.output);
+            node.core.poll(node.applied_index, MailboxRoom::UNLIMITED, &mut node.output);
             let written: Vec<u64> = node.output.appends.drain(..).map(|append| append.number).collect();
             written.into_iter().for_each(|number| node.core.on_persisted(number, &mut node.output));
             dispatched_index = dispatched_index.or(node.output.committed.drain(..).map(|entry| entry.index).last());

@@ -55,17 +55,17 @@ pub struct Output {
     pub read_answers: Vec<ReadAnswer>,
 }
 
-/// Free space in the inboxes of the log writer and of the applier.
+/// Free space in the mailboxes of the log writer and of the applier.
 #[derive(Clone, Copy, Debug)]
-pub struct InboxRoom {
-    /// Whether the inbox of the log writer has room for another write.
+pub struct MailboxRoom {
+    /// Whether the mailbox of the log writer has room for another write.
     pub log: bool,
-    /// Free bytes in the inbox of the applier. While at least one byte is free, one entry of any size may be sent.
+    /// Free bytes in the mailbox of the applier. While at least one byte is free, one entry of any size may be sent.
     pub apply: usize,
 }
 
-impl InboxRoom {
-    pub const UNLIMITED: InboxRoom = InboxRoom { log: true, apply: usize::MAX };
+impl MailboxRoom {
+    pub const UNLIMITED: MailboxRoom = MailboxRoom { log: true, apply: usize::MAX };
 }
 
 pub struct Core {
@@ -540,7 +540,7 @@ impl Core {
     /// applier has room, dispatches committed entries to it. While the applier is slow, proposals wait, but heartbeats,
     /// votes and commits continue. `applied` is the index of the last entry whose effects are visible to readers. If
     /// `applied` is too far behind the commit index, proposals are rejected.
-    pub fn poll(&mut self, applied: u64, room: InboxRoom, output: &mut Output) {
+    pub fn poll(&mut self, applied: u64, room: MailboxRoom, output: &mut Output) {
         if self.can_campaign() {
             self.transfer.campaign_if_due(&mut self.node.raft, self.ticks);
         }
@@ -599,7 +599,7 @@ impl Core {
     }
 
     /// Passes waiting proposals and reads to raft-rs.
-    fn start_requests(&mut self, applied: u64, room: InboxRoom) {
+    fn start_requests(&mut self, applied: u64, room: MailboxRoom) {
         if !self.has_backlog() && !self.group_commit.is_collecting() {
             self.repeat_lost_proposals();
             if room.apply > 0 {
@@ -647,7 +647,7 @@ impl Core {
         self.group_commit.update(now, self.proposals.waiting_count() as u64, uncommitted)
     }
 
-    /// Whether committed entries can be sent to the applier as soon as its inbox has room.
+    /// Whether committed entries can be sent to the applier as soon as its mailbox has room.
     pub(crate) fn can_dispatch(&self) -> bool {
         self.dispatch.is_ready()
     }

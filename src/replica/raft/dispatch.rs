@@ -1,4 +1,4 @@
-//! The queue of committed entries for the applier. Entries wait in this queue while the applier's inbox is full. A
+//! The queue of committed entries for the applier. Entries wait in this queue while the applier's mailbox is full. A
 //! membership change blocks all later entries until raft uses the new membership. A snapshot blocks all later entries
 //! until the applier has installed the snapshot.
 
@@ -77,7 +77,7 @@ impl DispatchQueue {
         self.snapshot_index
     }
 
-    /// Whether there are queued entries that can be sent to the applier as soon as its inbox has room.
+    /// Whether there are queued entries that can be sent to the applier as soon as its mailbox has room.
     pub(crate) fn is_ready(&self) -> bool {
         !self.queue.is_empty() && self.pending_conf_change.is_none() && !self.is_installing
     }

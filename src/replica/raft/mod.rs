@@ -39,17 +39,17 @@
 //! | `inspection` | details of raft's state, on request |
 //! | `status` | raft's current state, readable from all threads |
 //!
-//! **Inbox.** The inbox has two lanes. The data lane carries proposals and reads of clients, and log entries of other
+//! **Mailbox.** The mailbox has two lanes. The data lane carries proposals and reads of clients, and log entries of other
 //! members. Each of them holds a permit of a gate, so the lane cannot overflow. The control lane is read first. It
 //! carries messages without log entries, connection failures, and reports of the log writer, the applier and the
 //! store writer. Ticks are no messages: raft ticks at the end of a turn, so ticks go on while it is busy or paused. A request
 //! whose deadline has passed is rejected at the next tick.
 //!
-//! **Backpressure.** Raft never waits for the log writer or the applier. Both wake raft when their inbox has room
+//! **Backpressure.** Raft never waits for the log writer or the applier. Both wake raft when their mailbox has room
 //! again.
 //! - While the writes in flight exceed the knob `unsynced_bytes`, raft takes no `Ready` from raft-rs. The next `Ready` then contains more
 //!   entries.
-//! - While the inbox of the applier is full, committed entries wait in `dispatch` and new proposals wait in
+//! - While the mailbox of the applier is full, committed entries wait in `dispatch` and new proposals wait in
 //!   `proposals`.
 //! - When too many bytes of entries wait for the log writer or the applier, a follower drops further entries from the
 //!   leader. The leader sends them again.
@@ -82,7 +82,7 @@
 //! | `core::step` | forgets a leader that has lost entries | `member_does_not_follow_a_leader_that_has_replaced_committed_entries` |
 //! | `core::poll` | drops outgoing messages | `messages_do_not_pile_up_while_the_log_writer_is_full` |
 //! | `core::send_commit` | sends appends to all followers | `followers_learn_the_commit_index_with_the_next_entries` |
-//! | `slow_disk::send_without_sync` | takes messages ahead of their `Ready` | `heartbeats_continue_despite_stuck_disks_and_full_inboxes` |
+//! | `slow_disk::send_without_sync` | takes messages ahead of their `Ready` | `heartbeats_continue_despite_stuck_disks_and_full_mailboxes` |
 //! | `slow_disk::check_disk_of_leader` | makes the leader a follower | `a_leader_with_a_stuck_disk_steps_down_if_its_successor_does_not_take_over` |
 //!
 //! Messages also go straight to `Raft::step`. `convert` refuses the kinds that must not come from the network.
@@ -132,13 +132,13 @@ mod windows;
 mod write_times;
 mod writes;
 
-pub use core::{Core, InboxRoom, Output};
+pub use core::{Core, MailboxRoom, Output};
 pub use leader_changes::{ChangeCause, LeaderChange};
 pub use log::EntryId;
 pub use options::{Options, Recovered};
 
 use actd_client::pb::raftpb;
-use actd_kit::actor::{Inbox, Message, Permit, Sender, placement::StopSignal};
+use actd_kit::actor::{Mailbox, Message, Permit, Sender, placement::StopSignal};
 pub use actd_store::request::{Answer, CommittedEntry, ConfChanged, InstallSnapshot};
 use actd_store::{apply, request::Ticket, writer::StoreNotice};
 pub use actor::{Network, RaftActor, Wiring, start};
@@ -170,7 +170,7 @@ pub struct Proposal {
     pub ticket: Ticket,
 }
 
-/// Messages in the data lane of raft's inbox: client requests, and log entries of other members.
+/// Messages in the data lane of raft's mailbox: client requests, and log entries of other members.
 #[derive(Debug)]
 pub enum Input {
     Propose(Proposal),
@@ -212,7 +212,7 @@ pub fn message_bytes(message: &raftpb::Message) -> usize {
     size_of::<raftpb::Message>() + message.entries.iter().map(entry).sum::<usize>()
 }
 
-/// Messages in the control lane of raft's inbox, which is read before the data lane.
+/// Messages in the control lane of raft's mailbox, which is read before the data lane.
 #[derive(Debug)]
 pub enum Control {
     /// A raft message without log entries, from another member. It uses the control lane, because heartbeats must not
@@ -256,7 +256,7 @@ pub enum Control {
 }
 
 pub type RaftSender = Sender<Input, Control>;
-pub type RaftInbox = Inbox<Input, Control>;
+pub type RaftMailbox = Mailbox<Input, Control>;
 
 impl From<wal::WalNotice> for Control {
     fn from(notice: wal::WalNotice) -> Self {

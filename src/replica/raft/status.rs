@@ -48,7 +48,7 @@ pub struct Status {
     /// Number of messages of other members that were dropped because they were invalid, or because too many entries
     /// were waiting for the log writer or the applier.
     pub messages_refused: AtomicU64,
-    /// Number of messages of other members that were dropped because raft's inbox was full.
+    /// Number of messages of other members that were dropped because raft's mailbox was full.
     pub messages_dropped: AtomicU64,
     pub heartbeat_send_failures: AtomicU64,
     /// Time at which this member learned of the current leader.

@@ -12,16 +12,16 @@ use actd_client::pb::{
     etcdserverpb::{LeaseRevokeRequest, PutRequest, RequestHeader},
     raftpb,
 };
-use actd_kit::actor::{Gate, Inbox, stepped::SteppedActor};
+use actd_kit::actor::{Gate, Mailbox, stepped::SteppedActor};
 use actd_store::{
-    apply::{AnswerQueues, ApplyInbox, ConfChanged, Error, ReplySender, Ticket},
+    apply::{AnswerQueues, ApplyMailbox, ConfChanged, Error, ReplySender, Ticket},
     cluster::bootstrap::InitialCluster,
     request::{LoggedRequest, Request},
 };
 use bytes::Bytes;
 
 use super::{
-    Append, ClockSettings, Control, Core, InboxRoom, Input, Options, Output, Proposal, RaftActor, RaftSender,
+    Append, ClockSettings, Control, Core, Input, MailboxRoom, Options, Output, Proposal, RaftActor, RaftSender,
     Recovered, Wiring,
 };
 use crate::wal;
@@ -95,7 +95,7 @@ impl TestMember {
     }
 
     fn poll(&mut self) {
-        self.core.poll(self.applied, InboxRoom::UNLIMITED, &mut self.output);
+        self.core.poll(self.applied, MailboxRoom::UNLIMITED, &mut self.output);
     }
 
     fn propose(&mut self, data: &'static [u8]) {
@@ -239,10 +239,10 @@ fn proposals_of_one_turn_share_one_append() {
 }
 
 #[test]
-fn proposals_are_not_appended_while_the_inbox_of_the_log_writer_is_full() {
+fn proposals_are_not_appended_while_the_mailbox_of_the_log_writer_is_full() {
     let mut member = TestMember::new_leader();
     member.propose(b"x");
-    member.core.poll(member.applied, InboxRoom { log: false, apply: 1 }, &mut member.output);
+    member.core.poll(member.applied, MailboxRoom { log: false, apply: 1 }, &mut member.output);
     assert!(member.output.appends.is_empty());
     member.poll();
     assert_eq!(member.output.appends.len(), 1);
@@ -394,12 +394,12 @@ fn checkpoint_keeps_entries_only_for_other_members() {
     }
 }
 
-/// The raft actor of a cluster with one member. The test handles the inboxes of the log writer and the applier.
+/// The raft actor of a cluster with one member. The test handles the mailboxes of the log writer and the applier.
 struct SingleMember {
     raft: SteppedActor<RaftActor>,
     raft_tx: RaftSender,
-    wal: Inbox<Append, wal::Control>,
-    apply: ApplyInbox,
+    wal: Mailbox<Append, wal::Control>,
+    apply: ApplyMailbox,
 }
 
 struct NoOtherMembers;
@@ -416,12 +416,12 @@ impl super::Network for NoOtherMembers {
     }
 }
 
-/// Creates the raft actor of a cluster with one member. `messages_max` and `bytes_max` are the limits of the inboxes of
+/// Creates the raft actor of a cluster with one member. `messages_max` and `bytes_max` are the limits of the mailboxes of
 /// the log writer and the applier.
 fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
-    let (raft_tx, inbox) = Inbox::new("raft", 1_000, 1 << 20);
-    let (wal_tx, mut wal) = Inbox::new("wal", messages_max, bytes_max);
-    let (apply_tx, mut apply) = Inbox::new("apply", messages_max, bytes_max);
+    let (raft_tx, mailbox) = Mailbox::new("raft", 1_000, 1 << 20);
+    let (wal_tx, mut wal) = Mailbox::new("wal", messages_max, bytes_max);
+    let (apply_tx, mut apply) = Mailbox::new("apply", messages_max, bytes_max);
     wal.wake_when_free(&raft_tx);
     apply.wake_when_free(&raft_tx);
     let wiring = Wiring {
@@ -433,17 +433,17 @@ fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
         applied: Arc::new(AtomicU64::new(1)),
         clock: ClockSettings { heartbeat: Duration::from_millis(100), first_election_advance: 0 },
     };
-    let raft = SteppedActor::new(inbox, RaftActor::new(restarted_core(Vec::new()), wiring));
+    let raft = SteppedActor::new(mailbox, RaftActor::new(restarted_core(Vec::new()), wiring));
     SingleMember { raft, raft_tx, wal, apply }
 }
 
 #[test]
-fn raft_continues_when_full_inboxes_have_room_again() {
+fn raft_continues_when_full_mailboxes_have_room_again() {
     const ENTRIES: u64 = 50;
     let SingleMember { mut raft, raft_tx, wal, apply } = single_member(3, 300);
     let (gate, now) = (Gate::new("test", 1_000, 1 << 20), Instant::now());
     // The time stands still, so raft ticks only once. Later turns of the raft actor must be caused by other messages or by free space
-    // in an inbox.
+    // in a mailbox.
     raft_tx.wake();
     let (mut proposed, mut applied) = (0, Vec::new());
     while applied.last() != Some(&(ENTRIES + 2)) {
@@ -457,7 +457,7 @@ fn raft_continues_when_full_inboxes_have_room_again() {
             raft_tx.try_send(Input::Propose(proposal)).unwrap();
         }
         if proposed == ENTRIES / 2 {
-            // Lower the limits of both inboxes, as an operator can do at run time.
+            // Lower the limits of both mailboxes, as an operator can do at run time.
             for stats in [&wal.stats, &apply.stats] {
                 stats.controls.capacity.store(0, Relaxed);
                 stats.controls.capacity_bytes.store(0, Relaxed);

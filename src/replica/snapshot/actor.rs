@@ -2,7 +2,7 @@
 //!
 //! The actor owns the queues of jobs ([`super::jobs`]). It never waits, because each job gets a new thread.
 //!
-//! **Inbox.** The connections to other members, the peer port and the API put jobs into it.
+//! **Mailbox.** The connections to other members, the peer port and the API put jobs into it.
 //!
 //! **When it is full**, the job is dropped. This closes the channel to its requester, who reports a failure. The same
 //! happens if too many jobs wait, a job panics, or its thread cannot start.
@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{self, Actor, Inbox, Sender, Turn, shell::Flow, stats::Refusal, turn::NO_TIMEOUT};
+use actd_kit::actor::{self, Actor, Mailbox, Sender, Turn, shell::Flow, stats::Refusal, turn::NO_TIMEOUT};
 use arc_swap::ArcSwapOption;
 
 use super::{
@@ -30,8 +30,8 @@ use super::{
     store_reads::StoreReads,
 };
 
-/// The actor takes messages from its inbox at once, so usually at most one waits.
-const INBOX_MESSAGES_MAX: usize = 128;
+/// The actor takes messages from its mailbox at once, so usually at most one waits.
+const MAILBOX_MESSAGES_MAX: usize = 128;
 /// After this time, the leader would have tried again if this member still needed a snapshot.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(30);
 
@@ -66,13 +66,13 @@ pub(super) struct RefusedSnapshot {
     pub reason: String,
 }
 
-pub type SnapshotterInbox = Inbox<Message, ()>;
+pub type SnapshotterMailbox = Mailbox<Message, ()>;
 
 impl Snapshotter {
-    /// Creates the inbox of the actor, which [`super::start`] needs.
-    pub fn new() -> (Self, SnapshotterInbox) {
-        let (sender, inbox) = Inbox::new("snapshotter", INBOX_MESSAGES_MAX, usize::MAX);
-        (Self { sender, last_refusal: Arc::default(), store_reads: Arc::default() }, inbox)
+    /// Creates the mailbox of the actor, which [`super::start`] needs.
+    pub fn new() -> (Self, SnapshotterMailbox) {
+        let (sender, mailbox) = Mailbox::new("snapshotter", MAILBOX_MESSAGES_MAX, usize::MAX);
+        (Self { sender, last_refusal: Arc::default(), store_reads: Arc::default() }, mailbox)
     }
 
     /// Returns why this member has no room for the snapshots that the leader sends.

@@ -9,7 +9,7 @@ use actd_kit::{
 use actd_store::storage::Storage;
 
 use super::{
-    Error, Snapshotter, SnapshotterInbox,
+    Error, Snapshotter, SnapshotterMailbox,
     actor::{Message, SnapshotterActor},
     download,
     jobs::Job,
@@ -20,13 +20,13 @@ use crate::metrics::Metrics;
 pub fn start(
     actor_threads: &mut ActorThreads,
     snapshotter: Snapshotter,
-    inbox: SnapshotterInbox,
+    mailbox: SnapshotterMailbox,
     storage: Arc<dyn Storage>,
     metrics: Metrics,
 ) {
     let environment =
-        Threads { storage, metrics, stats: inbox.stats.clone(), rate: inbox.stats.knob("bytes_per_second") };
-    actor_threads.start(inbox, environment, move || SnapshotterActor::new(snapshotter));
+        Threads { storage, metrics, stats: mailbox.stats.clone(), rate: mailbox.stats.knob("bytes_per_second") };
+    actor_threads.start(mailbox, environment, move || SnapshotterActor::new(snapshotter));
 }
 
 struct Threads {

@@ -29,7 +29,7 @@ pub mod transfer;
 pub mod v2_member_tree;
 
 pub use self::{
-    actor::{Snapshotter, SnapshotterInbox},
+    actor::{Snapshotter, SnapshotterMailbox},
     environment::start,
     error::Error,
     transfer::{Database, DatabaseSnapshots, Format, StoreTransfers},

@@ -1,6 +1,6 @@
 //! The log writer. This actor combines queued appends into one write and one sync.
 //!
-//! The log writer owns the open log. Raft limits the bytes in its inbox to the knob `unsynced_bytes`. At this limit, raft
+//! The log writer owns the open log. Raft limits the bytes in its mailbox to the knob `unsynced_bytes`. At this limit, raft
 //! prepares no new appends, so the next append becomes larger. The server sends [`Control::Stop`] after raft has stopped.
 //!
 //! With the knob `syncs_per_second`, a batch waits for its turn and grows meanwhile. Full batches and snapshots do not wait, nor
@@ -18,7 +18,7 @@ use std::{
 
 use actd_client::pb::{raftpb, walpb};
 use actd_kit::actor::{
-    Actor, Inbox, Knob, Message, NoEffect, Sender, Stats, Turn,
+    Actor, Knob, Mailbox, Message, NoEffect, Sender, Stats, Turn,
     placement::{ActorThreads, StopSignal},
     shell::Flow,
     tuning::ActorState,
@@ -172,12 +172,12 @@ impl Writer {
 
 pub type WalSender = Sender<Append, Control>;
 
-/// The highest value of the knob `unsynced_bytes`, by which raft limits the inbox.
-const INBOX_BYTES_MAX: usize = 1 << 30;
+/// The highest value of the knob `unsynced_bytes`, by which raft limits the mailbox.
+const MAILBOX_BYTES_MAX: usize = 1 << 30;
 /// A turn ends after a millisecond. If so many appends are still queued then, they join the batch before it is synced.
 const QUEUED_APPENDS_MAX: usize = 64;
 
-/// Starts the log writer. After its inbox was full, it wakes `raft` as soon as half of the inbox is free. No append
+/// Starts the log writer. After its mailbox was full, it wakes `raft` as soon as half of the mailbox is free. No append
 /// waits longer than `wait_max` for the rate of syncs.
 pub fn start<M, C>(
     actor_threads: &mut ActorThreads,
@@ -186,16 +186,16 @@ pub fn start<M, C>(
     wait_max: Duration,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
 ) -> WalSender {
-    let (sender, mut inbox) = Inbox::new("wal", INBOX_BYTES_MAX / APPEND_OVERHEAD_BYTES, INBOX_BYTES_MAX);
-    inbox.wake_when_free(raft);
-    let inbox_stats = sender.stats.clone();
-    actor_threads.start(inbox, (), move || WalActor::new(writer, inbox_stats, wait_max, notify_raft));
+    let (sender, mut mailbox) = Mailbox::new("wal", MAILBOX_BYTES_MAX / APPEND_OVERHEAD_BYTES, MAILBOX_BYTES_MAX);
+    mailbox.wake_when_free(raft);
+    let mailbox_stats = sender.stats.clone();
+    actor_threads.start(mailbox, (), move || WalActor::new(writer, mailbox_stats, wait_max, notify_raft));
     sender
 }
 
 pub struct WalActor {
     writer: Writer,
-    inbox_stats: Arc<Stats>,
+    mailbox_stats: Arc<Stats>,
     syncs: Knob,
     wait_max: Duration,
     /// The time at which the batch is written, if it waits.
@@ -205,21 +205,21 @@ pub struct WalActor {
     /// The number of the newest append that must not wait.
     urgent_number: u64,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
-    /// Set from [`Control::Stop`] until the inbox is empty and the log is synced.
+    /// Set from [`Control::Stop`] until the mailbox is empty and the log is synced.
     stopped_tx: Option<StopSignal>,
 }
 
 impl WalActor {
     pub fn new(
         writer: Writer,
-        inbox_stats: Arc<Stats>,
+        mailbox_stats: Arc<Stats>,
         wait_max: Duration,
         notify_raft: Box<dyn Fn(WalNotice) + Send>,
     ) -> Self {
         Self {
             writer,
-            syncs: inbox_stats.knob("syncs_per_second"),
-            inbox_stats,
+            syncs: mailbox_stats.knob("syncs_per_second"),
+            mailbox_stats,
             wait_max,
             write_at: None,
             written_number: 0,
@@ -229,9 +229,9 @@ impl WalActor {
         }
     }
 
-    /// Syncs everything, as soon as the last append has left the inbox.
+    /// Syncs everything, as soon as the last append has left the mailbox.
     fn finish_stop(&mut self) {
-        if self.inbox_stats.depth() > 0 {
+        if self.mailbox_stats.depth() > 0 {
             return;
         }
         if let Err(e) = self.writer.finish() {
@@ -286,7 +286,7 @@ impl Actor for WalActor {
                 Flow::Continue
             }
             Control::Stop(stopped_tx) => {
-                self.inbox_stats.set_state(ActorState::Running);
+                self.mailbox_stats.set_state(ActorState::Running);
                 self.stopped_tx = Some(stopped_tx);
                 self.write_at = None;
                 Flow::Continue
@@ -298,8 +298,8 @@ impl Actor for WalActor {
         if self.stopped_tx.is_some() {
             return self.finish_stop();
         }
-        let has_next_turn = self.inbox_stats.controls.next_batch_max() > 0;
-        if has_next_turn && self.inbox_stats.depth() >= QUEUED_APPENDS_MAX {
+        let has_next_turn = self.mailbox_stats.controls.next_batch_max() > 0;
+        if has_next_turn && self.mailbox_stats.depth() >= QUEUED_APPENDS_MAX {
             return;
         }
         let must_sync = self.writer.batch.must_sync;
@@ -325,7 +325,7 @@ impl Actor for WalActor {
 #[cfg(test)]
 mod tests {
     use actd_kit::{
-        actor::{Inbox, stepped::SteppedActor},
+        actor::{Mailbox, stepped::SteppedActor},
         disk::sim::SimDisk,
     };
 
@@ -345,18 +345,18 @@ mod tests {
         batch.entries.iter().map(|entry| (entry.index(), entry.term())).collect()
     }
 
-    fn new_actor(wal: Wal, inbox_stats: Arc<Stats>) -> WalActor {
-        WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), inbox_stats, Duration::from_millis(80), Box::new(|_| ()))
+    fn new_actor(wal: Wal, mailbox_stats: Arc<Stats>) -> WalActor {
+        WalActor::new(Writer::new(wal, 1, Arc::new(|_| ())), mailbox_stats, Duration::from_millis(80), Box::new(|_| ()))
     }
 
-    fn empty_inbox() -> Arc<Stats> {
+    fn empty_mailbox() -> Arc<Stats> {
         Arc::new(Stats::new("wal", Append::KINDS, 1, 1))
     }
 
     #[test]
     fn appends_wait_for_the_rate_of_syncs_but_votes_do_not() {
         let options = Options { disk: Arc::new(SimDisk::default()), ..Options::new(log_tests::dir()) };
-        let mut actor = new_actor(Wal::create(options, &log_tests::metadata(), &[], None).unwrap(), empty_inbox());
+        let mut actor = new_actor(Wal::create(options, &log_tests::metadata(), &[], None).unwrap(), empty_mailbox());
         let (syncs, start) = (actor.syncs.clone(), Instant::now() + Duration::from_secs(1));
         let mut durable_after = |ms, number: Option<u64>, urgent: Option<u64>| {
             let turn = &mut Turn::new(start + Duration::from_millis(ms));
@@ -411,7 +411,7 @@ mod tests {
         for index in 1..=3 {
             wal.append(&[log_tests::entry(1, index, &[1; 600])], Some(&log_tests::state(1, 7, index)), true).unwrap();
         }
-        let mut actor = new_actor(wal, empty_inbox());
+        let mut actor = new_actor(wal, empty_mailbox());
         let mut is_open_after = |message| {
             let _ = actor.on_control(message, &mut Turn::new(std::time::Instant::now()));
             actor.writer.wal.deleted_segment.is_some()
@@ -425,8 +425,8 @@ mod tests {
         let disk = SimDisk::default();
         let options = Options { disk: Arc::new(disk.clone()), ..Options::new(log_tests::dir()) };
         let wal = Wal::create(options.clone(), &log_tests::metadata(), &[], None).unwrap();
-        let (sender, inbox) = Inbox::new("wal", 64, 1 << 20);
-        let mut actor = SteppedActor::new(inbox, new_actor(wal, sender.stats.clone()));
+        let (sender, mailbox) = Mailbox::new("wal", 64, 1 << 20);
+        let mut actor = SteppedActor::new(mailbox, new_actor(wal, sender.stats.clone()));
         sender.stats.set_state(ActorState::Paused);
         sender.stats.controls.batch_max.store(1, std::sync::atomic::Ordering::Relaxed);
         (1..=3).for_each(|number| sender.try_send(append(number, 1, number..=number)).unwrap());
@@ -446,8 +446,8 @@ mod tests {
     fn a_long_queue_shares_few_syncs() {
         let options = Options { disk: Arc::new(SimDisk::default()), ..Options::new(log_tests::dir()) };
         let wal = Wal::create(options, &log_tests::metadata(), &[], None).unwrap();
-        let (sender, inbox) = Inbox::new("wal", 1_000, 1 << 20);
-        let mut actor = SteppedActor::new(inbox, new_actor(wal, sender.stats.clone()));
+        let (sender, mailbox) = Mailbox::new("wal", 1_000, 1 << 20);
+        let mut actor = SteppedActor::new(mailbox, new_actor(wal, sender.stats.clone()));
         sender.stats.controls.batch_max.store(100, std::sync::atomic::Ordering::Relaxed);
         (1..=300).for_each(|number| sender.try_send(append(number, 1, number..=number)).unwrap());
         let written = [(); 3].map(|()| {

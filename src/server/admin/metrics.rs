@@ -11,7 +11,7 @@ use actd_config::{ACTD_BUILD, ACTD_COMMIT};
 use actd_kit::{
     actor::{
         Stats, Worker,
-        placement::{self, InboxLimit},
+        placement::{self, MailboxLimit},
         stats::Snapshot,
         threads,
         timers::unix_time,
@@ -232,8 +232,8 @@ fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Arc<Sta
     }
     readings.actor_messages.with(&labels).set(max(|actor| actor.depth as f64));
     readings.actor_bytes.with(&labels).set(max(|actor| actor.bytes as f64));
-    // Omit the capacity of inboxes that are limited only by the number of client requests.
-    if info.inbox_limit != InboxLimit::Clients {
+    // Omit the capacity of mailboxes that are limited only by the number of client requests.
+    if info.mailbox_limit != MailboxLimit::Clients {
         readings.actor_capacity.with(&labels).set(max(|actor| actor.capacity as f64));
     }
     readings.actor_messages_max.with(&labels).set(max(|actor| actor.depth_max as f64));
@@ -344,7 +344,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     let reader = &node.replica.limits().reader;
     readings.disk_read_times.with(&[]).add_all(&reader.disk_times);
     readings.oldest_disk_read.set(reader.oldest_disk_read(std::time::Instant::now()));
-    let inboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
+    let mailboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
     let gates = node.registry.gates();
     // The gate `answers_unread` also counts the chunks of lists.
     let response_gates =
@@ -355,7 +355,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
         ("value_cache", cache.bytes as f64),
         ("store", storage.memory_bytes() as f64),
         ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
-        ("inboxes", inboxes as f64),
+        ("mailboxes", mailboxes as f64),
         ("responses", responses as f64),
     ] {
         readings.memory.with(&[("part", part)]).set(bytes);
@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn a_scrape_does_not_wait_for_the_storage_engine() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _inbox) = test_node(dir.path());
+        let (node, _mailbox) = test_node(dir.path());
         let handler = Handler::new(Arc::new(node), Caller::client(1), Client::unlimited());
         let storage = handler.node.replica.storage().load();
         let locked = storage.lock_engine();

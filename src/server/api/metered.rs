@@ -606,7 +606,7 @@ mod tests {
     /// The directory has the files of the origin's member.
     fn origin() -> (Origin, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _inbox) = crate::node::test_support::test_node(dir.path());
+        let (node, _mailbox) = crate::node::test_support::test_node(dir.path());
         (Origin { replica: node.replica, owner: actd_kit::actor::Owner::new(1, "a"), address: None }, dir)
     }
 

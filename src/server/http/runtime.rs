@@ -182,10 +182,10 @@ static SHOW_AUTHORITY: LazyLock<bool> =
     LazyLock::new(|| std::env::var("GODEBUG").is_ok_and(|value| value.split(',').any(|word| word == "http2debug=2")));
 
 /// The parts of one runtime, for [`Runtimes::start`]: the queue with the answers to calls that wait in this runtime, and
-/// the inbox and settings of its watch hub.
+/// the mailbox and settings of its watch hub.
 pub(crate) struct RuntimeParts {
     pub answer_receiver: AnswerReceiver,
-    pub hub: watch::HubInbox,
+    pub hub: watch::HubMailbox,
     pub hub_config: watch::HubConfig,
 }
 

@@ -306,13 +306,13 @@ fn start_actors(
     peer_port: peer::BoundSockets,
     opened: data::OpenedData,
 ) -> anyhow::Result<Actors> {
-    let (membership, membership_inbox) = actd_control::membership::inbox();
-    let (raft, raft_inbox) = wiring::raft_inbox();
-    let (leases, lease_inbox) = lease::actor::inbox();
-    let (snapshotter, snapshotter_inbox) = Snapshotter::new();
-    let (store_writer, store_writer_inbox) = StoreWriter::new();
-    let (monitor, monitor_inbox) = actd_control::monitor::Handle::new();
-    let (guard, guard_inbox) = actd_control::guard::Handle::new();
+    let (membership, membership_mailbox) = actd_control::membership::mailbox();
+    let (raft, raft_mailbox) = wiring::raft_mailbox();
+    let (leases, lease_mailbox) = lease::actor::mailbox();
+    let (snapshotter, snapshotter_mailbox) = Snapshotter::new();
+    let (store_writer, store_writer_mailbox) = StoreWriter::new();
+    let (monitor, monitor_mailbox) = actd_control::monitor::Handle::new();
+    let (guard, guard_mailbox) = actd_control::guard::Handle::new();
     let senders = wiring::Senders { raft, leases, snapshotter, store_writer, guard, monitor };
     let backup = prepared.backup.as_ref();
     let handles = wiring::handles(config, &opened, senders, prepared.logins.clone(), backup);
@@ -334,7 +334,7 @@ fn start_actors(
         hubs: hub_clients.clone(),
     };
     let StartedPipeline { wal, apply, transport, writer_wiring, store_files } =
-        pipeline.start(config, &mut actor_threads, &handles, opened, raft_inbox, hubs)?;
+        pipeline.start(config, &mut actor_threads, &handles, opened, raft_mailbox, hubs)?;
     let identity = pipeline.identity;
     let peer_client = peer_client.with_identity(identity.clone()).with_handshakes_on(Handle::current());
     let (accounts, unstarted_accounts) = accounts::open(config, &handles)?;
@@ -344,23 +344,23 @@ fn start_actors(
     let file_limits = prepared.file_limits.clone();
     accounts::start(&mut actor_threads, config, (&handles, &node), unstarted_accounts, file_limits, apply)?;
     // IMPORTANT: the guard must protect a full disk before other members can send log entries.
-    guard::start(&mut actor_threads, config, (&handles, &node), prepared.clients.clone(), guard_inbox);
-    let monitor = monitor::start(&mut actor_threads, config, &handles, &node, monitor_inbox);
-    let started = handles.store_writer.start(&mut actor_threads, store_writer_inbox, writer_wiring, store_files);
+    guard::start(&mut actor_threads, config, (&handles, &node), prepared.clients.clone(), guard_mailbox);
+    let monitor = monitor::start(&mut actor_threads, config, &handles, &node, monitor_mailbox);
+    let started = handles.store_writer.start(&mut actor_threads, store_writer_mailbox, writer_wiring, store_files);
     started.context("cannot start a thread for checkpoints")?;
     let (storage, metrics) = (handles.storage.clone(), handles.metrics.replica.clone());
-    snapshot::start(&mut actor_threads, handles.snapshotter.clone(), snapshotter_inbox, storage, metrics);
+    snapshot::start(&mut actor_threads, handles.snapshotter.clone(), snapshotter_mailbox, storage, metrics);
     v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), prepared.descriptors.peers);
     for url in &config.listen_peer_urls {
         tracing::info!(address = %url, "serving peers");
     }
-    lease_expiry::start(&mut actor_threads, lease_inbox, wiring::expirer(config), &node);
+    lease_expiry::start(&mut actor_threads, lease_mailbox, wiring::expirer(config), &node);
     compactor::start(&mut actor_threads, config, &node)?;
     actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
     startup::defragment_at_start(&node, config);
-    let for_membership = ((membership, membership_inbox), identity);
+    let for_membership = ((membership, membership_mailbox), identity);
     Ok(Actors { peer_port, monitor, node, transport, wal, actor_threads, handles, runtime_parts, for_membership })
 }
 

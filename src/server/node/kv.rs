@@ -255,7 +255,7 @@ mod tests {
     #[tokio::test]
     async fn a_transaction_that_visits_too_many_keys_is_not_proposed() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let mut db = TestStore::new();
         for key in ["a", "b", "c", "d", "e"] {
             db.put(key, "");
@@ -268,8 +268,8 @@ mod tests {
         };
         // The limit of the test node is 10 keys.
         assert_eq!(request(2).await.err(), Some(Error::TooManyKeys { limit: 10 }));
-        assert!(inbox.try_recv().is_none());
+        assert!(mailbox.try_recv().is_none());
         assert!(tokio::time::timeout(Duration::from_millis(10), request(1)).await.is_err(), "raft gives no answer");
-        assert!(matches!(inbox.try_recv(), Some(Input::Propose(_))));
+        assert!(matches!(mailbox.try_recv(), Some(Input::Propose(_))));
     }
 }

@@ -241,7 +241,7 @@ impl Maintenance {
 mod tests {
     use std::time::Duration;
 
-    use actd_kit::actor::Inbox;
+    use actd_kit::actor::Mailbox;
     use actd_store::storage::{Bucket, Storage, WriteBatch};
     use futures_util::future::join_all;
 
@@ -255,8 +255,8 @@ mod tests {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().max_blocking_threads(CALLS - 1).build().unwrap().block_on(async {
             let dir = tempfile::tempdir().unwrap();
-            let (mut node, _inbox) = test_node(dir.path());
-            let (apply, inbox) = Inbox::new("apply", 1, 1);
+            let (mut node, _mailbox) = test_node(dir.path());
+            let (apply, mailbox) = Mailbox::new("apply", 1, 1);
             node.maintenance.apply = apply;
             let node = Arc::new(node);
             let storage = node.replica.storage.load();
@@ -272,7 +272,7 @@ mod tests {
             let applier = async {
                 let mut replies = 0;
                 while replies < CALLS {
-                    if let Some(apply::Control::Defragment(done)) = inbox.try_recv_control() {
+                    if let Some(apply::Control::Defragment(done)) = mailbox.try_recv_control() {
                         done.send(()).unwrap();
                         replies += 1;
                     }

@@ -397,7 +397,7 @@ fn parse_peer_urls(texts: &[String]) -> Option<Vec<String>> {
 mod tests {
     use std::sync::Arc;
 
-    use actd_replica::raft::{Control, Input, Inspection, RaftInbox};
+    use actd_replica::raft::{Control, Input, Inspection, RaftMailbox};
     use actd_store::{apply::View, storage::WriteBatch};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
@@ -407,13 +407,13 @@ mod tests {
     use super::*;
     use crate::node::test_support::test_node;
 
-    /// Answers the messages in raft's inbox as raft does on a follower.
-    async fn run_follower(inbox: &RaftInbox) {
+    /// Answers the messages in raft's mailbox as raft does on a follower.
+    async fn run_follower(mailbox: &RaftMailbox) {
         loop {
-            if let Some(Control::Inspect(answer)) = inbox.try_recv_control() {
+            if let Some(Control::Inspect(answer)) = mailbox.try_recv_control() {
                 answer.send(Inspection { id: 1, term: 1, role: "StateFollower", ..Inspection::default() }).unwrap();
             }
-            if let Some(Input::Read(read)) = inbox.try_recv() {
+            if let Some(Input::Read(read)) = mailbox.try_recv() {
                 read.reply.answer(Ok(0));
             }
             tokio::task::yield_now().await;
@@ -423,7 +423,7 @@ mod tests {
     #[tokio::test]
     async fn a_promotion_succeeds_if_only_its_response_is_lost() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let change_members = |change| {
             let view = View::clone(&node.replica.view.load());
             let mut members = view.members.clone();
@@ -448,7 +448,7 @@ mod tests {
         };
         let caller = &Caller::MEMBER;
         let (promoted, ()) = tokio::select! {
-            () = run_follower(&inbox) => unreachable!(),
+            () = run_follower(&mailbox) => unreachable!(),
             finished = async { tokio::join!(node.members.promote(caller, 7), leader) } => finished,
         };
         assert!(promoted.unwrap().iter().all(|member| !member.is_learner));

@@ -181,14 +181,14 @@ mod tests {
     async fn a_certificate_counts_if_authentication_is_enabled_while_leases_are_listed() {
         let dir = tempfile::tempdir().unwrap();
         let (node, _) = test_node(dir.path());
-        let (expirer, inbox) = actd_store::lease::actor::inbox();
+        let (expirer, mailbox) = actd_store::lease::actor::mailbox();
         let leases = crate::node::lease::Leases::new(node.replica.clone(), expirer);
         let mut caller = Caller::client(1);
         caller.certificate_name = Some(ROOT.into());
         let mut list = std::pin::pin!(leases.lease_leases(&caller, Default::default()));
         assert!(futures_util::FutureExt::now_or_never(&mut list).is_none());
         enable_authentication(&node.replica);
-        drop(inbox.try_recv());
+        drop(mailbox.try_recv());
         assert_eq!(list.await.map(drop), Ok(()));
     }
 
@@ -196,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn a_token_takes_precedence_over_a_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let caller = |token: Option<&str>, certificate: Option<&str>| {
             let mut caller = Caller::client(1);
             caller.token = token.map(str::to_owned);
@@ -228,7 +228,7 @@ mod tests {
         // member must start a read round before it rejects the token.
         let caller_with_newer_token = caller(Some("abcdefghijklmnop.9"), None);
         let read_round = async {
-            while !matches!(inbox.try_recv(), Some(Input::Read(_))) {
+            while !matches!(mailbox.try_recv(), Some(Input::Read(_))) {
                 tokio::task::yield_now().await;
             }
         };

@@ -288,13 +288,13 @@ mod tests {
     use crate::node::test_support::test_node;
 
     #[tokio::test]
-    async fn proposals_with_a_permit_are_accepted_by_a_full_inbox() {
+    async fn proposals_with_a_permit_are_accepted_by_a_full_mailbox() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
-        // The inbox of the test node has 10 slots.
+        let (node, mailbox) = test_node(dir.path());
+        // The mailbox of the test node has 10 slots.
         for _ in 0..20 {
             node.replica.propose_without_waiting(1, LeaseCheckpointRequest::default()).unwrap();
         }
-        assert_eq!(std::iter::from_fn(|| inbox.try_recv()).count(), 20);
+        assert_eq!(std::iter::from_fn(|| mailbox.try_recv()).count(), 20);
     }
 }

@@ -1,5 +1,5 @@
 //! A node for tests. It is the only member of its cluster, and no actors run. If a test needs answers from an actor, it
-//! takes the messages from the actor's inbox and answers them itself.
+//! takes the messages from the actor's mailbox and answers them itself.
 
 use std::{
     path::Path,
@@ -8,10 +8,10 @@ use std::{
 };
 
 use actd_control::accounts::{Accounts, owners::Owners};
-use actd_kit::actor::{Inbox, Registry};
+use actd_kit::actor::{Mailbox, Registry};
 use actd_replica::{
     peer::{MemberConnections, client::Client},
-    raft::RaftInbox,
+    raft::RaftMailbox,
     snapshot::Snapshotter,
 };
 use actd_store::{
@@ -34,8 +34,8 @@ impl MemberConnections for NoConnections {
     }
 }
 
-/// Creates a node, and returns it with the inbox that receives its messages to raft.
-pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
+/// Creates a node, and returns it with the mailbox that receives its messages to raft.
+pub(crate) fn test_node(dir: &Path) -> (Node, RaftMailbox) {
     let storage = Arc::new(CurrentStore::new(FjallStorage::create(dir, &Options::default()).unwrap()));
     let settings = apply::Settings {
         member_id: 1,
@@ -46,7 +46,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         quota_bytes: None,
     };
     let core = Core::open(storage.clone(), settings).unwrap();
-    let (raft, inbox) = Inbox::new("raft", 10, 1 << 20);
+    let (raft, mailbox) = Mailbox::new("raft", 10, 1 << 20);
     let registry = Registry::default();
     let tokens = TokenProvider::new("simple", Duration::from_secs(300), Instant::now(), |_| unreachable!()).unwrap();
     let handles = Handles {
@@ -84,14 +84,14 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         monitor: Arc::new(actd_control::monitor::Handle::new().0),
         is_stopping: Arc::default(),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
-        leases: Inbox::new("leases", 1, 1).0,
+        leases: Mailbox::new("leases", 1, 1).0,
         snapshotter: Snapshotter::new().0,
         store_writer: StoreWriter::new().0,
         removed: Arc::default(),
         registry: registry.clone(),
     };
     let wiring = Wiring {
-        apply: Inbox::new("apply", 1, 1).0,
+        apply: Mailbox::new("apply", 1, 1).0,
         hubs: vec![watch::create_hub_queues("watch_hub-0", 1 << 20, 1).1],
         accounts: Arc::new(Accounts::new(Owners::default(), None).0),
         member_connections: Arc::new(NoConnections),
@@ -100,5 +100,5 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftInbox) {
         request_ids: RequestIds::new(1, 1),
         tracing: None,
     };
-    (Node::new(handles, wiring), inbox)
+    (Node::new(handles, wiring), mailbox)
 }

@@ -105,10 +105,10 @@ mod tests {
     async fn cluster_version_is_set_only_by_the_leader_of_the_given_term() {
         // Reference: semantics.md H-40
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let raft = async {
             loop {
-                if let Some(Input::Propose(Proposal { required_leader_term, ticket, .. })) = inbox.try_recv() {
+                if let Some(Input::Propose(Proposal { required_leader_term, ticket, .. })) = mailbox.try_recv() {
                     return (required_leader_term, ticket);
                 }
                 tokio::task::yield_now().await;

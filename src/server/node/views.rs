@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_missing_row_is_an_error_unless_a_compaction_has_deleted_it() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, _inbox) = test_node(dir.path());
+        let (node, _mailbox) = test_node(dir.path());
         let mut db = test_support::TestStore::new();
         db.put("a", "");
         let view = Arc::new(View { kv: Arc::new(db.store.view()), ..View::clone(&node.replica.view.load()) });

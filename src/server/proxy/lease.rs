@@ -44,7 +44,7 @@ impl Renewal {
     }
 }
 
-/// Starts the actor that renews leases. Returns the sender for its inbox.
+/// Starts the actor that renews leases. Returns the sender for its mailbox.
 pub(crate) fn start_renewer() -> mpsc::Sender<Renewal> {
     let (requests, mut queue) = mpsc::channel::<Renewal>(1024);
     spawn_task(async move {
@@ -136,12 +136,12 @@ mod tests {
 
     #[tokio::test]
     async fn the_renewals_of_a_stream_do_not_wait_for_each_other() {
-        let (renewals, mut inbox) = mpsc::channel(10);
+        let (renewals, mut mailbox) = mpsc::channel(10);
         let requests = stream::iter([1, 2, 3]).map(|id| Ok(LeaseKeepAliveRequest { id }));
         let responses = renew_all(requests, renewals, Client::new(["127.0.0.1:1"]).unwrap(), Vec::new());
         let mut ids = Box::pin(responses.map(|response| response.unwrap().id).collect::<Vec<_>>());
         assert!((&mut ids).now_or_never().is_none());
-        let in_flight: Vec<_> = std::iter::from_fn(|| inbox.try_recv().ok()).collect();
+        let in_flight: Vec<_> = std::iter::from_fn(|| mailbox.try_recv().ok()).collect();
         assert_eq!(in_flight.len(), 3);
         for Renewal { id, reply, .. } in in_flight.into_iter().rev() {
             reply.send(Ok(LeaseKeepAliveResponse { id, ..Default::default() })).unwrap();

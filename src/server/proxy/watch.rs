@@ -188,8 +188,8 @@ impl Drop for SharedWatch {
 #[derive(Debug)]
 pub(crate) struct WatchGroups {
     large_revisions: Gate,
-    /// The inbox of each group.
-    inboxes: Mutex<HashMap<Topic, mpsc::UnboundedSender<Message>>>,
+    /// The mailbox of each group.
+    mailboxes: Mutex<HashMap<Topic, mpsc::UnboundedSender<Message>>>,
     next_number: AtomicU64,
     /// Number of events that the cluster did not have to send again, because several watchers share a watch.
     pub shared_events: AtomicU64,
@@ -201,7 +201,7 @@ impl Default for WatchGroups {
     fn default() -> Self {
         Self {
             large_revisions: Gate::new("large_revisions", 1, usize::MAX),
-            inboxes: Mutex::default(),
+            mailboxes: Mutex::default(),
             next_number: 0.into(),
             shared_events: 0.into(),
             shared_watchers: 0.into(),
@@ -213,14 +213,14 @@ struct Group {
     topic: Topic,
     client: Client,
     groups: Arc<WatchGroups>,
-    /// The sender for this group's inbox. The tasks that receive events from the cluster use it.
+    /// The sender for this group's mailbox. The tasks that receive events from the cluster use it.
     messages: mpsc::UnboundedSender<Message>,
     watches: Vec<SharedWatch>,
 }
 
 impl Group {
-    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Message>) {
-        while let Some(message) = inbox.recv().await {
+    async fn run(mut self, mut mailbox: mpsc::UnboundedReceiver<Message>) {
+        while let Some(message) = mailbox.recv().await {
             let old_count = self.shared_watchers();
             match message {
                 Message::Join(watcher, catch_up_revision) => self.join(watcher, catch_up_revision),
@@ -233,11 +233,11 @@ impl Group {
             let change = self.shared_watchers().wrapping_sub(old_count);
             self.groups.shared_watchers.fetch_add(change, Relaxed);
             if self.watches.is_empty() {
-                let mut inboxes = self.groups.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
-                // New watchers are sent to the inbox while this lock is held, so the group cannot end while a watcher
+                let mut mailboxes = self.groups.mailboxes.lock().unwrap_or_else(PoisonError::into_inner);
+                // New watchers are sent to the mailbox while this lock is held, so the group cannot end while a watcher
                 // joins.
-                if inbox.is_empty() {
-                    inboxes.remove(&self.topic);
+                if mailbox.is_empty() {
+                    mailboxes.remove(&self.topic);
                     return;
                 }
             }
@@ -339,11 +339,11 @@ impl WatchGroups {
         watcher: Watcher,
         catch_up_revision: i64,
     ) -> mpsc::UnboundedSender<Message> {
-        let mut inboxes = self.inboxes.lock().unwrap_or_else(PoisonError::into_inner);
-        let messages = inboxes.entry(topic.clone()).or_insert_with(|| {
-            let (messages, inbox) = mpsc::unbounded_channel();
+        let mut mailboxes = self.mailboxes.lock().unwrap_or_else(PoisonError::into_inner);
+        let messages = mailboxes.entry(topic.clone()).or_insert_with(|| {
+            let (messages, mailbox) = mpsc::unbounded_channel();
             let (client, groups, group_messages) = (client.clone(), self.clone(), messages.clone());
-            tokio::spawn(Group { topic, client, groups, messages: group_messages, watches: Vec::new() }.run(inbox));
+            tokio::spawn(Group { topic, client, groups, messages: group_messages, watches: Vec::new() }.run(mailbox));
             messages
         });
         let _ = messages.send(Message::Join(watcher, catch_up_revision));

@@ -161,14 +161,14 @@ actd_kit::metrics_table! {
             "By how much the clock of the member is ahead of this one. Missing while that member does not answer.";
         release: Labeled<Gauge>, "actd_release", "1 for the release of actd that this member runs, with its commit and kind of build.";
 
-        actor_messages: Labeled<Gauge>, "actd_actor_inbox_messages", "Number of messages waiting in the actor's inbox.";
-        actor_bytes: Labeled<Gauge>, "actd_actor_inbox_bytes", "Size of the messages waiting in the actor's inbox.";
-        actor_capacity: Labeled<Gauge>, "actd_actor_inbox_capacity_messages",
-            "Number of messages that the actor's inbox can hold.";
-        actor_messages_max: Labeled<Gauge>, "actd_actor_inbox_messages_max",
-            "Largest number of messages that have waited in the actor's inbox at once.";
-        actor_oldest_message_age: Labeled<Gauge>, "actd_actor_inbox_oldest_seconds",
-            "Age of the oldest message in the actor's inbox.";
+        actor_messages: Labeled<Gauge>, "actd_actor_mailbox_messages", "Number of messages waiting in the actor's mailbox.";
+        actor_bytes: Labeled<Gauge>, "actd_actor_mailbox_bytes", "Size of the messages waiting in the actor's mailbox.";
+        actor_capacity: Labeled<Gauge>, "actd_actor_mailbox_capacity_messages",
+            "Number of messages that the actor's mailbox can hold.";
+        actor_messages_max: Labeled<Gauge>, "actd_actor_mailbox_messages_max",
+            "Largest number of messages that have waited in the actor's mailbox at once.";
+        actor_oldest_message_age: Labeled<Gauge>, "actd_actor_mailbox_oldest_seconds",
+            "Age of the oldest message in the actor's mailbox.";
         actor_paused: Labeled<Gauge>, "actd_actor_paused",
             "1 while the actor is paused and handles control messages only, else 0.";
         actor_turns: Labeled<Counter>, "actd_actor_turns_total",
@@ -179,15 +179,15 @@ actd_kit::metrics_table! {
         actor_restarts: Labeled<Counter>, "actd_actor_restarts_total",
             "Number of times the actor was started again after a panic. Missing if its panic ends the process.";
         actor_blocked: MetricFamily, "actd_actor_blocked_seconds_total",
-            "Time for which the actor had to wait because the inbox of the next actor was full. The label by names the next actor.";
+            "Time for which the actor had to wait because the mailbox of the next actor was full. The label by names the next actor.";
         actor_turn_time: Labeled<Gauge>, "actd_actor_doing_seconds",
             "Time since the actor began its current batch; 0 while it is idle.";
         actor_wait: MetricFamily, "actd_actor_wait_seconds",
-            "Time that messages waited in the actor's inbox. With --metrics=extensive, the label message has their type.", COARSE_TIME_BUCKETS;
+            "Time that messages waited in the actor's mailbox. With --metrics=extensive, the label message has their type.", COARSE_TIME_BUCKETS;
         actor_service: MetricFamily, "actd_actor_service_seconds",
             "Time that the actor spent on messages. With --metrics=extensive, the label message has their type.", COARSE_TIME_BUCKETS;
         actor_refusals: Labeled<Counter>, "actd_actor_refusals_total",
-            "Number of messages refused by the actor's inbox or dropped by the actor, by reason.";
+            "Number of messages refused by the actor's mailbox or dropped by the actor, by reason.";
         peer_unacknowledged_bytes: Labeled<Gauge>, "actd_peer_unacknowledged_bytes",
             "Size of the entries that this leader has sent to the member, and that it has not acknowledged. 0 on other members.";
         peer_links: Labeled<Gauge>, "actd_peer_link_up",
@@ -254,7 +254,7 @@ actd_kit::metrics_table! {
         cache_hits: Counter, "actd_value_cache_hits_total", "Number of rows that were found in the value cache.";
         cache_misses: Counter, "actd_value_cache_misses_total", "Number of rows that were not in the value cache, and were read from the files.";
         memory: Labeled<Gauge>, "actd_memory_bytes",
-            "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, inboxes of actors, and responses that clients have not read. Shared bytes count once. Short new events are only in actd_watch_queued_bytes.";
+            "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, mailboxes of actors, and responses that clients have not read. Shared bytes count once. Short new events are only in actd_watch_queued_bytes.";
         cpu: MetricFamily, "process_cpu_seconds_total", "User and system CPU time spent by the process.";
         virtual_memory: Gauge, "process_virtual_memory_bytes", "Virtual memory size of the process.";
         virtual_memory_max: Gauge, "process_virtual_memory_max_bytes",

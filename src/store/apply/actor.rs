@@ -9,7 +9,7 @@ use std::{
 };
 
 use actd_kit::actor::{
-    Actor, Inbox, Knob, NoEffect, Sender, Turn, gate, jobs,
+    Actor, Knob, Mailbox, NoEffect, Sender, Turn, gate, jobs,
     placement::{ActorThreads, StopSignal},
     shell::Flow,
     threads,
@@ -60,7 +60,7 @@ pub trait Outputs: Send {
 /// Connects the applier to other parts of the server.
 pub struct Wiring {
     pub outputs: Box<dyn Outputs>,
-    /// The applier's own inbox, for the results of its jobs.
+    /// The applier's own mailbox, for the results of its jobs.
     pub apply: ApplySender,
     pub answer_queues: AnswerQueues,
     pub view: ViewCell,
@@ -145,23 +145,23 @@ pub enum ApplyNotice {
     Installed(u64),
 }
 
-/// Limits of the applier's inbox: the number of batches of committed entries, and their total size.
-const INBOX_BATCHES_MAX: usize = 1024;
-const INBOX_BYTES_MAX: usize = 64 << 20;
+/// Limits of the applier's mailbox: the number of batches of committed entries, and their total size.
+const MAILBOX_BATCHES_MAX: usize = 1024;
+const MAILBOX_BYTES_MAX: usize = 64 << 20;
 
-/// Starts the applier and returns the sender of its inbox. When a full inbox has room again, the applier wakes raft
+/// Starts the applier and returns the sender of its mailbox. When a full mailbox has room again, the applier wakes raft
 /// through the sender `raft`. The function `wiring` creates the [`Wiring`]. It is called with the sender of the
-/// applier's inbox.
+/// applier's mailbox.
 pub fn start<M, C>(
     actor_threads: &mut ActorThreads,
     raft: &Sender<M, C>,
     core: Core,
     wiring: impl FnOnce(&ApplySender) -> Wiring,
 ) -> ApplySender {
-    let (sender, mut inbox) = Inbox::new("apply", INBOX_BATCHES_MAX, INBOX_BYTES_MAX);
-    inbox.wake_when_free(raft);
+    let (sender, mut mailbox) = Mailbox::new("apply", MAILBOX_BATCHES_MAX, MAILBOX_BYTES_MAX);
+    mailbox.wake_when_free(raft);
     let wiring = wiring(&sender);
-    actor_threads.start(inbox, (), move || ApplyActor::new(core, wiring));
+    actor_threads.start(mailbox, (), move || ApplyActor::new(core, wiring));
     sender
 }
 

@@ -3,7 +3,7 @@
 //! The actor of this module is called the applier. It owns the key-value store, leases, users, alarms and members, and
 //! makes all writes to storage. It uses neither sockets nor raft-rs.
 //!
-//! Its inbox contains committed entries from raft and is limited in bytes. While it is full, raft dispatches no further
+//! Its mailbox contains committed entries from raft and is limited in bytes. While it is full, raft dispatches no further
 //! entries, and new proposals wait. The applier takes all queued entries at once: it applies them, commits one storage
 //! batch that includes the applied index and term, publishes a new view, sends the answers to the callers, and passes
 //! the changes to the watch hubs.
@@ -39,7 +39,7 @@ mod view;
 
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Core, Settings, read_meta_number};
 
-use actd_kit::actor::{Inbox, Message, Sender, placement::StopSignal};
+use actd_kit::actor::{Mailbox, Message, Sender, placement::StopSignal};
 pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
 pub use alarms::Alarms;
 use bytes::Bytes;
@@ -97,4 +97,4 @@ pub enum Control {
 }
 
 pub type ApplySender = Sender<CommittedEntries, Control>;
-pub type ApplyInbox = Inbox<CommittedEntries, Control>;
+pub type ApplyMailbox = Mailbox<CommittedEntries, Control>;

@@ -1,6 +1,6 @@
 //! The lease actor renews leases without a log entry, and proposes to revoke expired leases.
 //!
-//! The actor owns the [`Expirer`]. The control lane of its inbox receives notices from the applier. The data lane receives
+//! The actor owns the [`Expirer`]. The control lane of its mailbox receives notices from the applier. The data lane receives
 //! requests from API handlers, which retry if the lane is full. After a renewal, the handler must check that the current
 //! view still contains the lease, because the lease may have been revoked during the renewal.
 //!
@@ -14,7 +14,7 @@ use std::{
 
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::{
-    actor::{Actor, Inbox, Knob, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
+    actor::{Actor, Knob, Mailbox, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
     logs::LogRateLimiter,
     sim::{self, Bug},
 };
@@ -75,9 +75,9 @@ pub enum Control {
 }
 
 pub type LeaseSender = Sender<LeaseMessage, Control>;
-pub type LeaseInbox = Inbox<LeaseMessage, Control>;
+pub type LeaseMailbox = Mailbox<LeaseMessage, Control>;
 
-/// Maximum number of requests in the inbox. API handlers retry if the inbox is full.
+/// Maximum number of requests in the mailbox. API handlers retry if the mailbox is full.
 const REQUESTS_MAX: usize = 10_000;
 /// How often the actor wakes while a deadline is near, or while renewals wait for the applier.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -88,10 +88,10 @@ const BATCHES_PER_SECOND: u64 = 200;
 /// Timeout of a [`Revoke`] effect. Its proposals time out earlier, unless the election timeout is very long.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates the inbox of the lease actor. The inbox must exist before the actor: the `Node` sends requests to this
-/// inbox, and the actor needs the `Node` for its proposals.
-pub fn inbox() -> (LeaseSender, LeaseInbox) {
-    Inbox::new("lease_expirer", REQUESTS_MAX, usize::MAX)
+/// Creates the mailbox of the lease actor. The mailbox must exist before the actor: the `Node` sends requests to this
+/// mailbox, and the actor needs the `Node` for its proposals.
+pub fn mailbox() -> (LeaseSender, LeaseMailbox) {
+    Mailbox::new("lease_expirer", REQUESTS_MAX, usize::MAX)
 }
 
 /// Returns the milliseconds from `start` to `now`. The result is rounded up. Otherwise a new lease could expire a
@@ -382,7 +382,7 @@ mod tests {
         leases.grant(7, ttl, &mut WriteBatch::default()).expect("the lease is granted");
         LeaseActor::new(
             Expirer::new(100, 7_000, None),
-            inbox().0.stats.knob("revocations_per_second"),
+            mailbox().0.stats.knob("revocations_per_second"),
             TestHost { leases, term: None },
             Instant::now(),
         )

@@ -14,7 +14,7 @@ use std::{
     time::Instant,
 };
 
-use actd_kit::actor::{Inbox, Message, Owner, Permit, Sender, Stats, gate::drop_undeliverable};
+use actd_kit::actor::{Mailbox, Message, Owner, Permit, Sender, Stats, gate::drop_undeliverable};
 use tokio::sync::oneshot;
 
 use super::{Error, LoggedRequest, Request, Response};
@@ -81,7 +81,7 @@ pub struct AnswerQueues(Arc<[Sender<Answers, ()>]>);
 pub struct AnswerReceiver {
     /// Statistics of the runtime. Each batch of answers counts as one message.
     pub stats: Arc<Stats>,
-    inbox: Inbox<Answers, ()>,
+    mailbox: Mailbox<Answers, ()>,
 }
 
 impl AnswerQueues {
@@ -94,8 +94,8 @@ impl AnswerQueues {
                 0 => "main",
                 _ => Box::leak(format!("rpc-{}", runtime - 1).into_boxed_str()),
             };
-            let (sender, inbox) = Inbox::<Answers, ()>::new(name, usize::MAX, usize::MAX);
-            (sender, AnswerReceiver { stats: inbox.stats.clone(), inbox })
+            let (sender, mailbox) = Mailbox::<Answers, ()>::new(name, usize::MAX, usize::MAX);
+            (sender, AnswerReceiver { stats: mailbox.stats.clone(), mailbox })
         };
         let (senders, receivers): (Vec<_>, _) = (0..runtimes).map(new_queue).unzip();
         (Self(senders.into()), receivers)
@@ -146,10 +146,10 @@ impl AnswerReceiver {
     /// Passes answers to their callers. Must run as a task of the runtime, and ends with it.
     pub async fn deliver(mut self) {
         loop {
-            let Some(answers) = self.inbox.recv().await else { continue };
+            let Some(answers) = self.mailbox.recv().await else { continue };
             let began = Instant::now();
             send_to_callers(answers);
-            self.inbox.record_handled(0, 1, began.elapsed());
+            self.mailbox.record_handled(0, 1, began.elapsed());
         }
     }
 }
@@ -219,10 +219,10 @@ mod tests {
         batch.send();
         drop(rule);
         assert_eq!(gate.slot_usage().used, 2, "the sender releases only the permit for the runtime that has stopped");
-        send_to_callers(receivers[0].inbox.try_recv().unwrap());
+        send_to_callers(receivers[0].mailbox.try_recv().unwrap());
         assert!(matches!(answer.try_recv(), Ok(Err(Error::Timeout))));
         assert_eq!(gate.slot_usage().used, 1);
-        send_to_callers(receivers[1].inbox.try_recv().unwrap());
+        send_to_callers(receivers[1].mailbox.try_recv().unwrap());
         assert_eq!(gate.slot_usage().used, 0);
     }
 }

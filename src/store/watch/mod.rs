@@ -86,7 +86,7 @@ pub use hub::{Hub, HubConfig, Outgoing, SLOWEST_MAX};
 pub use loader::Loader;
 pub use long_events::{Load, Loaded, LongEvents};
 pub use queues::{
-    HubClient, HubInbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, StreamClient, create_hub_queues,
+    HubClient, HubMailbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, StreamClient, create_hub_queues,
 };
 pub use responses::{Response, join_events};
 pub use shell::{Requests, Responses, run};

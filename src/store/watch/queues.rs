@@ -1,4 +1,4 @@
-//! The inbox of a watch hub:
+//! The mailbox of a watch hub:
 //!
 //! * In the data lane, the applier sends published views. It never waits: if the lane is full, it drops the message. The hub
 //!   detects this, and its watchers read the missed changes from the store. While a hub has no streams, the applier
@@ -8,7 +8,7 @@
 //!
 //! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. A hub
 //! that was woken without an event gives the applier the set of its watched keys. The applier still queues changes of
-//! other keys, but does not wake the hub. At most 32 such messages wait, and they do not count towards the inbox's
+//! other keys, but does not wake the hub. At most 32 such messages wait, and they do not count towards the mailbox's
 //! depth or capacity. The hub reads them before its next request or progress report. A new watcher, or a progress
 //! request that must wait, removes the set. So no change is left out, and a wrong set could only delay events.
 
@@ -19,7 +19,7 @@ use std::sync::{
 
 use actd_client::pb::etcdserverpb::WatchRequest;
 use actd_kit::{
-    actor::{Inbox, Message, Owner, Permit, Sender, Source, Stats, inbox::Refused},
+    actor::{Mailbox, Message, Owner, Permit, Sender, Source, Stats, mailbox::Refused},
     web::clients::{Claim, Client},
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -149,7 +149,7 @@ pub(super) enum HubRequest {
         stream: super::StreamId,
     },
     EndStreams(Box<tonic::Status>),
-    /// [`HubInbox::hints`] has a hint for this prefix.
+    /// [`HubMailbox::hints`] has a hint for this prefix.
     Hint(PrefixId),
     SampleWatchers,
 }
@@ -217,7 +217,7 @@ pub(super) struct Report {
 }
 
 /// Receives the messages for a hub.
-pub struct HubInbox {
+pub struct HubMailbox {
     pub stats: Arc<Stats>,
     pub(super) report: Arc<Report>,
     pub(super) hints: Arc<HintQueue>,
@@ -225,10 +225,10 @@ pub struct HubInbox {
     /// Only changes of these keys wake the hub. `None` if all changes do.
     pub(super) watched_keys: Arc<ArcSwapOption<KeySet>>,
     pub(super) dropped_messages: Arc<AtomicU64>,
-    pub(super) lanes: Inbox<PublishedView, HubRequest>,
+    pub(super) lanes: Mailbox<PublishedView, HubRequest>,
 }
 
-impl HubInbox {
+impl HubMailbox {
     pub(super) fn has_published_views(&self) -> bool {
         self.lanes.queued_count() > 0
     }
@@ -255,11 +255,11 @@ pub fn create_hub_queues(
     name: &'static str,
     stream_queue_bytes_max: usize,
     queued_views_max: usize,
-) -> (PublishedViewSender, HubClient, HubInbox) {
+) -> (PublishedViewSender, HubClient, HubMailbox) {
     let active = Arc::new(AtomicBool::new(false));
     let watched_keys = Arc::<ArcSwapOption<KeySet>>::default();
     let dropped_messages = Arc::new(AtomicU64::new(0));
-    let (sender, lanes) = Inbox::new(name, queued_views_max, usize::MAX);
+    let (sender, lanes) = Mailbox::new(name, queued_views_max, usize::MAX);
     let report = Arc::<Report>::default();
     let hints = Arc::<HintQueue>::default();
     (
@@ -278,6 +278,6 @@ pub fn create_hub_queues(
             hints: hints.clone(),
             report: report.clone(),
         },
-        HubInbox { stats: lanes.stats.clone(), report, hints, active, watched_keys, dropped_messages, lanes },
+        HubMailbox { stats: lanes.stats.clone(), report, hints, active, watched_keys, dropped_messages, lanes },
     )
 }

@@ -1,7 +1,7 @@
 //! Runs a watch hub: passes messages to it and forwards its responses to the streams. Each RPC runtime has one hub,
 //! which runs as an async task of this runtime.
 //!
-//! The hub has the usual actor inbox, but its own shell: it must yield in the middle of a message, which can have
+//! The hub has the usual actor mailbox, but its own shell: it must yield in the middle of a message, which can have
 //! thousands of revisions. It also shares a task with the applier's answers, so a write wakes the runtime only once.
 
 use std::{
@@ -33,7 +33,7 @@ use super::{
     hints::PrefixChange,
     hub::PERMISSION_DENIED,
     loader,
-    queues::{HubClient, HubInbox, HubRequest, QueuedResponse, ResponseSender},
+    queues::{HubClient, HubMailbox, HubRequest, QueuedResponse, ResponseSender},
     watched_range,
     watcher::Slot,
 };
@@ -92,10 +92,10 @@ struct Shell {
     unsent_streams: VecDeque<StreamId>,
     /// Number of times that the hub still yields before it sends more of `unsent`.
     pause_turns: usize,
-    inbox: HubInbox,
-    /// Whether [`HubInbox::watched_keys`] is set, so that messages may be queued although they have not woken the hub.
+    mailbox: HubMailbox,
+    /// Whether [`HubMailbox::watched_keys`] is set, so that messages may be queued although they have not woken the hub.
     has_watched_keys: bool,
-    /// Value of [`HubInbox::dropped_messages`] at the last check.
+    /// Value of [`HubMailbox::dropped_messages`] at the last check.
     dropped_messages_seen: u64,
     start: Instant,
     /// Time at which the lag was last computed, in milliseconds since `start`.
@@ -122,13 +122,13 @@ struct Stream {
 pub async fn run(
     config: HubConfig,
     seed: u64,
-    inbox: HubInbox,
+    mailbox: HubMailbox,
     cell: ViewCell,
     storage: Arc<dyn Storage>,
     loader: Arc<Loader>,
     report_stats: impl Fn(&super::HubStats),
 ) {
-    let share = inbox.stats.knob("catch_up_percent");
+    let share = mailbox.stats.knob("catch_up_percent");
     let mut shell = Shell {
         auth: cell.load().auth.clone(),
         hub: Hub::new(config, seed),
@@ -143,7 +143,7 @@ pub async fn run(
         unsent: HashMap::new(),
         unsent_streams: VecDeque::new(),
         pause_turns: 0,
-        inbox,
+        mailbox,
         has_watched_keys: false,
         dropped_messages_seen: 0,
         start: Instant::now(),
@@ -160,11 +160,11 @@ pub async fn run(
         let catch_up_at = if can_catch_up { share.wait(Instant::now()) } else { None };
         // Other threads read for the hub, and the connections send its events while it yields.
         let has_work = can_catch_up || !shell.loads.is_empty() || !shell.unsent_streams.is_empty();
-        shell.inbox.stats.set_busy(Reason::Job, has_work, Instant::now);
+        shell.mailbox.stats.set_busy(Reason::Job, has_work, Instant::now);
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
         tokio::select! {
-            message = shell.inbox.lanes.recv() => {
+            message = shell.mailbox.lanes.recv() => {
                 if let Some(message) = message {
                     let events_sent = shell.hub.stats().events_sent;
                     shell.on_batch(message).await;
@@ -219,12 +219,12 @@ impl Shell {
 
     fn publish_prefixes(&mut self) {
         for PrefixChange { prefix, is_watched } in self.hub.take_prefix_changes() {
-            self.inbox.hints.set_watched(prefix, is_watched);
+            self.mailbox.hints.set_watched(prefix, is_watched);
         }
     }
 
     fn update_lag(&mut self) {
-        let report = &self.inbox.report;
+        let report = &self.mailbox.report;
         let now = self.now_ms();
         let is_behind = self.hub.stats().behind > 0;
         report.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
@@ -263,12 +263,12 @@ impl Shell {
 
     /// Maximum number of messages from the applier in one batch. 0 while the hub is paused.
     fn batch_max(&self) -> usize {
-        self.inbox.stats.controls.next_batch_max()
+        self.mailbox.stats.controls.next_batch_max()
     }
 
     /// Handles the requests that are queued now. Later ones wake the hub again.
     async fn read_requests(&mut self) {
-        let requests: Vec<_> = std::iter::from_fn(|| self.inbox.lanes.try_recv_control()).collect();
+        let requests: Vec<_> = std::iter::from_fn(|| self.mailbox.lanes.try_recv_control()).collect();
         if !requests.is_empty() {
             self.read_unwatched_changes().await;
         }
@@ -281,17 +281,17 @@ impl Shell {
     /// Handles a message from the applier, and those that are queued behind it: at most [`Self::batch_max`] in total.
     async fn on_batch(&mut self, first: PublishedView) {
         let began = Instant::now();
-        let queued = self.inbox.lanes.queued_count().min(self.batch_max().saturating_sub(1));
+        let queued = self.mailbox.lanes.queued_count().min(self.batch_max().saturating_sub(1));
         self.on_published(first).await;
         let mut handled = 1;
         while handled <= queued
-            && let Some(message) = self.inbox.try_recv_published()
+            && let Some(message) = self.mailbox.try_recv_published()
         {
             self.on_published(message).await;
             handled += 1;
         }
-        self.inbox.lanes.record_handled(0, handled, began.elapsed());
-        if !self.inbox.has_published_views() {
+        self.mailbox.lanes.record_handled(0, handled, began.elapsed());
+        if !self.mailbox.has_published_views() {
             self.skip_dropped_messages();
         }
         self.release_cached_changes();
@@ -305,14 +305,14 @@ impl Shell {
             && !self.streams.is_empty()
             && let Some(keys) = self.hub.watched_keys()
         {
-            self.inbox.watched_keys.store(Some(Arc::new(keys)));
+            self.mailbox.watched_keys.store(Some(Arc::new(keys)));
             self.has_watched_keys = true;
         }
     }
 
     fn wake_for_all_changes(&mut self) {
         if std::mem::take(&mut self.has_watched_keys) {
-            self.inbox.watched_keys.store(None);
+            self.mailbox.watched_keys.store(None);
         }
     }
 
@@ -320,7 +320,7 @@ impl Shell {
     async fn read_unwatched_changes(&mut self) {
         if self.has_watched_keys
             && self.batch_max() > 0
-            && let Some(message) = self.inbox.try_recv_published()
+            && let Some(message) = self.mailbox.try_recv_published()
         {
             self.on_batch(message).await;
         }
@@ -364,7 +364,7 @@ impl Shell {
     fn on_request(&mut self, request: HubRequest) {
         match request {
             HubRequest::Open { client, responses, stream_id_tx } => {
-                self.inbox.set_active(true);
+                self.mailbox.set_active(true);
                 self.refresh_for_request();
                 let stream = self.hub.open_stream(self.now_ms());
                 self.streams.insert(stream, Stream { client, responses, uncounted_bytes: 0 });
@@ -407,14 +407,16 @@ impl Shell {
                 self.streams.values().for_each(|stream| _ = stream.responses.unbounded_send(Err(status.clone())));
             }
             HubRequest::Hint(prefix) => {
-                let Some(hint) = self.inbox.hints.take(prefix) else { return };
+                let Some(hint) = self.mailbox.hints.take(prefix) else { return };
                 self.hub.on_hint(hint, &mut self.out);
                 if self.hub.waits_for_revision() {
                     self.wake_for_all_changes();
                 }
                 self.forward();
             }
-            HubRequest::SampleWatchers => self.inbox.report.watcher_sample.store(Arc::new(self.hub.sample_watchers())),
+            HubRequest::SampleWatchers => {
+                self.mailbox.report.watcher_sample.store(Arc::new(self.hub.sample_watchers()))
+            }
         }
     }
 
@@ -441,7 +443,7 @@ impl Shell {
     /// Skips to the newest view if the applier has dropped messages because the queue was full. The hub must not wait
     /// for the next message, because there may be none for a long time.
     fn skip_dropped_messages(&mut self) {
-        let dropped_messages = self.inbox.dropped_messages();
+        let dropped_messages = self.mailbox.dropped_messages();
         if dropped_messages != self.dropped_messages_seen && !sim::has(Bug::HubIgnoresDroppedViews) {
             self.dropped_messages_seen = dropped_messages;
             self.refresh();
@@ -460,7 +462,7 @@ impl Shell {
         self.streams.remove(&stream);
         self.blocked_requests.remove(&stream);
         if self.streams.is_empty() {
-            self.inbox.set_active(false);
+            self.mailbox.set_active(false);
         }
     }
 

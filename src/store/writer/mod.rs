@@ -17,7 +17,7 @@
 //! The thread `store-writer` does one step at a time. If a checkpoint and a rewrite both wait, they take turns. So a
 //! checkpoint that is due waits for at most the write of one rewritten piece, and a stream of checkpoints does not stop rewrites.
 //!
-//! **Inbox.** It has room for one request to defragment, which then serves all others. The applier wakes the actor when a
+//! **Mailbox.** It has room for one request to defragment, which then serves all others. The applier wakes the actor when a
 //! checkpoint is due, and sends it the view before a clean-up.
 //!
 //! | failure | result |
@@ -54,7 +54,7 @@ use std::{
 };
 
 use actd_kit::actor::{
-    Inbox, Sender,
+    Mailbox, Sender,
     placement::{ActorThreads, stop_actor},
 };
 use arc_swap::ArcSwapOption;
@@ -82,7 +82,7 @@ struct Status {
     rewrite_failure: ArcSwapOption<String>,
 }
 
-pub type StoreWriterInbox = Inbox<Message, Control>;
+pub type StoreWriterMailbox = Mailbox<Message, Control>;
 
 /// Messages to raft. The store on disk has the effects of all entries up to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,26 +121,26 @@ pub struct Files {
 }
 
 impl StoreWriter {
-    pub fn new() -> (Self, StoreWriterInbox) {
-        let (sender, inbox) = Inbox::new("store_writer", 1, usize::MAX);
+    pub fn new() -> (Self, StoreWriterMailbox) {
+        let (sender, mailbox) = Mailbox::new("store_writer", 1, usize::MAX);
         // The registry takes the value that it first sees for the default.
-        inbox.stats.knob("cache_bytes").set(actd_kit::web::memory::value_cache_bytes());
-        (Self { sender, status: Arc::default() }, inbox)
+        mailbox.stats.knob("cache_bytes").set(actd_kit::web::memory::value_cache_bytes());
+        (Self { sender, status: Arc::default() }, mailbox)
     }
 
     /// Starts the actor and its two threads.
     pub fn start(
         &self,
         actor_threads: &mut ActorThreads,
-        inbox: StoreWriterInbox,
+        mailbox: StoreWriterMailbox,
         wiring: Wiring,
         files: Files,
     ) -> io::Result<()> {
         let store = files.store.clone();
         let current_store = Box::new(move || store.load() as Arc<dyn Storage>);
-        let core = Core::new(wiring, current_store, self.status.clone(), inbox.stats.knob("cache_bytes"));
-        let environment = environment::Threads::start(files, self.status.clone(), inbox.stats.clone())?;
-        actor_threads.start(inbox, environment, || core);
+        let core = Core::new(wiring, current_store, self.status.clone(), mailbox.stats.knob("cache_bytes"));
+        let environment = environment::Threads::start(files, self.status.clone(), mailbox.stats.clone())?;
+        actor_threads.start(mailbox, environment, || core);
         Ok(())
     }
 
@@ -158,7 +158,7 @@ impl StoreWriter {
 
     /// Frees the space of all rows that were deleted before this call. Does not wait for the result.
     pub fn defragment(&self) {
-        // If the inbox is full, a request is already queued, and one defragmentation serves both.
+        // If the mailbox is full, a request is already queued, and one defragmentation serves both.
         let _ = self.sender.try_send(Message::Defragment);
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::actor::{Inbox, Message, Sender, shell, shell::Flow, stepped::SteppedActor, tuning::ActorState};
+use crate::actor::{Mailbox, Message, Sender, shell, shell::Flow, stepped::SteppedActor, tuning::ActorState};
 
 const MS: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(20);
@@ -27,7 +27,7 @@ type Effect = oneshot::Receiver<&'static str>;
 
 struct Scripted {
     seen: flume::Sender<&'static str>,
-    own_inbox: Sender<Text, Script>,
+    own_mailbox: Sender<Text, Script>,
 }
 
 impl Actor for Scripted {
@@ -42,7 +42,7 @@ impl Actor for Scripted {
 
     fn on_message(&mut self, message: Text, _: &mut Turn<Self>) {
         match message {
-            Text(2, _) => drop(self.own_inbox.send_unlimited(message)),
+            Text(2, _) => drop(self.own_mailbox.send_unlimited(message)),
             Text(_, text) => drop(self.seen.send(text)),
         }
     }
@@ -65,10 +65,10 @@ impl Environment<Scripted> for Effects {
 fn on_thread(test: impl FnOnce(&Sender<Text, Script>, &dyn Fn() -> &'static str)) {
     let system = actix_rt::System::new();
     let arbiter = system.block_on(async { actix_rt::Arbiter::new() });
-    let ((seen, reports), (sender, inbox)) = (flume::unbounded(), Inbox::new("scripted", 10, 10));
-    let own_inbox = sender.clone();
-    let make = move || Scripted { seen: seen.clone(), own_inbox: own_inbox.clone() };
-    shell::spawn_shell(&arbiter.handle(), inbox, Effects, || (make(), Some(Box::new(make))));
+    let ((seen, reports), (sender, mailbox)) = (flume::unbounded(), Mailbox::new("scripted", 10, 10));
+    let own_mailbox = sender.clone();
+    let make = move || Scripted { seen: seen.clone(), own_mailbox: own_mailbox.clone() };
+    shell::spawn_shell(&arbiter.handle(), mailbox, Effects, || (make(), Some(Box::new(make))));
     let next = || reports.recv_timeout(LONG).unwrap();
     assert_eq!(next(), "start");
     test(&sender, &next);
@@ -129,8 +129,8 @@ fn a_restarted_core_gets_no_results_of_the_old_one() {
 
 #[test]
 fn a_stepped_actor_follows_the_clock_of_its_caller() {
-    let ((seen, reports), (sender, inbox)) = (flume::unbounded(), Inbox::new("scripted", 10, 10));
-    let mut actor = SteppedActor::with_effects(inbox, Scripted { seen, own_inbox: sender.clone() }, Effects);
+    let ((seen, reports), (sender, mailbox)) = (flume::unbounded(), Mailbox::new("scripted", 10, 10));
+    let mut actor = SteppedActor::with_effects(mailbox, Scripted { seen, own_mailbox: sender.clone() }, Effects);
     let start = Instant::now();
     let mut run_at = |ms: u32| {
         actor.turn(start + ms * MS);

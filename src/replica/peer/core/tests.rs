@@ -4,7 +4,7 @@ use actd_client::{
     admin::links::Link,
     pb::raftpb::{self, MessageType},
 };
-use actd_kit::actor::{Inbox, turn::Request};
+use actd_kit::actor::{Mailbox, turn::Request};
 use arc_swap::ArcSwap;
 use futures_util::StreamExt;
 
@@ -58,7 +58,7 @@ impl Peer {
     fn new(hosts: &[&str]) -> Self {
         let (events, now) = (Arc::<RecordedEvents>::default(), Instant::now());
         let handle = PeerHandle {
-            actor: Inbox::new("peer-2", 1, 1).0,
+            actor: Mailbox::new("peer-2", 1, 1).0,
             state: Arc::new(ArcSwap::from_pointee(PeerState::new(urls(hosts)))),
             metrics: Arc::new(PeerMetrics::new(&Metrics::default(), "1", "2")),
             hints: Arc::default(),

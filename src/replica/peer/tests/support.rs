@@ -256,7 +256,7 @@ impl TestNode {
         self.listener_guard = Some(bound.serve(&self.arbiter.handle(), &self.transport, &self.other_paths, 64));
     }
 
-    /// Returns the inbox statistics of the peer actor that sends to the member `id`.
+    /// Returns the mailbox statistics of the peer actor that sends to the member `id`.
     pub(crate) fn stats_of(&self, id: u64) -> actd_kit::actor::stats::Snapshot {
         let name = format!("peer-{id:x}");
         let found = self.registry.actors().into_iter().find(|a| a.name == name).unwrap();

@@ -317,7 +317,7 @@ fn messages_to_an_unreachable_member_are_dropped() {
             a.transport.send(vec![append(1, 2, n, Bytes::from_static(b"x"))]);
         }
         wait_until("the member is reported as unreachable", || a.events.unreachable.lock().unwrap().contains(&2)).await;
-        wait_until("the inbox is empty", || a.stats_of(2).depth == 0).await;
+        wait_until("the mailbox is empty", || a.stats_of(2).depth == 0).await;
         let mut request = message(MessageType::MsgSnap, 1, 2);
         request.snapshot = Some(Default::default());
         *a.events.database_to_send.lock().unwrap() = (3, 100);

@@ -99,7 +99,7 @@ fn messages_do_not_pile_up_while_the_log_writer_is_full() {
     const REQUESTS: usize = 20_000;
     let (mut cluster, leader) = Cluster::with_leader(3);
     let follower = find_other_member(&cluster, leader);
-    cluster.node(follower).are_inboxes_full = true;
+    cluster.node(follower).are_mailboxes_full = true;
     let outdated = raftpb::Message {
         r#type: Some(MessageType::MsgPreVote.into()),
         from: Some(leader),
@@ -109,7 +109,7 @@ fn messages_do_not_pile_up_while_the_log_writer_is_full() {
     };
     (0..REQUESTS).for_each(|_| cluster.node(follower).core.step(outdated.clone()).unwrap());
     cluster.run_member(follower);
-    cluster.node(follower).are_inboxes_full = false;
+    cluster.node(follower).are_mailboxes_full = false;
     cluster.run_member(follower);
     assert!((1..REQUESTS).contains(&cluster.network.len()), "{} responses", cluster.network.len());
 }

@@ -7,12 +7,12 @@ fn leader_with_a_slow_applier_keeps_leading() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let term = cluster.nodes[&leader].core.current_state().term;
     cluster.propose(leader, "a");
-    // From now on, the inbox of the applier is full.
+    // From now on, the mailbox of the applier is full.
     for _ in 0..40 {
         cluster.tick();
         let node = cluster.node(leader);
         let applied = node.applied_index;
-        node.core.poll(applied, InboxRoom { log: true, apply: 0 }, &mut node.output);
+        node.core.poll(applied, MailboxRoom { log: true, apply: 0 }, &mut node.output);
         let written: Vec<_> = node.output.appends.drain(..).map(|append| append.number).collect();
         for number in written {
             node.core.on_persisted(number, &mut node.output);
@@ -35,7 +35,7 @@ fn leader_with_a_slow_applier_keeps_leading() {
 
 #[test]
 fn follower_with_a_slow_disk_or_applier_limits_its_backlog() {
-    for room in [InboxRoom { log: false, apply: 1 }, InboxRoom { log: true, apply: 0 }] {
+    for room in [MailboxRoom { log: false, apply: 1 }, MailboxRoom { log: true, apply: 0 }] {
         let Node { mut core, mut output, .. } = new_node(1, &[1, 2, 3]);
         let mut poll = |core: &mut Core| {
             core.poll(0, room, &mut output);
@@ -73,8 +73,8 @@ fn follower_with_a_slow_disk_or_applier_limits_its_backlog() {
         core.step(message(raftpb::MessageType::MsgHeartbeat)).unwrap();
         let responses = poll(&mut core);
         let has_responded = responses.iter().any(|message| message.r#type() == raftpb::MessageType::MsgHeartbeatResp);
-        // The member may respond only after its new term is durable. This needs room in the inbox of the log writer,
-        // but not in the inbox of the applier.
-        assert_eq!(has_responded, room.log, "only a full inbox of the log writer may delay the response");
+        // The member may respond only after its new term is durable. This needs room in the mailbox of the log writer,
+        // but not in the mailbox of the applier.
+        assert_eq!(has_responded, room.log, "only a full mailbox of the log writer may delay the response");
     }
 }

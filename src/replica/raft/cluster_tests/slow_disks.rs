@@ -53,7 +53,7 @@ fn the_last_commit_index_is_written_at_the_next_tick() {
     assert!(cluster.writes_at_once(leader, "a"));
     cluster.tick();
     for node in cluster.nodes.values_mut() {
-        node.core.poll(node.applied_index, InboxRoom { log: true, apply: 1 }, &mut node.output);
+        node.core.poll(node.applied_index, MailboxRoom { log: true, apply: 1 }, &mut node.output);
         let written = node.output.appends.iter().map(|append| (append.hard_state.unwrap().commit(), append.must_sync));
         assert_eq!(Vec::from_iter(written), [(node.applied_index, false)]);
     }
@@ -64,7 +64,7 @@ fn a_leader_of_two_voters_does_not_mark_its_new_entries_as_committed() {
     let (mut cluster, leader) = Cluster::with_leader(2);
     cluster.propose(leader, "a");
     let node = cluster.node(leader);
-    node.core.poll(node.applied_index, InboxRoom { log: true, apply: 1 }, &mut node.output);
+    node.core.poll(node.applied_index, MailboxRoom { log: true, apply: 1 }, &mut node.output);
     let append = node.output.appends.last().unwrap();
     assert!(append.hard_state.unwrap_or_default().commit() < append.entries[0].index());
 }
@@ -183,7 +183,7 @@ fn a_leader_whose_disk_the_quorum_needs_stays_until_its_queue_is_full() {
     cluster.propose(leader, "b");
     cluster.run_ticks(100);
     assert_eq!(cluster.leader(), Some(leader));
-    cluster.node(leader).are_inboxes_full = true;
+    cluster.node(leader).are_mailboxes_full = true;
     cluster.run_ticks(13);
     assert_ne!(cluster.leader(), Some(leader));
 }

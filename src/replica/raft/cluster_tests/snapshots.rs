@@ -17,7 +17,7 @@ fn membership_change_older_than_a_received_snapshot_is_ignored() {
                 continue;
             }
             let node = cluster.node(follower);
-            node.core.poll(node.applied_index, InboxRoom::UNLIMITED, &mut node.output);
+            node.core.poll(node.applied_index, MailboxRoom::UNLIMITED, &mut node.output);
             let written: Vec<u64> = node.output.appends.drain(..).map(|append| append.number).collect();
             written.into_iter().for_each(|number| node.core.on_persisted(number, &mut node.output));
             dispatched_index = dispatched_index.or(node.output.committed.drain(..).map(|entry| entry.index).last());
@@ -49,7 +49,7 @@ fn membership_change_older_than_a_received_snapshot_is_ignored() {
     assert!(node.core.has_accepted_snapshot());
     let change = Some((raftpb::ConfChangeType::ConfChangeAddLearnerNode, 4));
     node.core.on_conf_changed(ConfChanged { index, change, answer: None }, &mut node.output);
-    node.core.poll(index, InboxRoom::UNLIMITED, &mut node.output);
+    node.core.poll(index, MailboxRoom::UNLIMITED, &mut node.output);
     let mut used_membership = node.core.conf_state();
     used_membership.voters.sort_unstable();
     assert_eq!((used_membership.voters, used_membership.learners), (voters, vec![]));
@@ -80,12 +80,12 @@ fn member_that_installs_a_snapshot_does_not_campaign() {
     node.core.step(message(raftpb::MessageType::MsgSnap, Some(snapshot))).unwrap();
     assert!(node.core.has_accepted_snapshot());
     let applied = node.applied_index;
-    node.core.poll(applied, InboxRoom::UNLIMITED, &mut node.output);
+    node.core.poll(applied, MailboxRoom::UNLIMITED, &mut node.output);
     // The snapshot record is durable, the applier is still installing the snapshot, and the leader has failed.
     for tick in 0..100 {
         node.core.tick(now + Duration::from_millis(100 * tick));
         node.core.step(message(raftpb::MessageType::MsgTimeoutNow, None)).unwrap();
-        node.core.poll(applied, InboxRoom::UNLIMITED, &mut node.output);
+        node.core.poll(applied, MailboxRoom::UNLIMITED, &mut node.output);
         let written: Vec<u64> = node.output.appends.drain(..).map(|append| append.number).collect();
         written.into_iter().for_each(|number| node.core.on_persisted(number, &mut node.output));
     }
@@ -94,7 +94,7 @@ fn member_that_installs_a_snapshot_does_not_campaign() {
     node.core.on_installed(1_000);
     for tick in 100..150 {
         node.core.tick(now + Duration::from_millis(100 * tick));
-        node.core.poll(1_000, InboxRoom::UNLIMITED, &mut node.output);
+        node.core.poll(1_000, MailboxRoom::UNLIMITED, &mut node.output);
     }
     let is_campaign = |m: &raftpb::Message| m.r#type() == raftpb::MessageType::MsgPreVote;
     assert!(node.output.messages.iter().any(is_campaign), "it campaigns once the snapshot is installed");

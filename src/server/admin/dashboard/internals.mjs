@@ -25,7 +25,7 @@ function showFlow({ actors, member }) {
   const box = part => part.count > 0 && el("div", {
     class: "node", "data-actor": part.kind,
   }, el("b", { title: part.title }, part.title),
-  el("span", { class: "soft number" }, part.paused && "paused, ", part.messages != null && `${number(part.messages)} in the inbox`),
+  el("span", { class: "soft number" }, part.paused && "paused, ", part.messages != null && `${number(part.messages)} in the mailbox`),
   part.note && el("span", { class: "soft number" }, part.note), part.busy != null && bar(part.busy));
   const edge = (rate, wait) => el("div", { class: "edge number" }, el("span", {}, `${number(rate)} writes/s`), el("i"),
     el("span", {}, wait != null && `wait p99 ${seconds(wait)}`));
@@ -57,7 +57,7 @@ function showStages(stages) {
 
 function showActors(own) {
   const actors = own.actors.filter(actor => !actor.is_housekeeping || actor.is_paused);
-  setTable($("actor-table"), [["Actor"], ["Inbox", NUMBER], ["Messages/s", NUMBER],
+  setTable($("actor-table"), [["Actor"], ["Mailbox", NUMBER], ["Messages/s", NUMBER],
     ["Wait p99", NUMBER], ["Work p99", NUMBER], ["Busy"]],
   actors.map(actor => [
     [el("b", {}, actor.name), el("small", { class: "soft" }, actor.about)],

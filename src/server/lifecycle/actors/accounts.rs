@@ -24,7 +24,7 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Environment, Inbox, Registry, Worker,
+        Environment, Mailbox, Registry, Worker,
         placement::ActorThreads,
         timers::unix_time,
         tuning::{Setting, Tuning},
@@ -47,7 +47,7 @@ use crate::node::{Caller, Handles, Node, Replica, actors::find_peer};
 const LIMITS_FILE: &str = "limits.json";
 
 /// What the actor needs besides the node, which needs the handle of the actor first.
-pub(crate) struct Unstarted(Inbox<Message, Control>, Queues, Option<RotatingFile>);
+pub(crate) struct Unstarted(Mailbox<Message, Control>, Queues, Option<RotatingFile>);
 
 struct ServerEnvironment {
     replica: Arc<Replica>,
@@ -72,8 +72,8 @@ pub(crate) fn open(config: &Config, handles: &Handles) -> anyhow::Result<(Arc<Ac
     let (audit_file, filter) = open_audit_log(config)?.unzip();
     let audit = filter.map(|filter| (filter, handles.metrics.control.audit_dropped.clone()));
     let owners = Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?);
-    let (accounts, inbox, queues) = Accounts::new(owners, audit);
-    Ok((Arc::new(accounts), Unstarted(inbox, queues, audit_file)))
+    let (accounts, mailbox, queues) = Accounts::new(owners, audit);
+    Ok((Arc::new(accounts), Unstarted(mailbox, queues, audit_file)))
 }
 
 /// Applies the limits, and starts the actor.
@@ -81,7 +81,7 @@ pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
     (handles, node): (&Handles, &Node),
-    Unstarted(inbox, queues, audit_file): Unstarted,
+    Unstarted(mailbox, queues, audit_file): Unstarted,
     file: Tuning,
     apply: ApplySender,
 ) -> anyhow::Result<()> {
@@ -119,7 +119,7 @@ pub(crate) fn start(
         computing_worker: Worker::default(),
     };
     environment.apply_limits();
-    actor_threads.start(inbox, environment, move || core);
+    actor_threads.start(mailbox, environment, move || core);
     Ok(())
 }
 

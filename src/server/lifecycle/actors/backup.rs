@@ -22,7 +22,7 @@ use actd_control::backup::{
     uploader,
     uploader::Uploader,
 };
-use actd_kit::actor::{Environment, Inbox, Worker, jobs, placement::ActorThreads, threads, timers::unix_time};
+use actd_kit::actor::{Environment, Mailbox, Worker, jobs, placement::ActorThreads, threads, timers::unix_time};
 use actd_replica::{
     backup::{
         Error,
@@ -47,7 +47,7 @@ pub(crate) struct PreparedBackup {
     rule: KeepRule,
     pub settings: BackupSettings,
     pub sender: BackupSender,
-    inbox: Inbox<Message, Tick>,
+    mailbox: Mailbox<Message, Tick>,
 }
 
 /// Fails if a restore into the data directory has begun and not ended. The member would start with an empty store.
@@ -72,8 +72,8 @@ impl PreparedBackup {
         let url_hash = xxh3_64(config.backup_url.trim_start_matches("file://").trim_end_matches('/').as_bytes()) as u32;
         let settings = BackupSettings { url_hash: Some(url_hash), key_hash: key.as_ref().map(Key::hash) };
         let target = Target::new(&url, key).context("cannot use --backup-url")?;
-        let (sender, inbox) = recorder::inbox();
-        Ok(Some(Self { target, rule, settings, sender, inbox }))
+        let (sender, mailbox) = recorder::mailbox();
+        Ok(Some(Self { target, rule, settings, sender, mailbox }))
     }
 
     fn start(self, actor_threads: &mut ActorThreads, config: &Config, replica: &Arc<Replica>) -> anyhow::Result<()> {
@@ -93,7 +93,7 @@ impl PreparedBackup {
             spill_file: Cell::new(SpillFile::new(config.member_path().join("backup-queue"))),
         };
         let core = Core::new(wiring, Instant::now());
-        actor_threads.start(self.inbox, effects, move || core);
+        actor_threads.start(self.mailbox, effects, move || core);
         Ok(())
     }
 }
@@ -113,8 +113,8 @@ pub(crate) fn start(
     if let Some(backup) = backup {
         backup.start(actor_threads, config, replica)?;
     }
-    let (_sender, inbox) = Inbox::new("timeline", 1, usize::MAX);
-    actor_threads.start(inbox, ReplicaHost(replica.clone()), move || rounds);
+    let (_sender, mailbox) = Mailbox::new("timeline", 1, usize::MAX);
+    actor_threads.start(mailbox, ReplicaHost(replica.clone()), move || rounds);
     Ok(sender)
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use actd_client::pb::etcdserverpb::CompactionRequest;
 use actd_config::{Config, Retention};
-use actd_kit::actor::{self, Actor, Environment, Inbox, Turn, placement::ActorThreads, shell::Flow};
+use actd_kit::actor::{self, Actor, Environment, Mailbox, Turn, placement::ActorThreads, shell::Flow};
 use actd_replica::raft;
 use actd_store::{apply::ViewCell, mvcc::auto_compaction::Schedule, request};
 use anyhow::anyhow;
@@ -26,8 +26,8 @@ pub(crate) fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Ar
         Retention::Revisions(count) => Schedule::by_revision(count),
     };
     let compactor = Compactor { schedule, view, raft_status, start: Instant::now(), is_compacting: false };
-    let (_, inbox) = Inbox::new("compactor", 1, usize::MAX);
-    actor_threads.start_restartable(inbox, node.clone(), move || compactor.clone());
+    let (_, mailbox) = Mailbox::new("compactor", 1, usize::MAX);
+    actor_threads.start_restartable(mailbox, node.clone(), move || compactor.clone());
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use std::{
 use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use actd_config::Config;
 use actd_control::guard::{
-    Effect, Guard, GuardInbox, Message, Observation, Wiring, activity::Work, disks::DiskObservation,
+    Effect, Guard, GuardMailbox, Message, Observation, Wiring, activity::Work, disks::DiskObservation,
 };
 use actd_kit::{
     actor::{
@@ -30,7 +30,7 @@ pub(crate) fn start(
     config: &Config,
     (handles, node): (&Handles, &Arc<Node>),
     clients: Clients,
-    inbox: GuardInbox,
+    mailbox: GuardMailbox,
 ) {
     let wiring = Wiring {
         member_id: handles.settings.member_id,
@@ -46,7 +46,7 @@ pub(crate) fn start(
     let guard = Guard::new(wiring, disks.read(), Instant::now());
     // The stop of the member must not wait for a file system that hangs.
     let worker = Worker::with_thread("read-disks").unwrap_or_default();
-    actor_threads.start(inbox, Effects { node: node.clone(), clients, disks, worker }, move || guard);
+    actor_threads.start(mailbox, Effects { node: node.clone(), clients, disks, worker }, move || guard);
 }
 
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use actd_kit::actor::{Environment, placement::ActorThreads};
 use actd_store::{
     lease::{
         Backlog, Expirer, LeaseNotice, LeaseSet,
-        actor::{Control, Host, LeaseActor, LeaseInbox, LeaseMessage, Revoke},
+        actor::{Control, Host, LeaseActor, LeaseMailbox, LeaseMessage, Revoke},
     },
     request,
 };
@@ -18,10 +18,10 @@ use futures_util::{
 
 use crate::node::{Error, Node};
 
-pub(crate) fn start(actor_threads: &mut ActorThreads, inbox: LeaseInbox, expirer: Expirer, node: &Arc<Node>) {
+pub(crate) fn start(actor_threads: &mut ActorThreads, mailbox: LeaseMailbox, expirer: Expirer, node: &Arc<Node>) {
     let (host, clock_start) = (NodeHost(node.clone()), node.leases.clock_start);
-    let rate = inbox.stats.knob("revocations_per_second");
-    actor_threads.start(inbox, NodeHost(node.clone()), move || LeaseActor::new(expirer, rate, host, clock_start));
+    let rate = mailbox.stats.knob("revocations_per_second");
+    actor_threads.start(mailbox, NodeHost(node.clone()), move || LeaseActor::new(expirer, rate, host, clock_start));
 }
 
 struct NodeHost(Arc<Node>);
@@ -92,7 +92,7 @@ mod tests {
     async fn a_checkpoint_comes_before_the_renewal_that_clears_it() {
         // If the log had the checkpoint after the renewal, the next leader would expire the renewed lease too early.
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let node = Arc::new(node);
         NodeHost(node.clone()).checkpoint(vec![LeaseCheckpoint { id: 7, remaining_ttl: 20 }], 1);
         let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 0 }];
@@ -101,7 +101,7 @@ mod tests {
         assert!((&mut clear).now_or_never().is_none());
         tokio::task::yield_now().await;
         let mut remaining = Vec::new();
-        while let Some(Input::Propose(proposal)) = inbox.try_recv() {
+        while let Some(Input::Propose(proposal)) = mailbox.try_recv() {
             let Request::LeaseCheckpoint(request) = proposal.ticket.request.unwrap().request else { panic!() };
             remaining.push(request.checkpoints[0].remaining_ttl);
         }

@@ -12,7 +12,7 @@ use actd_config::Config;
 use actd_control::{
     accounts::owners,
     monitor::{
-        Control, Effect, Found, Message, Monitor, MonitorInbox, Period, Wiring,
+        Control, Effect, Found, Message, Monitor, MonitorMailbox, Period, Wiring,
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
@@ -85,7 +85,7 @@ pub(crate) fn start(
     config: &Config,
     handles: &Handles,
     node: &Arc<Node>,
-    inbox: MonitorInbox,
+    mailbox: MonitorMailbox,
 ) -> RunningMonitor {
     let replica = &node.replica;
     let wiring = Wiring {
@@ -114,7 +114,7 @@ pub(crate) fn start(
     let effects =
         Effects { node: node.clone(), config: Arc::new(config.clone()), files, history_file, incidents_file, workers };
     let has_started = Cell::new(false);
-    actor_threads.start_restartable(inbox, effects, move || Monitor::new(wiring.clone(), has_started.replace(true)));
+    actor_threads.start_restartable(mailbox, effects, move || Monitor::new(wiring.clone(), has_started.replace(true)));
     running
 }
 

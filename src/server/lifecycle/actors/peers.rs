@@ -170,7 +170,7 @@ mod tests {
             raft_status.clone(),
             view.clone(),
             removed.clone(),
-            membership::inbox().0,
+            membership::mailbox().0,
             Vec::new(),
             registry,
         );
@@ -182,19 +182,19 @@ mod tests {
         // This snapshot message comes without the database. If raft accepted it, raft would continue after the
         // snapshot's index, but the store would lack the data.
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let raft_forwarder = raft_forwarder(&node);
         raft_forwarder.on_message(message(MessageType::MsgSnap));
-        assert!(inbox.try_recv().is_none());
+        assert!(mailbox.try_recv().is_none());
         assert_eq!(raft_forwarder.status.messages_refused.load(Ordering::Relaxed), 1);
         raft_forwarder.on_message(message(MessageType::MsgApp));
-        assert!(matches!(inbox.try_recv(), Some(Input::Step(..))));
+        assert!(matches!(mailbox.try_recv(), Some(Input::Step(..))));
     }
 
     #[test]
     fn heartbeats_reach_raft_although_too_many_appends_wait() {
         let dir = tempfile::tempdir().unwrap();
-        let (node, inbox) = test_node(dir.path());
+        let (node, mailbox) = test_node(dir.path());
         let raft_forwarder = raft_forwarder(&node);
         let entry = Entry { data: Some(vec![0; 600 << 10].into()), ..Entry::default() };
         for _ in 0..2 {
@@ -202,7 +202,9 @@ mod tests {
         }
         assert_eq!(raft_forwarder.status.messages_dropped.load(Ordering::Relaxed), 1, "only one append fits");
         raft_forwarder.on_message(message(MessageType::MsgHeartbeat));
-        let Some(raft::Control::Step(first, _)) = inbox.try_recv_control() else { panic!("the heartbeat was dropped") };
+        let Some(raft::Control::Step(first, _)) = mailbox.try_recv_control() else {
+            panic!("the heartbeat was dropped")
+        };
         assert_eq!(first.r#type(), MessageType::MsgHeartbeat);
     }
 }

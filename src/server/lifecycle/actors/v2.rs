@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::AlarmType;
-use actd_kit::actor::{self, Actor, Environment, Inbox, Turn, placement::ActorThreads, shell::Flow};
+use actd_kit::actor::{self, Actor, Environment, Mailbox, Turn, placement::ActorThreads, shell::Flow};
 use actd_replica::raft;
 use actd_store::apply::{View, ViewCell};
 
@@ -17,8 +17,8 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {
     let actor = Expirer { view: node.replica.view().clone(), raft_status: node.replica.raft_status().clone() };
-    let (_, inbox) = Inbox::new("v2", 1, usize::MAX);
-    actor_threads.start(inbox, node.clone(), move || actor);
+    let (_, mailbox) = Mailbox::new("v2", 1, usize::MAX);
+    actor_threads.start(mailbox, node.clone(), move || actor);
 }
 
 enum Message {

@@ -12,7 +12,7 @@ use actd_control::verifier::{
     consistency::MemberHash,
 };
 use actd_kit::{
-    actor::{Environment, Inbox, Worker, jobs, placement::ActorThreads},
+    actor::{Environment, Mailbox, Worker, jobs, placement::ActorThreads},
     go::GoDuration,
 };
 use actd_replica::peer::client;
@@ -44,8 +44,8 @@ pub(crate) fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Ar
         replica.raft_status().clone(),
         replica.metrics().control.clone(),
     );
-    let (_, inbox) = Inbox::new("verifier", 1, usize::MAX);
-    actor_threads.start(inbox, Effects(node.clone()), move || verifier);
+    let (_, mailbox) = Mailbox::new("verifier", 1, usize::MAX);
+    actor_threads.start(mailbox, Effects(node.clone()), move || verifier);
 }
 
 struct Effects(Arc<Node>);

@@ -8,7 +8,7 @@ use actd_control::{backup::recorder::BackupSender, membership::MembershipSender}
 use actd_kit::actor::placement::ActorThreads;
 use actd_replica::{
     peer::{Transport, identity::IdentityCell},
-    raft::{self, RaftInbox},
+    raft::{self, RaftMailbox},
     wal::{self, writer::WalSender},
 };
 use actd_store::{
@@ -57,7 +57,7 @@ impl Pipeline {
         actor_threads: &mut ActorThreads,
         handles: &Handles,
         opened: OpenedData,
-        raft_inbox: RaftInbox,
+        raft_mailbox: RaftMailbox,
         hubs: Vec<watch::PublishedViewSender>,
     ) -> anyhow::Result<StartedPipeline> {
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, first_peers, .. } = opened;
@@ -109,7 +109,7 @@ impl Pipeline {
             applied: self.applied.clone(),
             clock: wiring::raft_clock(config),
         };
-        raft::start(actor_threads, raft_inbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
+        raft::start(actor_threads, raft_mailbox, wiring::raft_core(config, ids, recovered)?, raft_wiring);
         let writer_wiring =
             wiring::store_writer(config, handles, snapshot_index, replay_end, log_bytes, truncation_bytes);
         let store_files =

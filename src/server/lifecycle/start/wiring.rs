@@ -17,7 +17,7 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Inbox, Registry,
+        Mailbox, Registry,
         placement::{ActorThreads, Thread},
         timers::unix_time,
     },
@@ -26,7 +26,7 @@ use actd_kit::{
 use actd_replica::{
     backup::Position,
     peer::{self, MemberReport, Transport, client::Client},
-    raft::{self, RaftInbox, RaftSender, Recovered},
+    raft::{self, RaftMailbox, RaftSender, Recovered},
     snapshot::{Snapshotter, StoreTransfers},
     wal::{self, Wal},
 };
@@ -145,11 +145,11 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
     }
 }
 
-/// Creates raft's inbox. It has room for everything that may wait for raft at the same time: proposals, reads, and
+/// Creates raft's mailbox. It has room for everything that may wait for raft at the same time: proposals, reads, and
 /// messages from other members.
-pub(crate) fn raft_inbox() -> (RaftSender, RaftInbox) {
+pub(crate) fn raft_mailbox() -> (RaftSender, RaftMailbox) {
     let slots = PROPOSALS_MAX + READS_MAX + peers::QUEUED_MESSAGES_MAX;
-    Inbox::new("raft", slots, PROPOSAL_BYTES_MAX + 2 * peers::QUEUED_BYTES_MAX)
+    Mailbox::new("raft", slots, PROPOSAL_BYTES_MAX + 2 * peers::QUEUED_BYTES_MAX)
 }
 
 /// Creates the state for checking passwords and tokens. Fails if `--auth-token` is invalid.

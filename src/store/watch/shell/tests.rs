@@ -2,7 +2,7 @@
 
 use actd_client::pb::etcdserverpb::WatchCreateRequest;
 use actd_kit::{
-    actor::{Gate, Reader, inbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
+    actor::{Gate, Reader, mailbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
     web::clients::Client,
 };
 use tokio_stream::Stream as _;
@@ -45,8 +45,8 @@ fn open_view_cell(storage: &Arc<MemStorage>) -> ViewCell {
 async fn busy_hub_yields_to_other_tasks() {
     let storage = Arc::new(MemStorage::default());
     let cell = open_view_cell(&storage);
-    let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-    let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, loader(), |_| {});
+    let (sender, client, mailbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
+    let hub = run(HubConfig::default(), 1, mailbox, cell.clone(), storage, loader(), |_| {});
     let test = async {
         let _stream = client.open(any_client()).await.expect("the hub is running");
         let view = cell.load().kv.clone();
@@ -69,8 +69,8 @@ async fn busy_hub_yields_to_other_tasks() {
 async fn other_tasks_run_while_a_change_is_sent_to_many_streams() {
     const STREAMS: usize = 4 * STREAMS_PER_BURST_MAX;
     let storage = Arc::new(MemStorage::default());
-    let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-    let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, loader(), |_| {});
+    let (sender, client, mailbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
+    let hub = run(HubConfig::default(), 1, mailbox, open_view_cell(&storage), storage, loader(), |_| {});
     let test = async {
         let mut streams = Vec::new();
         for _ in 0..STREAMS {
@@ -116,10 +116,10 @@ impl SleepingHub {
     async fn test(config: HubConfig, test: impl AsyncFnOnce(&mut Self)) {
         let storage = Arc::new(MemStorage::default());
         let cell = open_view_cell(&storage);
-        let (sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
+        let (sender, client, mailbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
         let queue = client.sender.clone();
         let tasks = tokio::task::LocalSet::new();
-        tasks.spawn_local(run(config, 1, inbox, cell.clone(), storage, loader(), |_| {}));
+        tasks.spawn_local(run(config, 1, mailbox, cell.clone(), storage, loader(), |_| {}));
         let test = async {
             let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
             let mut hub = Self { model: Model::new(), cell, sender, client, queue, requests, responses };
@@ -266,8 +266,8 @@ async fn periodic_reports_have_the_revision_of_unwatched_changes() {
 #[tokio::test]
 async fn requests_of_a_closed_stream_do_not_wait() {
     let storage = Arc::new(MemStorage::default());
-    let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-    let hub = run(HubConfig::default(), 1, inbox, open_view_cell(&storage), storage, loader(), |_| {});
+    let (_sender, client, mailbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
+    let hub = run(HubConfig::default(), 1, mailbox, open_view_cell(&storage), storage, loader(), |_| {});
     let test = async {
         let (requests, responses) = client.open(any_client()).await.expect("the hub is running");
         drop(responses);
@@ -285,8 +285,8 @@ async fn requests_of_a_closed_stream_do_not_wait() {
 async fn idle_hub_keeps_no_view() {
     let storage = Arc::new(MemStorage::default());
     let cell = open_view_cell(&storage);
-    let (_sender, client, inbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
-    let hub = run(HubConfig::default(), 1, inbox, cell.clone(), storage, loader(), |_| {});
+    let (_sender, client, mailbox) = create_hub_queues("watch_hub", 1 << 20, QUEUED_VIEWS_MAX);
+    let hub = run(HubConfig::default(), 1, mailbox, cell.clone(), storage, loader(), |_| {});
     // Publishes a new view and checks that the old one is released.
     let expect_release_of_old_view = async |when: &str| {
         let old = Arc::downgrade(&cell.load().kv);

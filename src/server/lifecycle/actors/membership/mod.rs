@@ -8,7 +8,7 @@ use std::{
 };
 
 use actd_config::Config;
-use actd_control::membership::{Control, Core, MembershipInbox, MembershipSender, Settings, State, Wiring};
+use actd_control::membership::{Control, Core, MembershipMailbox, MembershipSender, Settings, State, Wiring};
 use actd_kit::actor::placement::ActorThreads;
 use actd_replica::peer::identity::{IdentityCell, random};
 use actd_store::cluster::{bootstrap::InitialCluster, repair::Repair};
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The parts of the actor that others need before it starts.
-pub(crate) type Parts = ((MembershipSender, MembershipInbox), IdentityCell);
+pub(crate) type Parts = ((MembershipSender, MembershipMailbox), IdentityCell);
 
 pub(crate) struct RunningMembership {
     sender: MembershipSender,
@@ -37,7 +37,7 @@ impl RunningMembership {
         actor_threads: &mut ActorThreads,
         config: &Config,
         (handles, node): (&Handles, &Arc<Node>),
-        ((sender, inbox), identity): Parts,
+        ((sender, mailbox), identity): Parts,
         root: Option<Root>,
     ) -> Self {
         let (replica, monitor, final_state) = (&node.replica, handles.monitor.clone(), Arc::new(SetOnce::new()));
@@ -69,7 +69,7 @@ impl RunningMembership {
         };
         let has_asked_stranger = wiring.has_asked_stranger.clone();
         let effects = Effects { node: node.clone(), config: config.clone(), root };
-        actor_threads.start(inbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
+        actor_threads.start(mailbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
         Self { sender, final_state, has_asked_stranger }
     }
 

@@ -1,14 +1,14 @@
-//! The inbox of an actor: a bounded data lane and a control lane.
+//! The mailbox of an actor: a bounded data lane and a control lane.
 //!
 //! A sender queues its message, then wakes the actor with a `WakeUp`. While a wake-up is pending, no second one is
 //! sent, so a batch of messages needs only one wake-up. The control lane has few senders and is not bounded; the actor
 //! drains it first in every turn.
 //!
-//! An inbox can be created before its actor starts. So actors can be connected in any order, and tests can read an
-//! inbox without an actor.
+//! A mailbox can be created before its actor starts. So actors can be connected in any order, and tests can read a
+//! mailbox without an actor.
 //!
-//! Most actors leave their inbox to the [`shell`](super::shell). An RPC runtime reads its answers and the inbox of its
-//! watch hub with [`Inbox::recv`], in a single task, so that both need only one wake-up.
+//! Most actors leave their mailbox to the [`shell`](super::shell). An RPC runtime reads its answers and the mailbox of its
+//! watch hub with [`Mailbox::recv`], in a single task, so that both need only one wake-up.
 
 use std::{
     future::poll_fn,
@@ -41,14 +41,14 @@ impl actix::Message for WakeUp {
     type Result = ();
 }
 
-/// Wakes an actor. The actor's inbox and all senders to it share this struct.
+/// Wakes an actor. The actor's mailbox and all senders to it share this struct.
 #[derive(Default)]
 pub(super) struct Waker {
     /// True while a wake-up is pending.
     pub scheduled: AtomicBool,
     /// The running actor. Empty until it has started.
     pub target: OnceLock<actix::Recipient<WakeUp>>,
-    /// The task that waits in [`Inbox::recv`], if no shell reads the inbox.
+    /// The task that waits in [`Mailbox::recv`], if no shell reads the mailbox.
     task: AtomicWaker,
 }
 
@@ -58,7 +58,7 @@ impl Waker {
             return;
         }
         if let Some(target) = self.target.get() {
-            // `do_send` ignores the capacity of the mailbox. This is safe, because at most one wake-up is pending.
+            // `do_send` ignores the capacity of actix's queue. This is safe, because at most one wake-up is pending.
             #[allow(clippy::disallowed_methods)]
             target.do_send(WakeUp);
         } else {
@@ -81,7 +81,7 @@ pub(super) struct Queued<M> {
 
 /// The receiving end of both lanes. Dropping it drops all queued messages and rejects new ones, so callers that wait
 /// for an answer get an error at once.
-pub struct Inbox<M, C> {
+pub struct Mailbox<M, C> {
     data: ChannelReceiver<Queued<M>>,
     control: ChannelReceiver<C>,
     pub(super) waker: Arc<Waker>,
@@ -109,10 +109,10 @@ impl<M, C> Clone for Sender<M, C> {
     }
 }
 
-impl<M: Message, C: Send + 'static> Inbox<M, C> {
+impl<M: Message, C: Send + 'static> Mailbox<M, C> {
     /// The row of `name` in [`ACTORS`] decides which channel carries the lanes.
-    pub fn new(name: &'static str, capacity: usize, capacity_bytes: usize) -> (Sender<M, C>, Inbox<M, C>) {
-        let is_lock_free = table_index(name).is_some_and(|row| ACTORS[row].has_lock_free_inbox);
+    pub fn new(name: &'static str, capacity: usize, capacity_bytes: usize) -> (Sender<M, C>, Mailbox<M, C>) {
+        let is_lock_free = table_index(name).is_some_and(|row| ACTORS[row].has_lock_free_mailbox);
         // Not a bounded channel: `Stats::reserve` enforces the limits, which can change at runtime.
         let (data_tx, data_rx) = channel(is_lock_free);
         let (control_tx, control_rx) = channel(is_lock_free);
@@ -120,13 +120,13 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
         let stats = Arc::new(Stats::new(name, M::KINDS, capacity, capacity_bytes));
         (
             Sender { data: data_tx, control: control_tx, waker: waker.clone(), stats: stats.clone() },
-            Inbox { data: data_rx, control: control_rx, waker, upstream_waker: None, stats },
+            Mailbox { data: data_rx, control: control_rx, waker, upstream_waker: None, stats },
         )
     }
 
     /// Registers the actor that fills this data lane. When that actor finds the lane full ([`Stats::room`] returns 0),
     /// it stops sending, and is woken as soon as half of the lane is free. It is woken through `upstream`, a sender to
-    /// its own inbox.
+    /// its own mailbox.
     pub fn wake_when_free<N, D>(&mut self, upstream: &Sender<N, D>) {
         self.upstream_waker = Some(upstream.waker.clone());
         self.stats.set_sender_name(upstream.stats.name);
@@ -169,7 +169,7 @@ impl<M: Message, C: Send + 'static> Inbox<M, C> {
         .await
     }
 
-    /// Takes one message from the data lane. For tests, and for code that reads its inbox without a shell.
+    /// Takes one message from the data lane. For tests, and for code that reads its mailbox without a shell.
     pub fn try_recv(&self) -> Option<M> {
         let Queued { message, queued_at } = self.take()?;
         if let Some(queued_at) = queued_at {
