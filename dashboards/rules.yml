@@ -274,6 +274,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdcannotaccept
           summary: "{{ $labels.instance }}: A member cannot accept connections"
           description: "New connections of clients and members wait or fail. Open ones still work. If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory."
+      - alert: actdOverloaded
+        expr: count_over_time(max without (cause) (actd_problem{problem="overloaded"})[5m:15s]) >= 4
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdoverloaded
+          summary: "{{ $labels.instance }}: The member is overloaded"
+          description: "Load shedding rejects the excess calls of the busiest clients with the error too many requests. The other calls are served in time. Find these clients with `actdctl top`, and make them send less, or give the member more CPU time or a faster disk."
       - alert: actdRequestsFail
         expr: count_over_time(max without (cause) (actd_problem{problem="requests_fail"})[5m:15s]) >= 4
         for: 15s

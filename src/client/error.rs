@@ -46,7 +46,8 @@ pub enum Error {
     SessionExpired(Status),
     /// The cluster has not answered in time.
     Timeout(Status),
-    /// The server is overloaded, and has not executed the call.
+    /// The server is overloaded or a rate limit is reached, and it has not executed the call. After an overload, the client has
+    /// already repeated the call with backoff.
     TooManyRequests(Status),
     /// No member can be reached, or the connection was closed.
     Unavailable(Status),

@@ -82,6 +82,7 @@
 //! | `Error::GRpcStatus(status)` | a variant of [`Error`] for each reason, such as [`Error::Compacted`] |
 
 pub mod admin;
+mod backoff;
 mod barrier;
 mod builders;
 mod cache;
@@ -126,6 +127,11 @@ use tonic::{
 };
 use tracing::Instrument;
 
+use self::{
+    backoff::Backoff,
+    namespace::HasKeys,
+    pool::{PickedMember, Pool},
+};
 pub use self::{
     barrier::{Barrier, DoubleBarrier},
     cache::{Cache, LiveSetting},
@@ -141,10 +147,6 @@ pub use self::{
     session::Session,
     transaction::{Isolation, Transaction},
     watch::{Event, Watch, WatchResponses},
-};
-use self::{
-    namespace::HasKeys,
-    pool::{PickedMember, Pool},
 };
 use crate::pb::{
     codec::{Outgoing, UntypedCodec, decode},
@@ -443,6 +445,7 @@ impl Client {
             let (mut failures, mut failures_after_sending) = (0, 0);
             // The endpoints that have refused the call because they are learners.
             let mut learners = HashSet::new();
+            let mut backoff = Backoff::default();
             loop {
                 let (channel, member) = self.pick_member();
                 last_attempt.write().unwrap_or_else(PoisonError::into_inner).member = Some(member.clone());
@@ -467,6 +470,12 @@ impl Client {
                     // The deadline has passed. Wait until `timeout_at` below cancels this loop and returns the error
                     // for an expired timeout.
                     std::future::pending::<()>().await;
+                }
+                if backoff::is_shed(&status) {
+                    let time_left = deadline.map_or(Duration::MAX, |deadline| deadline - Instant::now());
+                    let Some(pause) = backoff.next_pause(time_left) else { return Err(status) };
+                    sleep(pause).await;
+                    continue;
                 }
                 failures_after_sending += u32::from(may_have_been_sent(&status));
                 let may_repeat = is_retryable && is_temporary(&status) && failures_after_sending < RETRIES_MAX;

@@ -5,5 +5,6 @@ mod causes;
 mod changes;
 pub(crate) mod knobs;
 mod load;
+mod overload;
 mod owners;
 mod writes;

@@ -19,7 +19,7 @@ const REQUESTS: &[(&str, &str, &str)] = &[
         "",
         "Whether the member works, as in etcd. `exclude=NOSPACE` ignores that alarm, and `serializable=true` the quorum.",
     ),
-    ("GET /livez", "", "Whether the process answers."),
+    ("GET /livez", "", "Whether the process answers, and no thread for clients hangs."),
     ("GET /readyz", "", "Whether the member can serve clients. `verbose` adds its problems."),
     ("GET /version", "", "The versions of etcd and actd, the commit and the kind of build."),
     ("GET /metrics", "", "The [metrics](metrics.md), for Prometheus."),

@@ -22,6 +22,7 @@ use crate::{
     leases::Leases,
     locks,
     mix::{Focus, Mix},
+    overloads,
     process::{self, ProcessId, lock},
     requests,
     system_calls::now,
@@ -56,6 +57,7 @@ pub struct Clients {
     pub slow_until: Duration,
     /// Whether a budget was ever set, so that members may refuse calls.
     pub had_budget: bool,
+    pub socket_wait_max: Duration,
     pub answered_calls: u64,
     tasks: Vec<Task>,
     calls: Vec<(usize, Call)>,
@@ -86,6 +88,7 @@ pub fn clients() -> RefMut<'static, Clients> {
             is_abandoned: false,
             slow_until: Duration::ZERO,
             had_budget: false,
+            socket_wait_max: Duration::ZERO,
             answered_calls: 0,
             tasks: Vec::new(),
             calls: Vec::new(),
@@ -147,6 +150,7 @@ pub fn timeout(min: Duration, max: Duration) -> Duration {
     match focus {
         Focus::Failover => LONG_TIMEOUT,
         _ if chance(5) => short_timeout(),
+        Focus::Overload if !is_ending() => time_between(min / 2, min),
         _ => time_between(min, max),
     }
 }
@@ -197,8 +201,10 @@ pub async fn call<T: 'static>(
 ) -> Answer<T> {
     let ((mut result_tx, mut result), proposed) = (oneshot::channel(), Rc::<RefCell<Vec<u64>>>::default());
     let (began_at, user, own_ids) = (now(), user.clone(), proposed.clone());
+    let waited = overloads::socket_wait();
     let run = async move |node: Arc<Node>| {
         let mut caller = user.caller(&node);
+        caller.set_waited(waited);
         caller.deadline = Some(Instant::now() + timeout);
         let first = node.replica.view().load().applied_index;
         tokio::select! {
@@ -253,6 +259,9 @@ impl World {
         let mut clients = clients();
         (0..self.mix.clients).for_each(|number| clients.start(requests::run_client(number)));
         (0..self.mix.lock_clients).for_each(|_| clients.start(locks::run_client()));
+        if self.mix.focus == Focus::Overload {
+            clients.start(overloads::vary_backlog());
+        }
         if self.mix.has_admin {
             clients.start(admin::read_pages());
             clients.start(admin::use_v2_keys());

@@ -22,6 +22,7 @@ mod mix;
 mod model;
 mod network;
 mod operator;
+mod overloads;
 mod pods;
 mod process;
 mod requests;
@@ -163,12 +164,14 @@ fn run_in_this_process() {
 }
 
 fn run_and_exit(seed: u64, dir: PathBuf) {
-    let (focus, is_short_fault) = (Focus::of(seed), seed >= short_faults::LEASE_BESIDE_PAUSES);
+    let (focus, is_short_fault) =
+        (Focus::of(seed), (short_faults::LEASE_BESIDE_PAUSES..overloads::FIRST_SEED).contains(&seed));
     let rng = &mut StdRng::seed_from_u64(!seed);
     let mix = if is_short_fault { Mix::plain(Focus::Balanced) } else { Mix::draw(focus, rng).with_extreme_knobs(rng) };
     host::set_up(&dir, rng);
     let mut world = World::new(seed, mix);
     let result = catch_unwind(AssertUnwindSafe(|| match (seed, focus.action()) {
+        (overloads::FIRST_SEED.., _) => world.run_without_operator(),
         (sick_disks::FIRST_SEED.., _) => world.run_sick_disk(seed),
         (links::FIRST_SEED.., _) => world.run_broken_link(seed),
         (short_faults::FIRST_SEED.., _) => world.run_short_fault(seed),
@@ -255,13 +258,27 @@ fn a_member_with_a_sick_disk_serves_or_steps_aside() {
     expect_to_pass((0..count).map(|n| sick_disks::FIRST_SEED + n));
 }
 
-fn expect_to_pass(seeds: impl Iterator<Item = u64> + Send) {
-    let mut failures = Vec::new();
+#[test]
+fn a_call_that_is_shed_has_no_effect() {
+    let count = if is_full_run() { setting("SIM_SEEDS").unwrap_or(50) } else { 2 };
+    let seen = expect_to_pass((0..count).map(|n| overloads::FIRST_SEED + n));
+    for event in [overloads::SHED_AT_GATE, overloads::SHED_AT_START] {
+        let seeds = seen.iter().filter(|text| *text == event).count();
+        println!("{event}: in {seeds} of {count} seeds");
+        assert!(seeds > 0, "this has never happened: {event}");
+    }
+}
+
+/// Returns the events of all seeds.
+fn expect_to_pass(seeds: impl Iterator<Item = u64> + Send) -> Vec<String> {
+    let (mut failures, mut seen) = (Vec::new(), Vec::new());
     run_seeds(seeds, None, |report| {
+        seen.extend(report.values("SEEN ").map(str::to_owned));
         failures.extend(report.failure().map(|failure| format!("seed {}: {failure}", report.seed)));
         true
     });
     assert!(failures.is_empty(), "{} seeds have failed: {failures:#?}", failures.len());
+    seen
 }
 
 #[test]

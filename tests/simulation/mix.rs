@@ -50,6 +50,8 @@ pub enum Focus {
     Links,
     /// The same for `sick_disks`.
     SickDisks,
+    /// The same for `overloads`.
+    Overload,
 }
 
 impl Focus {
@@ -60,6 +62,9 @@ impl Focus {
             Balanced, Reads, Snapshots, Leases, Learners, Compaction, Watches, Users, Disks, Balanced, Failover,
             Resets, Standbys,
         ];
+        if seed >= crate::overloads::FIRST_SEED {
+            return Overload;
+        }
         if seed >= crate::sick_disks::FIRST_SEED {
             return SickDisks;
         }
@@ -374,6 +379,13 @@ impl Mix {
                 (self.network_delay, self.fault_length_max, self.watchers) = (ms(30), ms(600), 0);
                 self.fault_interval_max = ms(1000);
                 &[Resets, Resets, Transfer, Freeze, CutLink]
+            }
+            Focus::Overload => {
+                (self.clients, self.think_time) = (rng.random_range(30..=60), ms(one_of(rng, &[50, 200])));
+                self.limit(Kind::Gate, "proposals", "slots", one_of(rng, &[1, 2]));
+                self.limit(Kind::Actor, "wal", "syncs_per_second", 10);
+                self.fault_interval_max = ms(8000);
+                &[Crash, Isolation, Transfer, SlowActor, StalledLog]
             }
             Focus::Links | Focus::SickDisks => unreachable!("these seeds have no random faults"),
             Focus::Standbys => {

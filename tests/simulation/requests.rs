@@ -29,6 +29,7 @@ use crate::{
     leases::renew,
     log::detail,
     mix::Focus,
+    overloads::{SHED_AT_GATE, SHED_AT_START},
     system_calls::now,
     users::{PASSWORDS, RequiredPermission, User, changes_users},
     world::{ms, secs},
@@ -279,6 +280,10 @@ impl Clients {
         let is_expected = match error {
             Some(Storage(_)) => self.members[answer.machine].had_disk_fault,
             Some(PrefixFull { .. } | RateLimit { .. }) => self.had_budget,
+            Some(Shed) => {
+                count_branch(if answer.proposed.is_empty() { SHED_AT_START } else { SHED_AT_GATE });
+                true
+            }
             Some(Request(Error::NoSpace)) => self.members.iter().any(|member| member.had_disk_fault),
             Some(Request(e)) => matches!(
                 e,
@@ -357,6 +362,7 @@ pub async fn write(
             let error = other.as_ref().and_then(|result| result.as_ref().err());
             if let Some(
                 node::Error::RateLimit { .. }
+                | node::Error::Shed
                 | node::Error::Request(
                     Error::DeadlineExceeded | Error::NotLeader | Error::ProposalDropped | Error::TooManyRequests,
                 ),

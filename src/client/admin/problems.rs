@@ -440,6 +440,11 @@ problems! {
         "A member cannot accept connections",
         "New connections of clients and members wait or fail. Open ones still work.",
         "If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory.";
+    OVERLOADED, Critical, "overloaded", "actdOverloaded",
+        scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(2), below: [],
+        "The member is overloaded",
+        "Load shedding rejects the excess calls of the busiest clients with the error too many requests. The other calls are served in time.",
+        "Find these clients with `actdctl top`, and make them send less, or give the member more CPU time or a faster disk.";
     REQUESTS_FAIL, Critical, "requests_fail", "actdRequestsFail",
         scope: ToldToOthers, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Requests fail",

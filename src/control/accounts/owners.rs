@@ -92,6 +92,8 @@ struct Sample {
 pub struct Totals {
     pub requests: f64,
     pub refused: f64,
+    /// The part of `refused` that load shedding has rejected.
+    pub shed: f64,
     pub errors: f64,
     pub call_seconds: f64,
     pub checked_passwords: f64,
@@ -130,6 +132,12 @@ impl Totals {
         Self {
             requests: usage.requests.load(Relaxed) as f64,
             refused: usage.refused.load(Relaxed) as f64,
+            shed: failures
+                .counts
+                .iter()
+                .filter(|((kind, _), _)| *kind == CallError::Shed)
+                .map(|(_, count)| *count as f64)
+                .sum(),
             errors: failures.counts.values().sum::<u64>() as f64,
             call_seconds: usage.call_nanos.load(Relaxed) as f64 / 1e9,
             checked_passwords: usage.checked_passwords.load(Relaxed) as f64,
@@ -158,6 +166,7 @@ impl Totals {
             call_seconds: operation(self.call_seconds, other.call_seconds),
             requests: operation(self.requests, other.requests),
             refused: operation(self.refused, other.refused),
+            shed: operation(self.shed, other.shed),
             checked_passwords: operation(self.checked_passwords, other.checked_passwords),
             apply_seconds: operation(self.apply_seconds, other.apply_seconds),
             applied_writes: operation(self.applied_writes, other.applied_writes),
@@ -418,16 +427,15 @@ pub fn main_login(reports: &[Report]) -> Option<String> {
 
 /// `limit` is the budget that would slow `owner` down.
 fn greedy(reports: &[Report], owner: &Report, text: String, limit: &str) -> Greedy {
-    // Operators paste this into a shell, and clients choose the names in their certificates.
-    let is_plain =
-        owner.name.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.name.starts_with('-');
     let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
-    Greedy {
-        name: owner.name.clone(),
-        text,
-        budget: is_plain.then(|| format!("owner {} {limit}", owner.name)),
-        is_only_owner: !has_others,
-    }
+    Greedy { name: owner.name.clone(), text, budget: budget_arguments(&owner.name, limit), is_only_owner: !has_others }
+}
+
+/// Returns the arguments of `actdctl limit` for this budget, unless the name is not safe in a shell. Operators paste them, and clients
+/// choose the names in their certificates.
+pub(crate) fn budget_arguments(owner: &str, limit: &str) -> Option<String> {
+    let is_plain = owner.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.starts_with('-');
+    is_plain.then(|| format!("owner {owner} {limit}"))
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.

@@ -17,6 +17,7 @@ pub mod leaks;
 mod links;
 pub(crate) mod memory;
 mod old_revisions;
+pub mod overload;
 pub mod settings;
 pub(crate) mod silence;
 pub mod slowness;

@@ -24,6 +24,8 @@ macro_rules! call_errors {
 
 call_errors! {
     Overload, "overload", "too many requests";
+    /// Load shedding has rejected the call.
+    Shed, "shed", "too many requests for an overloaded member";
     /// The client uses more than its share of the memory.
     AboveShare, "above_share", "too many requests of this client";
     RateLimit, "rate_limit", "rate limit reached";
@@ -53,7 +55,7 @@ impl CallError {
         use CallError::*;
         match self {
             Deadline | Learner | TooLarge | Compacted | FutureRevision | LeaseNotFound | Invalid | Other => true,
-            Overload | AboveShare | RateLimit | PrefixFull | Denied => false,
+            Overload | Shed | AboveShare | RateLimit | PrefixFull | Denied => false,
             Timeout | NoLeader | NoSpace | Internal | Unavailable => false,
         }
     }

@@ -4,12 +4,15 @@
 //! is done or the message is lost. While the gate is full, callers wait in a [`FairQueue`]. Code that releases permits
 //! must never wait for one: that could deadlock.
 //!
+//! Under lasting overload, [`Gate::enter_or_shed`] rejects callers that have waited for half of their time ([`super::shedding`]).
+//!
 //! While callers wait, releasing a permit locks the queue and admits the next caller. The applier must not do this work,
 //! so it passes permits on with its answers. [`forbid_locks`] checks this.
 
 use std::{
     cell::Cell,
     io,
+    pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{
@@ -27,6 +30,7 @@ use tokio::sync::oneshot;
 use super::{
     fair_queue::{FairQueue, Source},
     knobs::{self, Reading},
+    shedding::{Queue, QueuedCall, Shedder},
     stopwatch::{Reason, Stopwatch},
     tuning::Setting,
 };
@@ -59,6 +63,7 @@ struct Inner {
     window_reached: Stopwatch,
     /// The sum of the waits of all callers, as far as they have ended.
     wait_nanos: AtomicU64,
+    shedder: Mutex<Shedder>,
 }
 
 /// Number of slots or bytes of a gate that are in use, and their limit.
@@ -118,11 +123,37 @@ struct Waiter {
 #[error("too many requests wait")]
 pub struct QueueFull;
 
+/// Why [`Gate::enter_or_shed`] has given no permit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    QueueFull,
+    Shed,
+}
+
 /// One slot and some bytes of a gate, released on drop.
 #[derive(Debug)]
 pub struct Permit {
     gate: Gate,
     bytes: usize,
+    /// Set if the caller has a deadline, and has waited long for this permit.
+    deadline: Option<Box<Deadline>>,
+}
+
+/// Tells the gate's shedder if it is dropped too late.
+#[derive(Debug)]
+struct Deadline {
+    gate: Gate,
+    missed_at: Instant,
+    timeout: Duration,
+}
+
+impl Drop for Deadline {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        if now >= self.missed_at {
+            self.gate.shedder().note_miss(now, self.timeout);
+        }
+    }
 }
 
 impl Permit {
@@ -164,7 +195,7 @@ impl Reservations {
         let Self(gate) = self;
         gate.0.slots.used.fetch_add(1, SeqCst);
         let by_others = gate.0.bytes.used.fetch_add(amount as usize, SeqCst);
-        (Permit { gate: gate.clone(), bytes: amount as usize }, by_others as u64)
+        (gate.permit(amount as usize), by_others as u64)
     }
 }
 
@@ -213,7 +244,7 @@ impl Drop for WaitGuard<'_> {
         self.admitted.close();
         // If the gate has already taken a slot and bytes for this caller, release them.
         if self.admitted.try_recv().is_ok() {
-            return drop(Permit { gate: self.gate.clone(), bytes: self.bytes });
+            return drop(self.gate.permit(self.bytes));
         }
         let inner = &self.gate.0;
         // Remove cancelled callers only when there are many, because the removal visits all callers.
@@ -242,12 +273,22 @@ impl Gate {
             window_bytes: usize::MAX.into(),
             window_reached: Stopwatch::default(),
             wait_nanos: 0.into(),
+            shedder: Shedder::new(Queue::Gate).into(),
         }))
     }
 
     fn queue(&self) -> MutexGuard<'_, FairQueue<Waiter>> {
         self.assert_may_lock();
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn shedder(&self) -> MutexGuard<'_, Shedder> {
+        self.0.shedder.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the permit for a slot and `bytes` bytes that are already taken.
+    fn permit(&self, bytes: usize) -> Permit {
+        Permit { gate: self.clone(), bytes, deadline: None }
     }
 
     fn assert_may_lock(&self) {
@@ -330,7 +371,44 @@ impl Gate {
         self.admit_waiting();
         (&mut waiting.admitted).await.expect("a caller stays in the queue until it is admitted");
         waiting.has_permit = true;
-        Ok(Permit { gate: self.clone(), bytes })
+        Ok(self.permit(bytes))
+    }
+
+    /// Like [`Self::enter_from`], for a call that may be shed. The caller must stop waiting at `deadline`, and keep the permit until
+    /// the work is done. `progress` returns a number that changes while the work behind this gate gets done.
+    pub async fn enter_or_shed(
+        &self,
+        source: Source,
+        bytes: usize,
+        deadline: Instant,
+        progress: impl Fn() -> u64,
+    ) -> Result<Permit, Rejection> {
+        let began = Instant::now();
+        let timeout = deadline.saturating_duration_since(began);
+        // A client cancels its call a little before our deadline.
+        let mut watched = Deadline { gate: self.clone(), missed_at: deadline - timeout / 16, timeout };
+        let mut entering = pin!(self.enter_from(source, bytes));
+        let entered = 'wait: {
+            for waited in [Queue::Gate.short_wait(timeout), Queue::Gate.long_wait(timeout)] {
+                if let Ok(entered) = tokio::time::timeout_at((began + waited).into(), &mut entering).await {
+                    break 'wait entered;
+                }
+                let mut shedder = self.shedder();
+                let now = Instant::now();
+                shedder.note_wait(now, timeout, progress());
+                if shedder.must_reject(now, QueuedCall { waited, timeout }) {
+                    return Err(Rejection::Shed);
+                }
+            }
+            entering.await
+        };
+        let mut permit = entered.map_err(|QueueFull| Rejection::QueueFull)?;
+        let now = Instant::now();
+        self.shedder().note_wait(now, timeout, progress());
+        watched.missed_at = deadline;
+        // If a call that has hardly waited here is late, there is another reason.
+        permit.deadline = (now - began >= timeout / 8).then(|| Box::new(watched));
+        Ok(permit)
     }
 
     fn stopwatches(&self) -> [&Stopwatch; 3] {
@@ -359,19 +437,19 @@ impl Gate {
     /// Takes a permit without waiting. Returns `None` if the gate is full or other callers wait.
     pub fn try_enter(&self, bytes: usize) -> Option<Permit> {
         let is_free = self.0.waiting.load(SeqCst) == 0 && self.try_take(bytes);
-        is_free.then(|| Permit { gate: self.clone(), bytes })
+        is_free.then(|| self.permit(bytes))
     }
 
     /// Like [`Self::try_enter`], but overtakes waiting callers. For requests of the member itself that cannot wait.
     pub fn try_enter_ahead_of_queue(&self, bytes: usize) -> Option<Permit> {
-        self.try_take_within(bytes, usize::MAX, usize::MAX).then(|| Permit { gate: self.clone(), bytes })
+        self.try_take_within(bytes, usize::MAX, usize::MAX).then(|| self.permit(bytes))
     }
 
     /// Takes a permit even if the gate is full. For memory that is already in use.
     pub fn take(&self, bytes: usize) -> Permit {
         self.0.slots.used.fetch_add(1, SeqCst);
         self.0.bytes.used.fetch_add(bytes, SeqCst);
-        Permit { gate: self.clone(), bytes }
+        self.permit(bytes)
     }
 
     /// Runs blocking `work` on a new thread as soon as a slot is free, so the number of slots limits the threads for

@@ -21,7 +21,7 @@ use super::{
     jobs,
     placement::kind_of,
     stopwatch::{Reason, Stopwatch},
-    tuning::{BYTES_MAX, COUNT_MAX, Setting, UNLIMITED},
+    tuning::{AUTO, BYTES_MAX, COUNT_MAX, Setting, UNLIMITED},
 };
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub const KNOBS: &[KnobInfo] = &[
         name: "raft",
         key: "queue_delay",
         range: (1_000, 1_000_000),
-        default: Some(0),
+        default: Some(AUTO),
         help: "How much the writes in progress may delay a new one. With auto, the member chooses. Lower: quiet \
                clients wait less behind busy ones, but fewer writes share a batch.",
     },
@@ -50,9 +50,10 @@ pub const KNOBS: &[KnobInfo] = &[
         name: "raft",
         key: "gate_timeout",
         range: (1_000, UNLIMITED),
-        default: Some(UNLIMITED),
-        help: "The longest wait of a write at the gate proposals. It is then refused, and has no effect. Lower: under \
-               overload, clients get quick errors instead of slow responses.",
+        default: Some(AUTO),
+        help: "Load shedding. With auto, calls with a deadline are rejected early while an overload makes others miss \
+               theirs. A time also rejects each write that has waited so long at the gate proposals. With unlimited, no \
+               load is shed.",
     },
     KnobInfo {
         name: "wal",

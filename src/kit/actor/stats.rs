@@ -294,6 +294,10 @@ impl Stats {
         self.depth.load(Relaxed)
     }
 
+    pub fn handled_messages(&self) -> u64 {
+        self.messages.load(Relaxed)
+    }
+
     pub fn depth_bytes(&self) -> usize {
         self.bytes.load(Relaxed)
     }

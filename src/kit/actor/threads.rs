@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     thread,
     time::Duration,
@@ -88,8 +88,9 @@ pub struct ThreadStats {
     runtime: Handle,
     /// Histogram of the times for which a task had to wait for this thread.
     pub delays: Arc<AtomicHistogram>,
-    /// Whether a task of [`Self::measure_delay`] still waits.
-    is_measuring: Arc<AtomicBool>,
+    start: Instant,
+    /// If a task of [`Self::measure_delay`] still waits: nanoseconds from `start` until it began to wait. Otherwise 0.
+    measuring_since_nanos: Arc<AtomicU64>,
     busy_time: Arc<NeverFalling>,
     time_without_hub: Arc<NeverFalling>,
 }
@@ -109,7 +110,15 @@ impl ThreadStats {
 
     /// Returns whether the task of the last [`Self::measure_delay`] still waits for the thread.
     pub(crate) fn is_measuring(&self) -> bool {
-        self.is_measuring.load(Relaxed)
+        self.measuring_since_nanos.load(Relaxed) != 0
+    }
+
+    /// Returns for how long that task has waited, or zero.
+    pub fn unresponsive_time(&self) -> Duration {
+        match self.measuring_since_nanos.load(Relaxed) {
+            0 => Duration::ZERO,
+            nanos => self.start.elapsed().saturating_sub(Duration::from_nanos(nanos)),
+        }
     }
 
     /// Records how long a new task has to wait for the thread. Does not wake a thread that sleeps.
@@ -117,13 +126,14 @@ impl ThreadStats {
         let is_sleeping = self.runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
         if is_sleeping {
             self.delays.record(Duration::ZERO);
-        } else if !self.is_measuring.swap(true, Relaxed) {
+        } else if !self.is_measuring() {
             let delays = self.delays.clone();
-            let is_measuring = self.is_measuring.clone();
+            let since_nanos = self.measuring_since_nanos.clone();
             let began = Instant::now();
+            since_nanos.store(((began - self.start).as_nanos() as u64).max(1), Relaxed);
             self.runtime.spawn(async move {
                 delays.record(began.elapsed());
-                is_measuring.store(false, Relaxed);
+                since_nanos.store(0, Relaxed);
             });
         }
     }
@@ -205,7 +215,8 @@ pub fn measure_thread(registry: &Registry, name: &str) {
         name: name.into(),
         runtime,
         delays,
-        is_measuring: Arc::default(),
+        start: Instant::now(),
+        measuring_since_nanos: Arc::default(),
         busy_time: Arc::default(),
         time_without_hub: Arc::default(),
     });
@@ -240,9 +251,9 @@ mod tests {
         stats.measure_delay();
         let blocked_at = Instant::now();
         wait_until(&|| blocked_at.elapsed() > Duration::from_millis(5));
-        assert!(stats.is_measuring());
+        assert!(stats.unresponsive_time() > Duration::from_millis(5));
         drop(release);
-        wait_until(&|| stats.delays.sum() >= Duration::from_millis(5));
+        wait_until(&|| stats.delays.sum() >= Duration::from_millis(5) && stats.unresponsive_time().is_zero());
         drop(stop);
         running.join().unwrap().unwrap_err();
     }

@@ -21,7 +21,7 @@ use crate::go::GoDuration;
 
 /// The value that lifts a limit.
 pub const UNLIMITED: u64 = u64::MAX;
-/// The value of `queue_delay` that lets the member choose.
+/// The value of `queue_delay` and `gate_timeout` that lets the member choose.
 pub const AUTO: u64 = 0;
 /// The highest values that operators can set for actors and gates. Larger values are certainly mistakes.
 pub(super) const COUNT_MAX: u64 = 100_000_000;
@@ -112,8 +112,7 @@ impl Setting {
     /// Fails if there is no such setting, or if the value could stop a member.
     pub fn check(&self, value: u64) -> Result<(), String> {
         let (min, max) = self.range()?;
-        let is_special =
-            matches!((self.key.as_str(), value), ("requests_per_second", UNLIMITED) | ("queue_delay", AUTO));
+        let is_special = self.key == "requests_per_second" && value == UNLIMITED || self.is_time() && value == AUTO;
         if (min..=max).contains(&value) || is_special {
             return Ok(());
         }
@@ -130,7 +129,7 @@ impl Setting {
         self.range()?;
         let (value, expected) = match (self.key.as_str(), text) {
             ("show" | "step_aside", _) => (text.parse::<bool>().ok().map(u64::from), "true or false"),
-            ("queue_delay", "auto") => (Some(AUTO), ""),
+            (_, "auto") if self.is_time() => (Some(AUTO), ""),
             (_, "unlimited" | "no limit") => (Some(UNLIMITED), ""),
             _ if self.is_size() => (parse_size(text), "a size, such as 64MiB"),
             _ if self.is_time() => {
@@ -148,7 +147,7 @@ impl Setting {
     pub fn format(&self, value: u64) -> String {
         match self.key.as_str() {
             "show" | "step_aside" => (value != 0).to_string(),
-            "queue_delay" if value == AUTO => "auto".to_owned(),
+            _ if self.is_time() && value == AUTO => "auto".to_owned(),
             _ if self.is_time() && value != UNLIMITED => format!("{:?}", Duration::from_micros(value)),
             _ if self.is_size() => format_size_limit(Some(value)),
             _ => format_count_limit(Some(value)),

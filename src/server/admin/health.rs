@@ -4,6 +4,9 @@
 //! disruption budgets take "ready" to mean that a member counts for the quorum, and would stop a healthy one. etcd fails the
 //! same check then. `/livez` stays good, because a restart would only cut off the clients. The same holds for a member
 //! that has stepped aside.
+//!
+//! The metrics port has a thread of its own, so its answer does not show that clients get one. `/livez` therefore fails if an RPC
+//! thread hangs.
 
 use std::{fmt::Write, time::Duration};
 
@@ -23,6 +26,8 @@ use crate::{admin::query_values, api::Handler, node::Node};
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
 const DISK_STALLED: &str = "the disk does not store the entries that the other members commit";
 const STORE_DAMAGED: &str = "a file of the store is damaged";
+/// An RPC thread hangs if it begins no new task for this time.
+const HANG_TIME: Duration = Duration::from_secs(30);
 
 /// Handles `/health`: checks the alarms and the store, then the leader, then a linearizable read (M-14).
 pub(crate) async fn health(handler: &Handler, query: &str) -> Response {
@@ -197,7 +202,15 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
             Err(e) => Err(format!("etcdserver: {e}")),
         },
         "non_learner" if node.replica.raft_status().read().is_learner => Err("not supported for learner".to_owned()),
-        // The check has passed. `serializable_read` always passes, because it only reads memory.
+        // Such a read needs only memory and an RPC thread.
+        "serializable_read" => find_hanging_thread(node).map_or(Ok(()), Err),
         _ => Ok(()),
     }
+}
+
+fn find_hanging_thread(node: &Node) -> Option<String> {
+    let threads = node.registry.threads();
+    let hanging =
+        threads.iter().find(|thread| thread.name.starts_with("rpc") && thread.unresponsive_time() > HANG_TIME)?;
+    Some(format!("the thread {} has made no progress for {} s", hanging.name, hanging.unresponsive_time().as_secs()))
 }

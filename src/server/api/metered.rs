@@ -20,7 +20,7 @@ use std::{
 
 use actd_kit::{
     actor::CallError,
-    web::clients::{Client, HeldMemory},
+    web::clients::{Client, HeldMemory, LongCall},
 };
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
@@ -176,11 +176,19 @@ pub(crate) struct PendingCall<'a> {
     request: &'a RequestProgress,
     /// The longest time for which a budget can delay this call.
     budget_wait: Duration,
+    long_call: Option<LongCall>,
 }
 
 impl<'a> PendingCall<'a> {
     pub(crate) fn new(call: Call, origin: Origin, request: &'a RequestProgress, budget_wait: Duration) -> Self {
-        Self { call: Some((call, origin)), request, budget_wait }
+        let long_call = call.method().may_wait.then(|| request.memory.client().begin_long_call());
+        Self { call: Some((call, origin)), request, budget_wait, long_call }
+    }
+
+    pub(crate) fn record_shed(mut self) {
+        if let Some((call, origin)) = self.call.take() {
+            call.record_refusal(&origin, &status::SHED, Duration::ZERO);
+        }
     }
 
     /// Returns the part of `took` that this member has caused: without the upload of the request and the delay by a budget.
@@ -223,6 +231,7 @@ impl<'a> PendingCall<'a> {
                 sent_away,
                 waited,
                 is_end_recorded: false,
+                _long_call: self.long_call.take(),
             };
             match interrupt {
                 Some(interrupt) => Body::new(InterruptibleBody::new(body, interrupt)),
@@ -414,6 +423,7 @@ struct ResponseBody {
     /// The time until the response began. The rest depends on how fast the client reads.
     waited: Duration,
     is_end_recorded: bool,
+    _long_call: Option<LongCall>,
 }
 
 impl ResponseBody {

@@ -19,7 +19,10 @@ pub(crate) mod status;
 mod unary;
 pub(crate) mod watch;
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use actd_control::accounts::owners::ConnectionOwner;
 use actd_kit::{actor::Owner, web::clients::Client};
@@ -43,6 +46,10 @@ pub struct Handler {
     /// Finds the owner of each call on this connection.
     pub owner: Arc<ConnectionOwner>,
 }
+
+/// An extension of a request that has waited long before its start.
+#[derive(Clone, Copy)]
+struct Waited(Duration);
 
 impl Handler {
     pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
@@ -91,6 +98,9 @@ impl Handler {
         // Keep a token that is not valid UTF-8: it must be rejected later, not ignored.
         caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
         caller.deadline = routes::timeout_of(metadata).ok().flatten().map(|t| Instant::now() + t);
+        if let Some(Waited(waited)) = request.extensions().get() {
+            caller.set_waited(*waited);
+        }
         caller.span = request.extensions().get::<Span>().cloned().unwrap_or_default();
         caller.owner = Some(self.owner_of(metadata));
         caller.memory = Some(self.client.clone());

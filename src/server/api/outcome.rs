@@ -54,7 +54,7 @@ impl Origin {
         if let Some(outcome) = outcome_of(error) {
             metrics.rpcs.outcomes.add(outcome);
         }
-        if matches!(error, CallError::Overload | CallError::AboveShare | CallError::RateLimit) {
+        if matches!(error, CallError::Overload | CallError::Shed | CallError::AboveShare | CallError::RateLimit) {
             self.owner.usage.refused.fetch_add(1, Relaxed);
         }
         match error {
@@ -97,7 +97,7 @@ fn kind_after(status: &Status, waited: Duration) -> CallError {
 fn outcome_of(error: CallError) -> Option<Outcome> {
     use CallError::*;
     match error {
-        Overload => Some(Outcome::Overload),
+        Overload | Shed => Some(Outcome::Overload),
         Timeout => Some(Outcome::TimedOut),
         NoLeader => Some(Outcome::NoLeader),
         NoSpace => Some(Outcome::NoSpace),

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::web::clients::Client;
+use actd_kit::{actor::shedding::WAIT_MIN, web::clients::Client};
 use actd_store::request::stages;
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -15,7 +15,7 @@ use prost::Message;
 use tonic::{Code, Status, body::Body};
 
 use super::{
-    Handler, body, headers,
+    Handler, Waited, body, headers,
     incoming::{IncomingCall, MISSING_MESSAGE, ResponseFuture},
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress, without_kind},
     overload, reflection, services, status, unary,
@@ -66,7 +66,8 @@ impl Routes {
         &self.handler
     }
 
-    pub async fn call<B>(&self, mut request: Request<B>) -> Response<Body>
+    /// `waited` is the time since the client has sent the call.
+    pub async fn call<B>(&self, mut request: Request<B>, waited: Duration) -> Response<Body>
     where
         B: http_body::Body<Data = bytes::Bytes> + Unpin + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
@@ -115,6 +116,15 @@ impl Routes {
         let interrupt = is_stream.then(interrupt).flatten();
         let is_server_stream = call.as_ref().is_some_and(|call| call.method().kind == "server_stream");
         let client = &self.handler.client;
+        metrics.call_waits.record(waited);
+        if waited >= WAIT_MIN {
+            client.note_wait(waited);
+            request.extensions_mut().insert(Waited(waited));
+        }
+        let may_wait = call.as_ref().is_some_and(|call| call.method().may_wait);
+        if timeout.is_some() && !may_wait {
+            client.note_deadline();
+        }
         let progress = Arc::new(RequestProgress::new(client));
         let budget_wait = self.handler.node.replica.budget_wait_max(&origin.owner);
         let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
@@ -127,6 +137,10 @@ impl Routes {
             _ => self.dispatch(service, method, request.map(Body::new)),
         };
         let (response, stages) = stages::run_with_stages(with_deadline(timeout, client, response)).await;
+        if status::is_shed(&response) {
+            pending_call.into_iter().for_each(PendingCall::record_shed);
+            return status::shed_response();
+        }
         let response = match progress.messages.load(Ordering::Relaxed) {
             2.. if is_server_stream => status::extra_message_error().into_http(),
             _ => body::replace_body(self.translate_errors(response, service, method, is_server_stream)),

@@ -3,11 +3,17 @@
 //! A code says too little: etcd also uses `Unknown` for a lost election, and `ResourceExhausted` for a request that is too large. So
 //! a status also carries its [`CallError`]. That is in its metadata, because tonic keeps nothing else of the error of a stream.
 
+use std::sync::LazyLock;
+
 use actd_kit::actor::CallError;
 use actd_store::{auth, cluster::Refusal, request};
-use tonic::{Code, Status, metadata::MetadataValue};
+use http::{HeaderValue, Response, header::CONTENT_TYPE};
+use tonic::{Code, Status, body::Body, metadata::MetadataValue};
 
-use super::{headers::ERROR_KIND, overload};
+use super::{
+    headers::{self, ERROR_KIND},
+    overload,
+};
 use crate::node::{self, recipes};
 
 /// Creates a status whose text begins with `etcdserver: `, like those of etcd.
@@ -39,6 +45,7 @@ fn kind_of_error(error: &node::Error) -> Option<CallError> {
     use request::Error::*;
     Some(match error {
         Request(TooManyRequests) | TooManyLongResponses { .. } => CallError::Overload,
+        Shed => CallError::Shed,
         Request(Timeout) | TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost => CallError::Timeout,
         Request(LeaderChanged | ProposalDropped) | NoLeader => CallError::NoLeader,
         Request(NoSpace) | NotCaughtUp => CallError::NoSpace,
@@ -55,6 +62,35 @@ fn kind_of_error(error: &node::Error) -> Option<CallError> {
         Learner => CallError::Learner,
         _ => return None,
     })
+}
+
+/// The error of a call that was shed. Under overload it is the most frequent answer, so it has a fast path.
+pub(super) static SHED: LazyLock<Status> = LazyLock::new(|| node::Error::Shed.into());
+
+/// Returns [`SHED`] as its client gets it.
+pub(super) fn shed_response() -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    headers.insert(headers::STATUS, HeaderValue::from_static("2"));
+    headers.insert(headers::MESSAGE, HeaderValue::from_static("etcdserver: too many requests"));
+    response
+}
+
+/// Like [`Status::into_http`]. For [`SHED`], the result is only good for [`is_shed`].
+pub(super) fn to_response(status: Status) -> Response<Body> {
+    if kind_of(&status) != CallError::Shed {
+        return status.into_http();
+    }
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = http::StatusCode::TOO_MANY_REQUESTS;
+    response
+}
+
+pub(super) fn is_shed(response: &Response<Body>) -> bool {
+    let has_kind = || response.headers().get(ERROR_KIND).is_some_and(|kind| kind == CallError::Shed.id());
+    response.status() == http::StatusCode::TOO_MANY_REQUESTS
+        || response.headers().contains_key(headers::STATUS) && has_kind()
 }
 
 /// An error for which the member is to blame.
@@ -105,6 +141,7 @@ fn node_status(e: node::Error) -> Status {
     use node::Error::*;
     let code = match e {
         Request(e) => return request_status(e),
+        Shed => Code::Unknown,
         Invalid(e) => return e.into(),
         Storage(_) => return Status::internal(e.to_string()),
         PrefixFull { prefix } => {

@@ -89,7 +89,7 @@ pub(crate) fn to_http_response<M: Message>(
     };
     let (metadata, message, extensions) = match result.and_then(encode) {
         Ok(parts) => parts,
-        Err(status) => return status.into_http(),
+        Err(status) => return super::status::to_response(status),
     };
     let trailers = HeaderMap::from_iter([(headers::STATUS, HeaderValue::from_static("0"))]);
     let body = Full::new(message).with_trailers(std::future::ready(Some(Ok(trailers))));

@@ -12,7 +12,7 @@ pub mod routes;
 mod tests;
 mod websocket;
 
-use std::pin::pin;
+use std::{pin::pin, time::Duration};
 
 use actd_kit::web::clients::HeldMemory;
 use bytes::Bytes;
@@ -70,7 +70,9 @@ where
         return response::error(&Status::unimplemented("Method Not Allowed"));
     }
     match grpc_request(rpc, headers, body, json_bytes_max(routes), routes.handler().client.hold(0)).await {
-        Ok(request) => response::convert(routes.call(request).await, rpc, &routes.handler().client).await,
+        Ok(request) => {
+            response::convert(routes.call(request, Duration::ZERO).await, rpc, &routes.handler().client).await
+        }
         Err(status) => response::error(&status),
     }
 }

@@ -74,18 +74,20 @@ pub(crate) struct AuthorityFilter {
 }
 
 impl AuthorityFilter {
-    /// Reads from the client's socket into `buf`.
+    /// Reads from the client's socket into `buf`. Each read of the socket has at most `bytes_max` bytes.
     pub(crate) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         socket: &mut S,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
+        bytes_max: usize,
     ) -> Poll<io::Result<()>> {
+        let bytes_max = READ_BYTES_MAX.min(bytes_max as u64);
         while !self.read(buf) {
             // Use `buf` as temporary space for the bytes that must be checked.
             let old_length = buf.filled().len();
             let has_room = buf.remaining() > 0;
-            ready!(Pin::new(&mut AsyncReadExt::take(&mut *socket, READ_BYTES_MAX)).poll_read(cx, buf))?;
+            ready!(Pin::new(&mut AsyncReadExt::take(&mut *socket, bytes_max)).poll_read(cx, buf))?;
             if self.state == State::PassThrough || !has_room {
                 break;
             }

@@ -6,7 +6,7 @@
 //!
 //! The socket also replaces invalid authorities, joins small frames, closes connections whose client pings too often,
 //! detects clients that disconnect while they wait for a response, and counts the memory of the HTTP library for the
-//! client: calls in progress, and requests that have arrived only in part.
+//! client: calls in progress, and requests that have arrived only in part. And it keeps the connection's [`Backlog`].
 
 use std::{
     io,
@@ -22,14 +22,15 @@ use actd_kit::web::{
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     task::coop,
+    time::Sleep,
 };
 
-use super::{authority::AuthorityFilter, connection::Connection, data_frames, pings::PingLimiter};
+use super::{authority::AuthorityFilter, backlog::Backlog, connection::Connection, data_frames, pings::PingLimiter};
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
 /// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
-/// requests can proceed between the parts of a large response. Also, the memory of received requests is counted before the
-/// connection reads more of them.
+/// requests can proceed between the parts of a large response. The reads of HTTP/2 have their own limit in [`Backlog`], so that
+/// they leave these operations to the writes.
 const BYTES_PER_OPERATION: usize = 128;
 /// Memory that the headers of an HTTP/2 request may need before they are complete: three times the limit for the size
 /// of headers.
@@ -48,13 +49,16 @@ fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
 
 /// Puts a socket behind all filters of a client's connection, for tests that run without a server.
 pub fn filtered_socket(socket: impl AsyncRead + AsyncWrite + Unpin) -> impl AsyncRead + AsyncWrite + Unpin {
-    HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), Connection::new(Client::unlimited(), ()))
+    HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), Connection::new(Client::unlimited(), ()), u32::MAX)
 }
 
 pub(crate) struct HttpSocket<S> {
     socket: S,
     authority_filter: AuthorityFilter,
     pings: PingLimiter,
+    backlog: Backlog,
+    /// Runs while the streams are limited, because all calls may wait in the client.
+    period_timer: Option<Pin<Box<Sleep>>>,
     is_closed: bool,
     connection: Connection,
     /// A byte that `detect_disconnect` has read from the socket. The next read of the HTTP library returns it.
@@ -68,12 +72,14 @@ pub(crate) struct HttpSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
-    pub(crate) fn new(socket: S, pings: PingLimiter, connection: Connection) -> Self {
+    pub(crate) fn new(socket: S, pings: PingLimiter, connection: Connection, streams_max: u32) -> Self {
         let memory = connection.client().hold(0);
         Self {
             socket,
             authority_filter: AuthorityFilter::default(),
             pings,
+            backlog: Backlog::new(Instant::now(), streams_max),
+            period_timer: None,
             is_closed: false,
             connection,
             read_ahead: None,
@@ -88,9 +94,53 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         self.pings.is_http2()
     }
 
+    /// Returns when the client has sent the calls that are read now.
+    pub(crate) fn sent_at(&self) -> Instant {
+        self.backlog.since()
+    }
+
+    /// Must be called before each poll of the HTTP library. Returns a limit of streams, if the client must get a SETTINGS frame.
+    pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_>) -> Option<u32> {
+        let client = self.connection.client();
+        let has_waits = client.has_waited();
+        self.backlog.begin_turn(has_waits);
+        let now = Instant::now();
+        if now >= self.backlog.period_end() {
+            self.backlog.end_period(now, client.sample_load(), self.pings.open_calls() as u32);
+            let timer = || Box::pin(tokio::time::sleep_until(self.backlog.period_end().into()));
+            self.period_timer = self.backlog.is_limited().then(timer);
+        }
+        if self.period_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            cx.waker().wake_by_ref();
+        }
+        self.pings.has_settings.then(|| self.backlog.next_settings(now, has_waits)).flatten()
+    }
+
+    pub(crate) fn limits_streams(&self) -> bool {
+        self.backlog.is_limited()
+    }
+
+    /// Whether this turn has stopped reading although the socket may have more.
+    pub(crate) fn needs_another_turn(&self) -> bool {
+        self.is_http2() && self.backlog.turn_bytes_left() == 0
+    }
+
+    /// Like [`Self::poll_receive`], but only as much as the turn allows.
+    fn poll_receive_in_turn(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.needs_another_turn() {
+            return Poll::Pending;
+        }
+        let bytes_max = if self.is_http2() { self.backlog.turn_bytes_left() } else { usize::MAX };
+        let polled = self.authority_filter.poll_read(&mut self.socket, cx, buf, bytes_max);
+        if polled.is_pending() && coop::has_budget_remaining() {
+            self.backlog.on_empty_socket();
+        }
+        polled
+    }
+
     /// Reads from the socket, and replaces invalid authorities.
     fn poll_receive(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.authority_filter.poll_read(&mut self.socket, cx, buf)
+        self.authority_filter.poll_read(&mut self.socket, cx, buf, usize::MAX)
     }
 
     /// Counts the memory that the HTTP library uses for this connection. Called after `received` bytes were read, and
@@ -155,8 +205,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
             return Poll::Ready(Ok(()));
         }
         let filled_before = buf.filled().len();
-        ready!(self.poll_receive(cx, buf))?;
+        ready!(self.poll_receive_in_turn(cx, buf))?;
         let received = buf.filled().len() - filled_before;
+        let calls_before = self.pings.begun_calls;
+        let acknowledged =
+            self.pings.hide_acknowledgements(&mut buf.filled_mut()[filled_before..], self.backlog.unacknowledged());
         if let Some(offset) = self.pings.first_frame_start(&buf.filled()[filled_before..]) {
             let start = filled_before + offset;
             let length = data_frames::join(&mut buf.filled_mut()[start..]);
@@ -166,8 +219,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
             buf.set_filled(filled_before);
             self.close(cx);
         }
+        let calls = self.pings.begun_calls - calls_before;
+        self.backlog.on_read(received, calls, Instant::now);
+        self.backlog.on_acknowledged(acknowledged);
         self.count_memory(received);
-        count_towards_yield(cx, received);
+        if !self.is_http2() {
+            count_towards_yield(cx, received);
+        }
         Poll::Ready(Ok(()))
     }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod allow_lists;
 mod authority;
+mod backlog;
 pub(crate) mod connection;
 mod data_frames;
 mod http_socket;

@@ -3,6 +3,9 @@
 //! A ping is early if the time since the previous ping is shorter than the minimum interval. While no call is open, the
 //! minimum interval is two hours. The third early ping closes the connection. A response resets the number of early
 //! pings. The HTTP/2 library does not report pings, so this module parses the frame headers in both directions.
+//!
+//! Neither can the library change its settings later. So this module also has the SETTINGS frames of [`super::backlog`], and hides their
+//! acknowledgements from the library.
 
 use std::{
     collections::BTreeSet,
@@ -15,9 +18,14 @@ pub(crate) const FRAME_HEAD_BYTES: usize = 9;
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 pub(crate) const CONTINUATION: u8 = 9;
+/// A type that HTTP/2 does not define, so the library ignores such a frame.
+const IGNORED: u8 = 0xff;
+/// The position of the type in a frame's header.
+const KIND_POSITION: usize = 3;
 // Flags of HTTP/2 frames.
 const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
@@ -76,6 +84,10 @@ pub(crate) struct PingLimiter {
     outgoing: FrameParser,
     open_streams: BTreeSet<u32>,
     newest_stream: u32,
+    /// The number of calls since the start of the connection.
+    pub begun_calls: usize,
+    /// Whether the client has acknowledged the SETTINGS frame of the library.
+    pub has_settings: bool,
     /// Whether the server has sent a response, or a part of one, since the last ping.
     has_responded: bool,
     last_ping: Option<Instant>,
@@ -93,6 +105,8 @@ impl PingLimiter {
             outgoing: FrameParser::default(),
             open_streams: BTreeSet::new(),
             newest_stream: 0,
+            begun_calls: 0,
+            has_settings: false,
             has_responded: false,
             last_ping: None,
             early_pings: 0,
@@ -121,6 +135,29 @@ impl PingLimiter {
         has_frame_start.then(|| parsed_bytes + parser.payload_left)
     }
 
+    /// Makes the library ignore up to `count_max` acknowledgements of SETTINGS in `received`, the next bytes from the client. Returns
+    /// their number.
+    pub(crate) fn hide_acknowledgements(&self, received: &mut [u8], count_max: usize) -> usize {
+        let mut parser = self.incoming.clone();
+        let (mut position, mut count) = (0, 0);
+        while position < received.len() && count < count_max {
+            let mut rest = &received[position..];
+            let head_bytes = parser.next(&mut rest).map_or(parser.received_head_bytes, |_| FRAME_HEAD_BYTES);
+            position = received.len() - rest.len();
+            let is_acknowledgement = match parser.head[..head_bytes] {
+                // The flags have not arrived. But a client has no reason to send empty settings after its first ones.
+                [0, 0, 0, SETTINGS] => true,
+                [0, 0, 0, SETTINGS, flags, ..] => flags & ACK != 0,
+                _ => false,
+            };
+            if is_acknowledgement && let Some(kind) = (position + KIND_POSITION).checked_sub(head_bytes) {
+                received[kind] = IGNORED;
+                count += 1;
+            }
+        }
+        count
+    }
+
     /// Inspects bytes from the client. Returns false if the client has sent too many pings.
     pub(crate) fn inspect_received(&mut self, mut bytes: &[u8], now: impl Fn() -> Instant) -> bool {
         let Some(left) = self.preface_left else { return true };
@@ -140,7 +177,9 @@ impl PingLimiter {
                 HEADERS if head.stream > self.newest_stream => {
                     self.newest_stream = head.stream;
                     self.open_streams.insert(head.stream);
+                    self.begun_calls += 1;
                 }
+                SETTINGS if head.flags & ACK != 0 => self.has_settings = true,
                 RST_STREAM => drop(self.open_streams.remove(&head.stream)),
                 PING if head.flags & ACK == 0 => is_allowed &= self.on_ping(now()),
                 _ => {}
@@ -186,6 +225,13 @@ impl PingLimiter {
         frame.extend(REASON);
         self.outgoing.is_at_frame_end().then_some(frame)
     }
+}
+
+/// Returns a SETTINGS frame with a new value of SETTINGS_MAX_CONCURRENT_STREAMS.
+pub(crate) fn stream_limit_frame(streams: u32) -> [u8; FRAME_HEAD_BYTES + 6] {
+    const MAX_CONCURRENT_STREAMS: u8 = 3;
+    let [a, b, c, d] = streams.to_be_bytes();
+    [0, 0, 6, SETTINGS, 0, 0, 0, 0, 0, 0, MAX_CONCURRENT_STREAMS, a, b, c, d]
 }
 
 #[cfg(test)]
@@ -240,6 +286,23 @@ mod tests {
             assert!(client.sends(&bytes[..end]));
             assert_eq!(client.0.first_frame_start(&bytes[end..]), Some(first.len() - end));
             assert_eq!(client.0.first_frame_start(&first[end..]), None);
+        }
+    }
+
+    #[test]
+    fn only_the_expected_acknowledgements_are_hidden_wherever_a_read_ends() {
+        let (acknowledgement, hidden) = (frame(SETTINGS, ACK, 0, 0), frame(IGNORED, ACK, 0, 0));
+        let mut data = frame(DATA, 0, 1, FRAME_HEAD_BYTES);
+        data[FRAME_HEAD_BYTES..].copy_from_slice(&acknowledgement);
+        let settings = frame(SETTINGS, 0, 0, 6);
+        let sent = [&data[..], &acknowledgement, &settings, &acknowledgement, &acknowledgement].concat();
+        for read_bytes in 1..=sent.len() {
+            let (mut client, mut received, mut expected) = (Client::new(), sent.clone(), 2);
+            for read in received.chunks_mut(read_bytes) {
+                expected -= client.0.hide_acknowledgements(read, expected);
+                assert!(client.sends(read));
+            }
+            assert_eq!(received, [&data[..], &hidden, &settings, &hidden, &acknowledgement].concat(), "{read_bytes}");
         }
     }
 

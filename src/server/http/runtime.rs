@@ -1,4 +1,5 @@
 //! The RPC runtimes: single-threaded tokio runtimes (`--client-threads`), each with its own connections and watch hub.
+//! The metrics ports have a runtime of their own, so that scrapes and probes are answered during an overload.
 
 use std::{
     cell::Cell,
@@ -11,7 +12,7 @@ use std::{
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     task::Poll,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use actd_client::tls::{AcceptOptions, Acceptor, Rejected, Stream};
@@ -132,7 +133,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// occupy 70 times as much memory as the client has sent.
 const HEADER_LIST_BYTES_MAX: u32 = 1 << 20;
 /// Limit for calls that a client has canceled before the server has accepted them. A connection's task reads at most
-/// 48 KiB before it accepts new calls (see [`HttpSocket`]). A canceled call has at least 100 bytes (headers, message,
+/// 16 KiB before it accepts new calls (see [`HttpSocket`]). A canceled call has at least 100 bytes (headers, message,
 /// reset), so correct gRPC clients stay below this limit.
 const PENDING_RESETS_MAX: usize = 2_000;
 /// Limit for streams that the server resets during the lifetime of a connection. The server resets a stream if it
@@ -195,23 +196,33 @@ impl Runtimes {
         node: &Arc<Node>,
         parts: Vec<RuntimeParts>,
         limits: &Http2Limits,
-        allow_lists: AllowLists,
+        allow_lists: Arc<AllowLists>,
     ) -> Self {
-        let allow_lists = Arc::new(allow_lists);
+        let settings = ConnectionSettings { allow_lists, limits: limits.clone(), is_tls: false };
         let mut runtimes = Vec::new();
         for (index, parts) in parts.into_iter().enumerate() {
             let (accepted_tx, accepted_rx) = flume::unbounded();
             let connection_count = node.traffic.connection_counts[index].clone();
-            let settings =
-                ConnectionSettings { allow_lists: allow_lists.clone(), limits: limits.clone(), is_tls: false };
+            let settings = settings.clone();
             node.registry.add_actor(&parts.answer_receiver.stats, || {});
             node.registry.add_actor(&parts.hub.stats, node.watches.hubs[index].wake_callback());
             let node = node.clone();
             let counter = connection_count.clone();
-            start_runtime(index, move || run(index, node, parts, settings, accepted_rx, counter));
+            start_runtime(format!("rpc-{index}"), move || run(index, node, parts, settings, accepted_rx, counter));
             runtimes.push(Runtime { accepted_tx, connection_count });
         }
         Self(runtimes)
+    }
+
+    /// Starts the runtime of the metrics ports.
+    pub(crate) fn start_for_metrics(node: &Arc<Node>, limits: &Http2Limits, allow_lists: Arc<AllowLists>) -> Self {
+        let settings = ConnectionSettings { allow_lists, limits: limits.clone(), is_tls: false };
+        let (accepted_tx, accepted_rx) = flume::unbounded();
+        let connection_count = node.traffic.metrics_connections.clone();
+        let routes = Routes::new(Handler::new(node.clone(), Caller::outside_rpc_runtimes(), Client::unlimited()));
+        let counter = connection_count.clone();
+        start_runtime("metrics-port".to_owned(), move || serve_connections(routes, settings, accepted_rx, counter));
+        Self(vec![Runtime { accepted_tx, connection_count }])
     }
 
     /// Passes the connection to the runtime with the fewest connections.
@@ -229,7 +240,7 @@ impl Runtimes {
 }
 
 /// Runs the future of `work` on a new thread, with a runtime of its own.
-fn start_runtime<F: Future<Output = ()> + 'static>(index: usize, work: impl FnOnce() -> F + Send + 'static) {
+fn start_runtime<F: Future<Output = ()> + 'static>(name: String, work: impl FnOnce() -> F + Send + 'static) {
     if sim::machine().is_some() {
         return drop(tokio::task::spawn_local(work()));
     }
@@ -243,7 +254,7 @@ fn start_runtime<F: Future<Output = ()> + 'static>(index: usize, work: impl FnOn
             .expect("cannot start a runtime");
         tokio::task::LocalSet::new().block_on(&runtime, work());
     };
-    let thread = std::thread::Builder::new().name(format!("rpc-{index}"));
+    let thread = std::thread::Builder::new().name(name);
     thread.spawn(exit_on_thread_panic("rpc", run)).expect("cannot start a thread");
 }
 
@@ -280,6 +291,16 @@ async fn run(
     // One task, so that the answer to a write and its events need one wake-up, and are sent in one packet.
     tokio::task::spawn_local(exit_on_panic("rpc", join(parts.answer_receiver.deliver(), hub)));
     let routes = Routes::new(Handler::new(node, Caller::client(index + 1), Client::unlimited()));
+    serve_connections(routes, settings, accepted_rx, connection_count).await;
+}
+
+/// Starts a task for each connection of a runtime.
+async fn serve_connections(
+    routes: Routes,
+    settings: ConnectionSettings,
+    accepted_rx: flume::Receiver<AcceptedConnection>,
+    connection_count: Arc<AtomicUsize>,
+) {
     while let Ok(AcceptedConnection { socket, address, endpoints, tls, open }) = accepted_rx.recv_async().await {
         let client = open.client.clone();
         let mut routes = routes.for_client(|handler| {
@@ -402,23 +423,23 @@ where
         }
     };
     let routes = Arc::new(routes);
-    let handle = move |request| {
+    let handle = move |request, sent_at| {
         let (routes, allow_lists) = (routes.clone(), allow_lists.clone());
         // Boxed, because the HTTP library moves this large future several times.
-        Box::pin(async move { handle(&routes, &allow_lists, endpoints, is_tls, request).await })
+        Box::pin(async move { handle(&routes, &allow_lists, endpoints, is_tls, request, sent_at).await })
     };
     serve_with_handler(socket, connection, endpoints, &limits, may_serve, handle).await
 }
 
-/// Serves an HTTP/1.1 or HTTP/2 connection. `handle` responds to its requests. The handshake of HTTP/2 is completed only when
-/// `may_serve` has ended.
+/// Serves an HTTP/1.1 or HTTP/2 connection. `handle` gets each request, and for HTTP/2 the time at which its client has
+/// sent it. The handshake of HTTP/2 is completed only when `may_serve` has ended.
 pub(crate) async fn serve_with_handler<S, F>(
     socket: S,
     connection: Connection,
     endpoints: ServedEndpoints,
     limits: &Http2Limits,
     may_serve: impl Future<Output = ()> + Send,
-    handle: impl Fn(Request<Incoming>) -> F + Send + 'static,
+    handle: impl Fn(Request<Incoming>, Instant) -> F + Send + 'static,
 ) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -457,14 +478,17 @@ where
         builder.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
     }
     let client = connection.client().clone();
-    let http_socket = HttpSocket::new(socket, PingLimiter::new(limits.min_ping_interval), connection.clone());
+    let pings = PingLimiter::new(limits.min_ping_interval);
+    let http_socket = HttpSocket::new(socket, pings, connection.clone(), limits.max_concurrent_streams);
+    let buffered_socket = BufferedSocket::new(http_socket, endpoints == ServedEndpoints::Grpc);
+    let request_socket = buffered_socket.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         let headers = connection.client().hold_large(headers_bytes(request.headers()));
         let http1_call = (request.version() < http::Version::HTTP_2).then(|| {
             request.extensions_mut().insert(connection.clone());
             connection.client().begin_call()
         });
-        handle(request).map(move |response| {
+        handle(request, request_socket.sent_at()).map(move |response| {
             drop(headers);
             Ok::<_, Infallible>(match http1_call {
                 Some(call) => hold_response(&call.client().clone(), response, Some(call)),
@@ -472,7 +496,6 @@ where
             })
         })
     });
-    let buffered_socket = BufferedSocket::new(http_socket, endpoints == ServedEndpoints::Grpc);
     let socket = TokioIo::new(buffered_socket.clone());
     // `serve_connection_with_upgrades` would accept HTTP/1 in spite of `http2_only`.
     let mut served: Pin<Box<dyn GracefulConnection<Error = BoxError, Output = Result<(), BoxError>> + Send>> =
@@ -492,8 +515,9 @@ where
             buffered_socket.release();
             served.as_mut().graceful_shutdown();
         }
+        let is_limited = buffered_socket.begin_turn(cx);
         let polled = (served.as_mut().poll(cx), buffered_socket.poll_send(cx));
-        let is_at_limit = streams_max.is_some_and(|max| client.calls() >= max as usize);
+        let is_at_limit = is_limited || streams_max.is_some_and(|max| client.calls() >= max as usize);
         if is_at_limit != at_stream_limit.is_some() {
             at_stream_limit = is_at_limit.then(|| InProgress::start(&limits.at_stream_limit));
         }
@@ -550,7 +574,9 @@ async fn handle(
     endpoints: ServedEndpoints,
     is_tls: bool,
     request: Request<Incoming>,
+    sent_at: Instant,
 ) -> Response<Body> {
+    let waited = sent_at.elapsed();
     if let Some(rejection) = allow_lists.reject_web_page(&request) {
         return rejection.map(Body::new);
     }
@@ -566,7 +592,7 @@ async fn handle(
                 let authority = request.uri().authority().map_or("", |authority| authority.as_str());
                 eprintln!("http2: decoded hpack field header field \":authority\" = {authority:?}");
             }
-            return routes.call(request).await;
+            return routes.call(request, waited).await;
         }
         // With TLS, clients such as curl use HTTP/2 for all requests, so HTTP/2 requests that are not gRPC calls are
         // accepted, too. Without TLS, such requests are refused below, as in etcd.
@@ -663,7 +689,7 @@ mod tests {
                 min_ping_interval: Duration::ZERO,
             };
             tokio::spawn(async move {
-                let handle = async |request: Request<Incoming>| match request.uri().path() {
+                let handle = async |request: Request<Incoming>, _| match request.uri().path() {
                     LONG_RESPONSE_PATH => {
                         let chunk = Bytes::from(vec![0; 16 << 10]);
                         let chunks = futures_util::stream::repeat(chunk).map(http_body::Frame::data);
@@ -725,7 +751,7 @@ mod tests {
             min_ping_interval: Duration::ZERO,
         };
         tokio::spawn(async move {
-            let handle = async |request: Request<Incoming>| {
+            let handle = async |request: Request<Incoming>, _| {
                 let version = request.version();
                 drop(RequestBody::new(request.into_body(), version));
                 Response::new(Body::empty())
@@ -761,7 +787,7 @@ mod tests {
             min_ping_interval: Duration::ZERO,
         };
         tokio::spawn(async move {
-            let handle = async |_| Response::new(Body::new(Full::from(vec![0; 3000])));
+            let handle = async |_, _| Response::new(Body::new(Full::from(vec![0; 3000])));
             let connection = Connection::new(Client::unlimited(), ());
             serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, async {}, handle).await
         });

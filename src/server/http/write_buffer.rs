@@ -6,17 +6,20 @@
 //!
 //! The buffer also holds back the server's SETTINGS while the member has not joined its cluster. gRPC clients send no calls
 //! before that frame, so they use the other members meanwhile, as with etcd.
+//!
+//! A flush of the library is always between two frames, so the buffer adds the frames of [`super::backlog`] there.
 
 use std::{
     io,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, ready},
+    time::Instant,
 };
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::http_socket::HttpSocket;
+use super::{http_socket::HttpSocket, pings::stream_limit_frame};
 
 /// The buffer is written when it has this size. Larger writes need less CPU, but delay the other connections of the thread.
 /// A stream fills it with its four frames and their heads.
@@ -33,6 +36,8 @@ pub(crate) struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
 struct State<S> {
     socket: HttpSocket<S>,
     unsent: Vec<u8>,
+    /// Frames that wait for the next flush of the library.
+    own_frames: Vec<u8>,
     /// Whether nothing may be sent to an HTTP/2 client yet.
     is_held: bool,
     /// Whether the port serves only HTTP/2. The library then writes its SETTINGS before it has read anything.
@@ -48,7 +53,22 @@ impl<S> Clone for BufferedSocket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
     /// Sends nothing to an HTTP/2 client until [`Self::release`] is called.
     pub(crate) fn new(socket: HttpSocket<S>, is_http2_only: bool) -> Self {
-        Self(Arc::new(Mutex::new(State { socket, unsent: Vec::new(), is_held: true, is_http2_only })))
+        let state = State { socket, unsent: Vec::new(), own_frames: Vec::new(), is_held: true, is_http2_only };
+        Self(Arc::new(Mutex::new(state)))
+    }
+
+    /// Returns when the client has sent the calls that the HTTP library has just read.
+    pub(crate) fn sent_at(&self) -> Instant {
+        self.state().socket.sent_at()
+    }
+
+    /// Must be called before each poll of the HTTP library. Returns whether backpressure limits the client's streams.
+    pub(crate) fn begin_turn(&self, cx: &mut Context<'_>) -> bool {
+        let state = &mut *self.state();
+        if let Some(streams) = state.socket.begin_turn(cx) {
+            state.own_frames.extend(stream_limit_frame(streams));
+        }
+        state.socket.limits_streams()
     }
 
     /// The HTTP library must be polled afterwards.
@@ -61,6 +81,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
     /// HTTP/1.1 is not buffered, because a WebSocket moves to another task, which would not call this function.
     pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
+        if state.socket.needs_another_turn() {
+            // This wakes the task after the runtime has looked for other ready sockets.
+            let _ = pin!(tokio::task::yield_now()).poll(cx);
+        }
         if !state.is_buffered() || state.is_held {
             return Poll::Ready(Ok(()));
         }
@@ -135,7 +159,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
-        if state.is_buffered() { Poll::Ready(Ok(())) } else { Pin::new(&mut state.socket).poll_flush(cx) }
+        if !state.is_buffered() {
+            return Pin::new(&mut state.socket).poll_flush(cx);
+        }
+        state.unsent.append(&mut state.own_frames);
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -173,9 +173,11 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join. gRPC connections wait in their handshake.
     let limits = wiring::http_limits(config, node.replica.metrics());
-    let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, AllowLists::new(config)));
+    let allow_lists = Arc::new(AllowLists::new(config));
+    let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, allow_lists.clone()));
+    let start_metrics_runtime = || Runtimes::start_for_metrics(node, &limits, allow_lists);
     drop(waiting);
-    let (client_urls, listeners) = serve_clients(client_ports, &runtimes, &security, &prepared);
+    let (client_urls, listeners) = serve_clients(client_ports, &runtimes, start_metrics_runtime, &security, &prepared);
     let clients = prepared.clients;
     node.registry.add_gate(clients.response_gate());
 
@@ -368,6 +370,7 @@ fn start_actors(
 fn serve_clients(
     client_ports: Vec<ports::Port>,
     runtimes: &Arc<Runtimes>,
+    start_metrics_runtime: impl FnOnce() -> Runtimes,
     security: &Security,
     prepared: &Prepared,
 ) -> (Vec<Url>, Vec<JoinHandle<()>>) {
@@ -375,7 +378,10 @@ fn serve_clients(
         client_ports.into_iter().partition(|port| port.endpoints == ServedEndpoints::Metrics);
     let [metrics_urls, client_urls] =
         [&metrics_ports, &client_ports].map(|ports| ports.iter().map(|port| port.url.clone()).collect::<Vec<_>>());
-    let mut listeners = ports::serve(metrics_ports, runtimes, security, &prepared.metrics_clients);
+    let mut listeners = match metrics_ports.is_empty() {
+        true => Vec::new(),
+        false => ports::serve(metrics_ports, &Arc::new(start_metrics_runtime()), security, &prepared.metrics_clients),
+    };
     ports::log_addresses(&metrics_urls);
     listeners.extend(ports::serve(client_ports, runtimes, security, &prepared.clients));
     (client_urls, listeners)

@@ -3,7 +3,7 @@
 //!
 //! | a write that | waits at | is refused if |
 //! |---|---|---|
-//! | keeps the applier busy | the gate `long_writes` | others wait, too, and it would miss its deadline |
+//! | keeps the applier busy | the gate `long_writes` | it is shed (`shedding.rs`), even without a deadline of its client |
 //! | has `ignore_value` | the gate of each prefix with a budget of bytes | |
 //! | adds keys or bytes | the gate of a prefix whose rest is reserved by others | they exceed the budget of a prefix |
 //! | deletes many keys | | no quorum has the disk space for their tombstones (`deletions.rs`) |
@@ -16,10 +16,7 @@
 //! this queue short. That is why short writes, linearizable reads, logins and changes of limits go on during an overload.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -40,8 +37,6 @@ const ROW_COST: u64 = 640;
 const SHORT_COST_MAX: u64 = 256 << 10;
 /// or if the rows that it reads are larger than this. The update of a single large value is not long.
 const SHORT_READ_BYTES_MAX: u64 = 4 << 20;
-/// A long write that has this much time left is never refused, even after a stall.
-const EXPECTED_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which a write checks whether others still reserve the rest of a budget.
 const RESERVATION_POLL: Duration = Duration::from_millis(5);
@@ -50,48 +45,8 @@ const RESERVATION_POLL: Duration = Duration::from_millis(5);
 #[derive(Default)]
 pub(super) struct Admission {
     permits: Vec<Permit>,
-    timer: Option<LongWriteTimer>,
     /// The result of its compares, if a transaction was admitted for only one of its branches.
     pub predicted_success: Option<bool>,
-}
-
-/// Limits the work of long writes that is queued for the applier.
-pub(super) struct LongWrites {
-    gate: Gate,
-    /// The longest time that a recent write has taken after its admission.
-    recent_micros: Arc<AtomicU64>,
-}
-
-impl LongWrites {
-    pub(super) fn new(gate: Gate) -> Self {
-        Self { gate, recent_micros: Arc::default() }
-    }
-
-    /// Fails if the write would miss its deadline while others wait. In an overload, the first in the queue has waited longest.
-    /// Without this check, the applier would work only for clients that are about to time out.
-    fn begin(&self, deadline: Instant) -> Result<LongWriteTimer, request::Error> {
-        let began = Instant::now();
-        // Expect one and a half times the longest recent time.
-        let expected = Duration::from_micros(self.recent_micros.load(Relaxed) / 2 * 3).min(EXPECTED_TIME_MAX);
-        let would_miss_deadline = || began + expected > deadline;
-        if self.gate.waiting() > 0 && would_miss_deadline() {
-            return Err(request::Error::TooManyRequests);
-        }
-        Ok(LongWriteTimer { began, recent_micros: self.recent_micros.clone() })
-    }
-}
-
-struct LongWriteTimer {
-    began: Instant,
-    recent_micros: Arc<AtomicU64>,
-}
-
-impl Drop for LongWriteTimer {
-    fn drop(&mut self) {
-        let micros = self.began.elapsed().as_micros() as u64;
-        // The previous maximum decays by an eighth with each write.
-        let _ = self.recent_micros.fetch_update(Relaxed, Relaxed, |recent| Some(micros.max(recent / 8 * 7)));
-    }
 }
 
 /// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
@@ -120,17 +75,40 @@ impl Replica {
         deadline: Instant,
         admission: &mut Admission,
     ) -> Result<Permit, Error> {
-        let window = &self.limits.proposal_window;
-        window.note_request(caller);
+        self.limits.proposal_window.note_request(caller);
         let kind = logged.map_or(RequestKind::MemberChange, |logged| logged.request.kind());
         let Some((logged, cost)) = logged.and_then(|logged| Some((logged, self.cost_of(logged)?))) else {
             if let Some(delay) = self.take_budget(caller, entry_bytes)? {
                 delay.await;
             }
-            return Ok(window.enter(&self.limits.proposals, caller, kind, entry_bytes, deadline).await?);
+            return self.enter(&self.limits.proposals, caller, kind, entry_bytes, deadline).await;
         };
         // Boxed, so that the future of a plain write stays small.
         Box::pin(self.admit_by_cost(caller, &logged.request, cost, entry_bytes, deadline, admission)).await
+    }
+
+    /// Waits for a permit of `proposals`, or of a gate before it. A request that gets none is not proposed and has no effect (D-16).
+    async fn enter(
+        &self,
+        gate: &Gate,
+        caller: &Caller,
+        kind: RequestKind,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Permit, Error> {
+        // A change of limits must reach the other members even if this member's applier keeps the window full.
+        let is_urgent = kind == RequestKind::LimitChange;
+        if let Some(permit) = if is_urgent { gate.try_enter_ahead_of_queue(bytes) } else { gate.try_enter(bytes) } {
+            return Ok(permit);
+        }
+        // Revocations and administration can end an overload.
+        let may_refuse = !caller.is_member && !kind.is_administration() && kind != RequestKind::LeaseRevoke;
+        // The client's own timer has started earlier.
+        let client_deadline = caller.deadline.filter(|_| may_refuse).map(|own| deadline.min(own - caller.waited()));
+        let applied_index = || self.view.load().applied_index;
+        let entering = self.limits.shedding.enter(gate, caller, caller.source(), bytes, client_deadline, applied_index);
+        // Boxed, so that the future of a write that does not wait stays small.
+        Box::pin(self.limits.proposal_window.wait(entering, may_refuse, deadline)).await
     }
 
     /// Returns `None` if the size of its entry is all that matters about a request.
@@ -165,7 +143,7 @@ impl Replica {
         if let Some(delay) = self.take_budget(caller, stored_bytes)? {
             delay.await;
         }
-        let enter = |gate, bytes| self.limits.proposal_window.enter(gate, caller, request.kind(), bytes, deadline);
+        let enter = |gate, bytes| self.enter(gate, caller, request.kind(), bytes, deadline);
         let value_bytes_max = self.settings.max_request_bytes;
         let budgets = Arc::clone(&self.accounts.budgets.current());
         if cost.copied_values > 0 {
@@ -184,13 +162,16 @@ impl Replica {
         // The prediction applies only to time and memory. Space is reserved for both branches.
         let likely = predicted.map_or(cost, |branch| branch.cost);
         if let Some(bytes) = long_write_bytes(&likely) {
-            admission.permits.push(enter(&self.limits.long_writes.gate, bytes).await?);
+            // At the member's own timeout, a long write is wasted, too. And it delays all other writes.
+            let caller = &caller.with_deadline(deadline);
+            admission
+                .permits
+                .push(self.enter(&self.limits.long_writes, caller, request.kind(), bytes, deadline).await?);
             // This queue can take seconds, so a budget that an operator has set meanwhile must refuse its part, too. The delay
             // is skipped, because the write would hold its permit meanwhile.
             if !had_budget {
                 self.take_budget(caller, stored_bytes)?;
             }
-            admission.timer = Some(self.limits.long_writes.begin(deadline)?);
         }
         // A long response has its memory from another gate.
         let response_bytes = likely.response_bytes as usize;
@@ -228,26 +209,5 @@ impl Replica {
 
     pub(super) fn row_bytes_max(&self) -> usize {
         self.settings.max_request_bytes.saturating_add(LARGE_BYTES)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[test]
-    fn a_long_write_that_would_miss_its_deadline_gives_way_only_if_others_wait() {
-        let writes = LongWrites::new(Gate::new("test", 1, 1));
-        let begins_with = |millis_left| {
-            writes.recent_micros.store(1_000_000, Relaxed);
-            writes.begin(Instant::now() + Duration::from_millis(millis_left)).is_ok()
-        };
-        let _permit = writes.gate.try_enter(1);
-        assert!(begins_with(500));
-        let mut other = std::pin::pin!(writes.gate.enter(1));
-        assert!(other.as_mut().now_or_never().is_none());
-        assert_eq!([500, 60_000].map(begins_with), [false, true]);
     }
 }

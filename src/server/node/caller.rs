@@ -27,7 +27,9 @@ use crate::telemetry::Span;
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The number of the runtime in which the call waits. Responses are delivered to each runtime in batches.
-    runtime_number: u32,
+    runtime_number: u16,
+    /// For how long the call has waited before its start. 0 if that was short.
+    waited_millis: u16,
     /// True if a member of the cluster makes the call. Such a call needs no permission.
     pub(super) is_member: bool,
     /// The owner of the call. When calls wait at a full gate, the owners take turns, and so do the connections of an
@@ -38,6 +40,8 @@ pub struct Caller {
     /// Whether this is a step of a lock or an election. Such a step skips the rate limits of prefixes, and the budgets for
     /// large responses. Otherwise a waiter could be refused just when it gets the lock.
     pub(super) is_recipe: bool,
+    /// Whether a lock could be orphaned if this call were shed.
+    pub(super) is_of_lock: bool,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,
     /// Counts the memory of the responses. `None` if there is no connection.
@@ -61,10 +65,12 @@ impl Caller {
     /// checked. Responses are delivered to the main runtime.
     pub const MEMBER: Caller = Caller {
         runtime_number: 0,
+        waited_millis: 0,
         is_member: true,
         owner: None,
         is_ahead: false,
         is_recipe: false,
+        is_of_lock: false,
         connection: 0,
         memory: None,
         prefix: 0,
@@ -79,8 +85,13 @@ impl Caller {
     /// beginning with 1.
     pub fn client(runtime_number: usize) -> Self {
         assert!(runtime_number > 0, "runtime 0 is the member's own");
-        let runtime_number = u32::try_from(runtime_number).expect("there are only a few runtimes");
+        let runtime_number = u16::try_from(runtime_number).expect("there are only a few runtimes");
         Self { runtime_number, is_member: false, ..Self::MEMBER }
+    }
+
+    /// Creates the caller for a client of a metrics port. Responses are delivered to the main runtime.
+    pub(crate) fn outside_rpc_runtimes() -> Self {
+        Self { is_member: false, ..Self::MEMBER }
     }
 
     /// Creates the caller for a call that another member has forwarded with the token of its client.
@@ -132,6 +143,10 @@ impl Caller {
         Self { deadline: None, ..self.clone() }
     }
 
+    pub(super) fn with_deadline(&self, deadline: Instant) -> Self {
+        Self { deadline: Some(deadline), ..self.clone() }
+    }
+
     /// Returns the same caller with a new tracing span for one step of the call.
     pub(crate) fn with_span(&self, name: &'static str, attributes: impl FnOnce() -> Vec<KeyValue>) -> Cow<'_, Self> {
         if self.span.is_empty() {
@@ -159,7 +174,20 @@ impl Caller {
     }
 
     pub(crate) fn runtime_number(&self) -> usize {
-        self.runtime_number as usize
+        self.runtime_number.into()
+    }
+
+    pub fn set_waited(&mut self, waited: Duration) {
+        self.waited_millis = waited.as_millis().try_into().unwrap_or(u16::MAX);
+    }
+
+    pub(super) fn waited(&self) -> Duration {
+        Duration::from_millis(self.waited_millis.into())
+    }
+
+    /// Returns false for calls that are never shed, even if they have a deadline.
+    pub(super) fn may_be_shed(&self) -> bool {
+        self.limited_owner().is_some() && !self.is_member && !self.is_recipe && !self.is_of_lock
     }
 
     /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.

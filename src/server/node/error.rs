@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use actd_kit::actor::QueueFull;
+use actd_kit::actor::{QueueFull, Rejection};
 use actd_store::{auth, cluster::Refusal, mvcc, request, storage};
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -34,6 +34,9 @@ pub enum Error {
     /// The rate limit of an owner or a prefix is reached. `budget` describes it. Clients get etcd's error for overload.
     #[error("{}", request::Error::TooManyRequests)]
     RateLimit { budget: String },
+    /// Load shedding has rejected the call, which has had no effect.
+    #[error("{}", request::Error::TooManyRequests)]
+    Shed,
     #[error("request timed out, waiting for the applied index took too long")]
     TimeoutAppliedIndex,
     #[error("request timed out, possibly due to previous leader failure")]
@@ -146,6 +149,15 @@ impl From<storage::Error> for Error {
 impl From<QueueFull> for Error {
     fn from(full: QueueFull) -> Self {
         Error::Request(full.into())
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::QueueFull => QueueFull.into(),
+            Rejection::Shed => Error::Shed,
+        }
     }
 }
 

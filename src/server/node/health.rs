@@ -27,11 +27,13 @@ pub struct Traffic {
     calls: AtomicU64,
     /// The number of client connections of each RPC runtime, which the runtime keeps up to date.
     pub connection_counts: Vec<Arc<AtomicUsize>>,
+    pub metrics_connections: Arc<AtomicUsize>,
 }
 
 impl Traffic {
     pub(super) fn new(runtimes: usize) -> Self {
-        Self { calls: AtomicU64::new(0), connection_counts: (0..runtimes).map(|_| Arc::default()).collect() }
+        let connection_counts = (0..runtimes).map(|_| Arc::default()).collect();
+        Self { calls: AtomicU64::new(0), connection_counts, metrics_connections: Arc::default() }
     }
 
     pub(crate) fn count_call(&self) {
@@ -45,7 +47,7 @@ impl Traffic {
 
     /// Returns the number of open client connections.
     pub fn connections(&self) -> usize {
-        self.connection_counts.iter().map(|count| count.load(Relaxed)).sum()
+        self.connection_counts.iter().chain([&self.metrics_connections]).map(|count| count.load(Relaxed)).sum()
     }
 }
 

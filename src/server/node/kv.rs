@@ -107,6 +107,7 @@ impl Keys {
     async fn plan_write<'a>(&self, caller: &'a Caller, request: KeyRequest<'_>) -> Result<PlannedWrite<'a>, Error> {
         let replica = &self.replica;
         let mut permission = Permission::new(replica, caller, request);
+        let planned_caller = replica.begin_key_request(Cow::Borrowed(caller), &mut permission).await?;
         if let Some(prefix) = self.full_prefix(request)
             && permission.is_granted().await
         {
@@ -142,7 +143,7 @@ impl Keys {
             false => None,
         };
         request.for_each_use(Branches::Expected, &mut |operation| replica.count_use(caller, operation));
-        Ok(PlannedWrite { caller: replica.caller_for_key(Cow::Borrowed(caller), request.first_key()), memory })
+        Ok(PlannedWrite { caller: planned_caller, memory })
     }
 
     /// Returns a prefix whose budget a request would exceed.

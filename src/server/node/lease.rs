@@ -93,6 +93,7 @@ impl Leases {
         caller: &Caller,
         mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
+        self.replica.limits.shedding.check_start(caller)?;
         self.replica.check_quota(LEASE_GRANT_COST)?;
         while request.id == 0 {
             // Choose an unused positive id. If another request uses the same id first, the applier rejects this one.

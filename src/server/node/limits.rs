@@ -4,7 +4,7 @@ use std::{sync::Arc, thread};
 
 use actd_kit::actor::{Gate, Reader, Registry, Stats, gate::Reservations};
 
-use super::{admission::LongWrites, branches::Predictions, proposal_window::ProposalWindow};
+use super::{branches::Predictions, proposal_window::ProposalWindow, shedding::Shedding};
 
 /// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
 /// twice as high, so that new entries can still be written to the log in that case.
@@ -40,7 +40,9 @@ pub struct Limits {
     /// Limits unfinished proposals.
     pub proposals: Gate,
     pub proposal_window: ProposalWindow,
-    pub(super) long_writes: LongWrites,
+    pub(super) shedding: Shedding,
+    /// Limits the work of long writes that is queued for the applier.
+    pub(super) long_writes: Gate,
     pub(super) predictions: Predictions,
     /// The disk space for large deletions in progress.
     pub(super) tombstones: Reservations,
@@ -89,7 +91,8 @@ impl Limits {
         Self {
             proposal_window: ProposalWindow::new(proposals.clone(), raft),
             proposals,
-            long_writes: LongWrites::new(gate("long_writes", UNLIMITED, LONG_WRITE_BYTES_MAX)),
+            shedding: Shedding::new(raft, client_threads),
+            long_writes: gate("long_writes", UNLIMITED, LONG_WRITE_BYTES_MAX),
             predictions: Predictions::default(),
             tombstones: Reservations::default(),
             reads: gate("reads", READS_MAX, UNLIMITED),

@@ -39,7 +39,8 @@ mod propose;
 pub(crate) mod read;
 pub mod recipes;
 mod replica;
-pub(crate) mod span_attributes;
+pub(crate) mod shedding;
+mod span_attributes;
 #[cfg(test)]
 pub(crate) mod test_support;
 mod users;

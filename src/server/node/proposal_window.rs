@@ -19,9 +19,9 @@ use std::{
 };
 
 use actd_kit::actor::{Gate, Knob, Permit, Stats, tuning::AUTO};
-use actd_store::request::{Error, durations::RequestKind};
+use actd_store::request;
 
-use super::{Caller, limits::PROPOSALS_MAX};
+use super::{Caller, Error, limits::PROPOSALS_MAX};
 
 /// The smallest window while only one owner sends requests, and while several do or `queue_delay` is set.
 const ALONE_SLOTS_MIN: usize = 256;
@@ -76,35 +76,27 @@ impl ProposalWindow {
         }
     }
 
-    /// Waits for a permit of `proposals`, or of a gate before it. A request that gets none is not proposed and has no effect (D-16).
-    pub(crate) async fn enter(
+    /// Ends the wait at a gate at `deadline`. If `may_refuse` is true, a time in `gate_timeout` ends it, too.
+    pub(super) async fn wait(
         &self,
-        gate: &Gate,
-        caller: &Caller,
-        kind: RequestKind,
-        bytes: usize,
+        entering: impl Future<Output = Result<Permit, Error>>,
+        may_refuse: bool,
         deadline: Instant,
     ) -> Result<Permit, Error> {
-        // A change of limits must reach the other members even if this member's applier keeps the window full.
-        let is_urgent = kind == RequestKind::LimitChange;
-        if let Some(permit) = if is_urgent { gate.try_enter_ahead_of_queue(bytes) } else { gate.try_enter(bytes) } {
-            return Ok(permit);
-        }
         let began = Instant::now();
         let timeout = Duration::from_micros(self.gate_timeout.value());
-        // Revocations and administration can end an overload.
-        let may_refuse = !caller.is_member && !kind.is_administration() && kind != RequestKind::LeaseRevoke;
-        let is_limited = may_refuse && timeout < deadline.saturating_duration_since(began);
+        let is_set = self.gate_timeout.value() != AUTO;
+        let is_limited = may_refuse && is_set && timeout < deadline.saturating_duration_since(began);
         let end = if is_limited { began + timeout } else { deadline };
-        let entered = tokio::time::timeout_at(end.into(), gate.enter_from(caller.source(), bytes)).await;
+        let entered = tokio::time::timeout_at(end.into(), entering).await;
         self.longest_wait_nanos.fetch_max(began.elapsed().as_nanos() as u64, Relaxed);
         match entered {
-            Ok(permit) => Ok(permit?),
+            Ok(entered) => entered,
             Err(_) if is_limited => {
                 self.gate_timeout.add_wait(began, end);
-                Err(Error::TooManyRequests)
+                Err(request::Error::TooManyRequests.into())
             }
-            Err(_) => Err(Error::DeadlineExceeded),
+            Err(_) => Err(request::Error::DeadlineExceeded.into()),
         }
     }
 

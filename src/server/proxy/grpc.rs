@@ -514,7 +514,7 @@ async fn accept<F>(
             };
             let client = open.client.clone();
             let connection = Connection::new(client.clone(), open);
-            let handle = move |request: http::Request<Incoming>| {
+            let handle = move |request: http::Request<Incoming>, _| {
                 let is_http2 = request.version() == http::Version::HTTP_2;
                 let (response, client) = (handle(client.clone(), request), client.clone());
                 async move {

@@ -37,6 +37,8 @@ actd_kit::metrics_table! {
             "Time to read a range of keys from the store.", APPLY_TIME_BUCKETS;
         key_request_times: MetricFamily, "actd_request_seconds",
             "Time from the arrival of a read or write of keys to its answer. Has finer buckets than etcd_server_request_duration_seconds.", SHORT_TIME_BUCKETS;
+        call_wait_times: MetricFamily, "actd_call_wait_seconds",
+            "Time from when a client has sent a gRPC call until the member begins it: in the client's queue, in the socket and among the tasks of the RPC thread.", COARSE_TIME_BUCKETS;
         stage_times: MetricFamily, "actd_request_stage_seconds",
             "Time that writes and linearizable reads spent in each stage: gate (waiting for admission), raft, wal (this member's disk), replicate (other members), apply, respond.", COARSE_TIME_BUCKETS;
         reads_slow: Counter, "etcd_server_slow_read_indexes_total",
@@ -85,7 +87,7 @@ actd_kit::metrics_table! {
         client_sent_bytes: Counter, "etcd_network_client_grpc_sent_bytes_total",
             "Number of bytes sent to gRPC clients.";
         connections_at_stream_limit: Gauge, "actd_client_connections_at_stream_limit",
-            "Number of connections that have as many calls as --max-concurrent-streams allows. If this stays above 0, further calls wait in the client.";
+            "Number of connections that have as many calls as --max-concurrent-streams allows, or whose calls backpressure limits. If this stays above 0, further calls wait in the client.";
         streams_broken: Labeled<Counter>, "etcd_network_server_stream_failures_total",
             "Number of client streams that failed, by API.";
         rpcs_started: Labeled<Counter>, "grpc_server_started_total", "Number of RPCs started.";
@@ -220,7 +222,7 @@ actd_kit::metrics_table! {
         owner_call_time: MetricFamily, "actd_owner_request_seconds_total", "Total duration of the owner's calls, without streams and waits for locks or elections.";
         owner_connections: Labeled<Gauge>, "actd_owner_connections", "Number of open connections. They belong to a certificate or an address, not to a user.";
         owner_refusals: Labeled<Counter>, "actd_owner_refusals_total",
-            "Number of calls refused because their owner has exceeded its share or its limits.";
+            "Number of calls that load shedding has rejected, or whose owner has exceeded its share or its limits.";
         owner_apply_time: MetricFamily, "actd_owner_apply_seconds_total", "Time to apply the owner's writes on this member.";
         owner_rows: Labeled<Counter>, "actd_owner_rows_read_total", "Number of rows read for the owner.";
         owner_sent_bytes: Labeled<Counter>, "actd_owner_sent_bytes_total", "Size of the responses and events sent to the owner.";
@@ -299,6 +301,7 @@ pub struct MetricsInner {
     pub read_times: Arc<AtomicHistogram>,
     /// Durations of puts, deletions and transactions that write.
     pub write_times: Arc<AtomicHistogram>,
+    pub call_waits: Arc<AtomicHistogram>,
 }
 
 impl Metrics {
@@ -321,6 +324,7 @@ impl Metrics {
             range_times_by_success: ["false", "true"].map(|success| handles.range_times.with(&[("success", success)])),
             read_times: handles.key_request_times.with(&[("kind", "read")]),
             write_times: handles.key_request_times.with(&[("kind", "write")]),
+            call_waits: handles.call_wait_times.with(&[]),
             handles,
             is_extensive: extensive,
             store,

@@ -24,6 +24,7 @@ use super::{
     leaks::{Holdings, Leaks},
     links::{Broken, Links},
     old_revisions::OldRevisions,
+    overload::Overload,
     settings::Settings,
     silence,
     slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
@@ -105,6 +106,7 @@ pub struct Observation {
     pub counters: Counters,
     /// How the requests since the start have ended.
     pub outcomes: Outcomes,
+    pub overload: Option<Overload>,
     pub holdings: Holdings,
     /// How often this member has crashed in a row, each time soon after its start.
     pub crashes: usize,
@@ -303,8 +305,15 @@ impl Detector {
         let hand_over = now.slow_hand_over.clone().map(|text| Details::new(text).member(now.name_of(now.own_id)));
         found.add_all(&kinds::LEADER_WAS_SLOW, hand_over);
         self.find_slowness(now, &mut found);
-        // This comes after the search for slowness, because it explains nothing.
-        found.add_all(&kinds::REQUESTS_FAIL, self.failures.update(now));
+        // These come after the search for slowness, because they do not say what is slow.
+        let failures = self.failures.update(now);
+        match &now.overload {
+            Some(overload) => {
+                self.advice.insert(kinds::OVERLOADED.id, overload.advice());
+                found.add(&kinds::OVERLOADED, overload.describe(now.name_of(now.own_id)));
+            }
+            None => found.add_all(&kinds::REQUESTS_FAIL, failures),
+        }
         for (kind, details) in found.0 {
             let position = PROBLEM_KINDS.iter().position(|known| known.id == kind.id).expect("all kinds are listed");
             let age = silence::age_of(kind, now);

@@ -39,10 +39,17 @@ use tokio::{
     task::AbortHandle,
 };
 
-pub use self::unread::{Claim, HeldResponse, attach};
-use self::unread::{Reader, Unread};
+use self::{
+    load::Load,
+    unread::{Reader, Unread},
+};
+pub use self::{
+    load::{LoadSample, LongCall},
+    unread::{Claim, HeldResponse, attach},
+};
 use crate::{logs::PerCauseLogLimiter, web::refusals};
 
+mod load;
 mod unread;
 
 /// Requests and responses up to this size are not counted, because [`CALL_BYTES`] includes them.
@@ -118,6 +125,7 @@ struct State {
     transfer_share: AtomicUsize,
     may_continue: Notify,
     calls: AtomicUsize,
+    load: Load,
     /// When the client last sent something: the value of `newest_id` at that time. 0 if it has sent nothing.
     last_received: AtomicU64,
     is_closing: AtomicBool,
@@ -262,6 +270,7 @@ impl Clients {
             transfer_share: 0.into(),
             may_continue: Notify::new(),
             calls: 0.into(),
+            load: Load::default(),
             last_received: 0.into(),
             is_closing: false.into(),
             must_end: false.into(),

@@ -20,6 +20,7 @@ use actd_control::{
         problems::{
             MemberObservation, Observation, failing_owners,
             leaks::Holdings,
+            overload::Overload,
             slowness::{Counters, Requests},
         },
     },
@@ -354,6 +355,7 @@ fn observe(node: &Node) -> Observation {
         deletable_keys: replica.deletable_keys(),
         counters: slowness_counters(node, now),
         outcomes: replica.metrics().rpcs.outcomes.read(),
+        overload: Overload::find(&owners),
         holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),
         greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
         greedy_reader: owners::greedy_reader(&owners),

@@ -114,13 +114,13 @@ impl Keys {
         let replica = &self.replica;
         let request = query.request();
         request.validate(&replica.settings)?;
-        let caller = match (request, delivery) {
+        let traced_caller = match (request, delivery) {
             (KeyRequest::Range(range), Delivery::Stream) => {
                 caller.with_span("range_streaming", || span_attributes::range_stream(range))
             }
             _ => query.begin_span(caller),
         };
-        let caller = &*replica.caller_for_key(caller, request.first_key());
+        let caller = &*replica.begin_key_request(traced_caller, &mut Permission::new(replica, caller, request)).await?;
         // Each call copies this future several times. Boxing the rare steps keeps it small.
         if replica.has_prefix_limits(caller) {
             Box::pin(replica.take_prefix_budgets(&mut Permission::new(replica, caller, request))).await?;
@@ -290,7 +290,12 @@ impl<Q: Query> Read<Q> {
         };
         let queued = limits.reader.queue(kind);
         let source = if kind == ReadKind::List { list::source(&self.caller, cost) } else { self.caller.source() };
-        let permit = gate.enter_from(source, cost).await?;
+        let deadline = self.caller.deadline.map(|deadline| deadline - self.caller.waited());
+        let finished_reads = || limits.reader.stats.handled_messages();
+        let permit = match gate.try_enter(cost) {
+            Some(permit) => permit,
+            None => limits.shedding.enter(gate, &self.caller, source, cost, deadline, finished_reads).await?,
+        };
         let read = self.clone();
         Ok(queued.run(move || (job(&read), permit).0).await?)
     }

@@ -1,0 +1,67 @@
+//! What the calls of a connection tell its socket, which slows the client down if they wait too long.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
+
+use super::Client;
+use crate::actor::shedding::WAIT_MIN;
+
+#[derive(Default)]
+pub(super) struct Load {
+    longest_wait_millis: AtomicU32,
+    has_deadlines: AtomicBool,
+    long_calls: AtomicU32,
+}
+
+/// The calls since the previous sample.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoadSample {
+    /// The longest wait of a call in a queue. Zero if it was shorter than [`WAIT_MIN`].
+    pub longest_wait: Duration,
+    pub has_deadlines: bool,
+    /// The number of open streams and waiting locks now.
+    pub long_calls: u32,
+}
+
+/// A call that may stay open for any time.
+pub struct LongCall(Client);
+
+impl Drop for LongCall {
+    fn drop(&mut self) {
+        self.0.0.load.long_calls.fetch_sub(1, Relaxed);
+    }
+}
+
+impl Client {
+    /// Notes that a call has waited before its start, or at a gate.
+    pub fn note_wait(&self, wait: Duration) {
+        if wait >= WAIT_MIN {
+            self.0.load.longest_wait_millis.fetch_max(wait.as_millis() as u32, Relaxed);
+        }
+    }
+
+    /// Whether a call has waited since the last sample.
+    pub fn has_waited(&self) -> bool {
+        self.0.load.longest_wait_millis.load(Relaxed) > 0
+    }
+
+    pub fn note_deadline(&self) {
+        self.0.load.has_deadlines.store(true, Relaxed);
+    }
+
+    pub fn begin_long_call(&self) -> LongCall {
+        self.0.load.long_calls.fetch_add(1, Relaxed);
+        LongCall(self.clone())
+    }
+
+    pub fn sample_load(&self) -> LoadSample {
+        let load = &self.0.load;
+        LoadSample {
+            longest_wait: Duration::from_millis(load.longest_wait_millis.swap(0, Relaxed).into()),
+            has_deadlines: load.has_deadlines.swap(false, Relaxed),
+            long_calls: load.long_calls.load(Relaxed),
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The backlog of an HTTP/2 connection: the calls that its client has sent, and that this server has not read yet.
+//!
+//! **Its age.** A socket that was empty has no older calls than the first read after that. While it does not get empty, the server sends
+//! SETTINGS frames. The client acknowledges each of them behind the calls that it has queued, so all calls after an acknowledgement are
+//! younger than its frame. A distant, slow or paused client leaves the socket empty, and so has no backlog.
+//!
+//! **Turns.** A connection reads only so much before it writes, and before the others get their turn. While its calls wait, a turn has
+//! only a few calls, so that a quiet connection does not wait long for the busy ones.
+//!
+//! **Backpressure.** Calls without a deadline are never shed. If they wait long, the server lowers SETTINGS_MAX_CONCURRENT_STREAMS. The
+//! queue then stands in the client, and renewals, cancellations and WINDOW_UPDATE frames pass it. The limit is halved and doubled by the
+//! wait, and is removed when the client no longer uses it. A connection with deadlines gets no limit, because those calls would expire in
+//! the client. The server does not enforce the limit, so calls that are already on their way do not fail.
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
+
+use actd_kit::{actor::shedding::WAIT_MIN, web::clients::LoadSample};
+
+const TURN_BYTES_MAX: usize = 16 << 10;
+const TURN_BYTES_MIN: usize = 1 << 10;
+/// The number of calls in a turn while calls wait.
+const TURN_CALLS: usize = 32;
+/// The server stops measuring if the client does not acknowledge so many frames.
+const UNACKNOWLEDGED_MAX: usize = 200;
+
+/// The limit of streams is adapted at this interval.
+pub(super) const PERIOD: Duration = Duration::from_millis(500);
+/// After a longer wait the limit is halved, and after a shorter one than the second it is doubled.
+const LONG_WAIT: Duration = Duration::from_millis(500);
+const SHORT_WAIT: Duration = Duration::from_millis(125);
+const STREAMS_MIN: u32 = 100;
+/// The limit is removed when it is so many times the calls of a period.
+const UNUSED_FACTOR: u32 = 8;
+/// Stands for no limit. Some clients read the value as a signed number.
+const STREAMS_MAX: u32 = i32::MAX as u32;
+
+pub(super) struct Backlog {
+    /// The calls that are read now were sent at about this time, or later.
+    since: Instant,
+    is_socket_empty: bool,
+    /// When the server has sent the SETTINGS frames that are not acknowledged yet.
+    unacknowledged: VecDeque<Instant>,
+    /// What the current turn has read, and may read.
+    turn: Amount,
+    turn_bytes_max: usize,
+    period_began: Instant,
+    period_calls: u32,
+    /// Whether calls have waited in the previous period.
+    had_waits: bool,
+    /// The limit for short calls.
+    limit: Option<u32>,
+    /// The limit of `--max-concurrent-streams`, and the one that the client knows or gets with the next frame.
+    configured_streams: u32,
+    announced_streams: u32,
+    must_announce: bool,
+}
+
+#[derive(Default)]
+struct Amount {
+    bytes: usize,
+    calls: usize,
+}
+
+impl Backlog {
+    pub(super) fn new(now: Instant, configured_streams: u32) -> Self {
+        let configured_streams = configured_streams.min(STREAMS_MAX);
+        Self {
+            since: now,
+            is_socket_empty: true,
+            unacknowledged: VecDeque::new(),
+            turn: Amount::default(),
+            turn_bytes_max: usize::MAX,
+            period_began: now,
+            period_calls: 0,
+            had_waits: false,
+            limit: None,
+            configured_streams,
+            announced_streams: configured_streams,
+            must_announce: false,
+        }
+    }
+
+    pub(super) fn since(&self) -> Instant {
+        self.since
+    }
+
+    /// `has_waits` tells whether calls have waited in the current period.
+    pub(super) fn begin_turn(&mut self, has_waits: bool) {
+        let Amount { bytes, calls } = std::mem::take(&mut self.turn);
+        if !has_waits && !self.had_waits {
+            self.turn_bytes_max = TURN_BYTES_MAX;
+        } else if bytes > 0 {
+            self.turn_bytes_max = (TURN_CALLS * bytes / calls.max(1)).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
+        }
+    }
+
+    pub(super) fn turn_bytes_left(&self) -> usize {
+        self.turn_bytes_max.saturating_sub(self.turn.bytes)
+    }
+
+    pub(super) fn on_read(&mut self, bytes: usize, calls: usize, now: impl FnOnce() -> Instant) {
+        if std::mem::take(&mut self.is_socket_empty) {
+            self.since = now();
+        }
+        self.turn.bytes += bytes;
+        self.turn.calls += calls;
+        self.period_calls = self.period_calls.saturating_add(calls as u32);
+    }
+
+    pub(super) fn on_empty_socket(&mut self) {
+        self.is_socket_empty = true;
+    }
+
+    pub(super) fn unacknowledged(&self) -> usize {
+        self.unacknowledged.len()
+    }
+
+    pub(super) fn on_acknowledged(&mut self, count: usize) {
+        self.since = self.unacknowledged.drain(..count).fold(self.since, Instant::max);
+    }
+
+    /// Returns the limit of streams for a SETTINGS frame, if the server must send one now.
+    pub(super) fn next_settings(&mut self, now: Instant, has_waits: bool) -> Option<u32> {
+        // An old backlog needs fewer frames.
+        let interval = WAIT_MIN.max((now - self.since) / 16);
+        let last = self.unacknowledged.back().map_or(self.since, |sent| self.since.max(*sent));
+        let must_measure = has_waits && !self.is_socket_empty && now - last >= interval;
+        if !(must_measure || self.must_announce) || self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
+            return None;
+        }
+        self.must_announce = false;
+        self.unacknowledged.push_back(now);
+        Some(self.announced_streams)
+    }
+
+    pub(super) fn period_end(&self) -> Instant {
+        self.period_began + PERIOD
+    }
+
+    pub(super) fn is_limited(&self) -> bool {
+        self.limit.is_some()
+    }
+
+    /// Adapts the limit of streams. `open_calls` includes the long ones.
+    pub(super) fn end_period(&mut self, now: Instant, load: LoadSample, open_calls: u32) {
+        let calls = std::mem::take(&mut self.period_calls);
+        let is_unused = |limit| limit / UNUSED_FACTOR > calls.max(STREAMS_MIN);
+        self.limit = match self.limit {
+            _ if load.has_deadlines => None,
+            limit if load.longest_wait >= LONG_WAIT => {
+                let in_progress = limit.unwrap_or(open_calls.saturating_sub(load.long_calls));
+                Some(STREAMS_MIN.max(in_progress / 2))
+            }
+            Some(limit) if load.longest_wait < SHORT_WAIT => (!is_unused(limit)).then(|| limit.saturating_mul(2)),
+            limit => limit,
+        };
+        let streams = self.limit.map_or(STREAMS_MAX, |limit| limit.saturating_add(load.long_calls));
+        let streams = streams.min(self.configured_streams);
+        self.must_announce |= std::mem::replace(&mut self.announced_streams, streams) != streams;
+        self.had_waits = !load.longest_wait.is_zero();
+        self.period_began = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MILLISECOND: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn the_age_begins_at_an_empty_socket_or_at_the_last_acknowledged_frame() {
+        let start = Instant::now();
+        let mut backlog = Backlog::new(start, u32::MAX);
+        let at = |millis| start + millis * MILLISECOND;
+        backlog.on_read(100, 1, || at(1_000));
+        backlog.on_read(100, 1, || at(1_050));
+        assert_eq!(backlog.since(), at(1_000));
+        assert_eq!(backlog.next_settings(at(1_100), false), None, "no call has waited");
+        assert_eq!(
+            [1_100, 1_101, 1_200].map(|millis| backlog.next_settings(at(millis), true).is_some()),
+            [true, false, true]
+        );
+        backlog.on_acknowledged(1);
+        assert_eq!(backlog.since(), at(1_100));
+
+        backlog.on_empty_socket();
+        assert_eq!(backlog.next_settings(at(1_500), true), None);
+        backlog.on_read(100, 1, || at(2_000));
+        backlog.on_acknowledged(1);
+        assert_eq!(backlog.since(), at(2_000), "a late acknowledgement only shows that the client is far away");
+    }
+
+    /// Ends a period with 1,000 short calls in progress, and returns the limit that the client is told.
+    fn announced(backlog: &mut Backlog, load: LoadSample) -> Option<u32> {
+        let now = backlog.period_end();
+        backlog.end_period(now, load, 1_000 + load.long_calls);
+        backlog.next_settings(now, false)
+    }
+
+    #[test]
+    fn long_waits_limit_the_short_calls_until_the_backlog_has_gone() {
+        let mut backlog = Backlog::new(Instant::now(), u32::MAX);
+        let calm = LoadSample { long_calls: 10_000, ..LoadSample::default() };
+        let waiting = LoadSample { longest_wait: LONG_WAIT, ..calm };
+        assert_eq!(announced(&mut backlog, calm), None);
+        let limits = [waiting; 5].map(|load| announced(&mut backlog, load));
+        assert_eq!(limits, [Some(10_500), Some(10_250), Some(10_125), Some(10_100), None]);
+        let limits = [calm; 5].map(|load| announced(&mut backlog, load));
+        assert_eq!(limits, [10_200, 10_400, 10_800, 11_600, STREAMS_MAX].map(Some));
+        assert!(!backlog.is_limited());
+    }
+
+    #[test]
+    fn a_call_with_a_deadline_restores_the_configured_limit() {
+        let mut backlog = Backlog::new(Instant::now(), 2_000);
+        let waiting = LoadSample { longest_wait: LONG_WAIT, ..LoadSample::default() };
+        assert_eq!(announced(&mut backlog, waiting), Some(500));
+        assert_eq!(announced(&mut backlog, LoadSample { has_deadlines: true, ..waiting }), Some(2_000));
+    }
+}

@@ -1,0 +1,261 @@
+//! Load shedding and backpressure. Two limits let 200 writes a second pass, so that the capacity does not depend on the machine.
+
+use std::{
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use actd_client::pb::{
+    etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest},
+    v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
+};
+use common::{
+    Client, Server,
+    calls::{block_on, delete, get_range, keys, put},
+    eventually, eventually_async,
+};
+use futures_util::future::join_all;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tonic::{Request, Status};
+
+use crate::support::{doctor, run_successfully, start};
+
+const CAPACITY: u32 = 200;
+const DEADLINE: Duration = Duration::from_secs(1);
+const REJECTION: &str = "etcdserver: too many requests";
+const LIMITED_CONNECTIONS: &str = "actd_client_connections_at_stream_limit";
+
+fn start_with_small_capacity() -> Server {
+    let server = start(&["--unsafe-no-fsync"]);
+    run_successfully(&server, &format!("limit gate proposals slots={}", CAPACITY / 10));
+    run_successfully(&server, "limit actor wal syncs_per_second=10");
+    server
+}
+
+fn within<T>(deadline: Duration, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(deadline);
+    request
+}
+
+fn is_rejection<T>(result: &Result<T, Status>) -> bool {
+    result.as_ref().is_err_and(|status| status.message() == REJECTION)
+}
+
+/// Puts the keys `/flood/0`, `/flood/1` and so on at a fixed rate, whether or not earlier puts are answered.
+struct Flood {
+    client: Client,
+    per_second: u32,
+    deadline: Option<Duration>,
+    calls: Vec<JoinHandle<Result<(), Status>>>,
+}
+
+impl Flood {
+    fn new(client: &Client, per_second: u32, deadline: Option<Duration>) -> Self {
+        Self { client: client.clone(), per_second, deadline, calls: Vec::new() }
+    }
+
+    /// Sends puts while `other` runs, and returns its result.
+    async fn beside<T>(&mut self, other: impl Future<Output = T>) -> T {
+        let mut ticks = tokio::time::interval(Duration::from_secs(1) / self.per_second);
+        let send = async {
+            loop {
+                ticks.tick().await;
+                let mut request = Request::new(put(format!("/flood/{}", self.calls.len()), ""));
+                self.deadline.into_iter().for_each(|deadline| request.set_timeout(deadline));
+                let mut client = self.client.clone();
+                self.calls.push(tokio::spawn(async move { client.kv.put(request).await.map(drop) }));
+            }
+        };
+        tokio::select! {
+            () = send => unreachable!(),
+            result = other => result,
+        }
+    }
+
+    async fn for_seconds(&mut self, seconds: u64) {
+        self.beside(tokio::time::sleep(Duration::from_secs(seconds))).await;
+    }
+
+    async fn until_shed(&mut self) {
+        let mut client = self.client.clone();
+        let is_shed = async move || is_rejection(&client.kv.put(within(DEADLINE, put("/flood/probe", ""))).await);
+        self.beside(eventually_async(is_shed)).await;
+    }
+
+    async fn results(self) -> Vec<Result<(), Status>> {
+        join_all(self.calls).await.into_iter().map(Result::unwrap).collect()
+    }
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn an_overloaded_member_rejects_the_excess_and_answers_what_it_applies() {
+    let server = start_with_small_capacity();
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let mut flood = Flood::new(&client, 2 * CAPACITY, Some(DEADLINE));
+        flood.until_shed().await;
+        let first = flood.calls.len();
+        let mut quiet = client.clone();
+        let use_quiet_prefix = async {
+            for _ in 0..15 {
+                quiet.kv.put(within(DEADLINE, put("/quiet/key", ""))).await.expect("a quiet prefix is served");
+            }
+        };
+        flood.beside(use_quiet_prefix).await;
+        let results = flood.results().await;
+        let applied = keys(&client.range(get_range("/flood/", "/flood0")).await.unwrap());
+        let is_applied = |number: usize| applied.contains(&format!("/flood/{number}"));
+        assert!(!results.iter().enumerate().any(|(number, result)| is_rejection(result) && is_applied(number)));
+
+        let applied_count = (first..results.len()).filter(|number| is_applied(*number)).count();
+        let answered = results[first..].iter().filter(|result| result.is_ok()).count();
+        println!("{} sent, {applied_count} applied, {answered} answered", results.len() - first);
+        assert!(answered > CAPACITY as usize && 100 * answered >= 95 * applied_count);
+        client.kv.put(within(DEADLINE, put("/flood/after", ""))).await.expect("the overload is over");
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn what_releases_a_lock_is_not_shed() {
+    let server = start_with_small_capacity();
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let id = client.grant(600).await;
+        client.put(PutRequest { lease: id, ..put("/flood/lock", "") }).await.unwrap();
+        let mut flood = Flood::new(&client, 4 * CAPACITY, Some(DEADLINE));
+        flood.until_shed().await;
+        // They wait in the same queue as the flood, in which three of four calls are shed.
+        let release = async |_| {
+            let mut client = client.clone();
+            let deleted = client.kv.delete_range(within(DEADLINE, delete("/flood/lock"))).await;
+            let revoked = client.lease.lease_revoke(within(DEADLINE, LeaseRevokeRequest { id })).await;
+            is_rejection(&deleted) || is_rejection(&revoked)
+        };
+        assert_eq!(flood.beside(join_all((0..10).map(release))).await, [false; 10]);
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn doctor_and_the_metrics_name_the_owner_until_shedding_is_turned_off() {
+    let server = std::sync::Arc::new(start_with_small_capacity());
+    block_on(async {
+        let client = Client::connect(&server).await;
+        let mut flood = Flood::new(&client, 2 * CAPACITY, Some(DEADLINE));
+        flood.until_shed().await;
+        let server = server.clone();
+        let operator = spawn_blocking(move || {
+            let text = eventually("doctor sees the overload", || {
+                let text = doctor(&server, "");
+                if text.contains("The member is overloaded") { Ok(text) } else { Err(text) }
+            });
+            assert!(text.contains("actdctl limit owner 127.0.0.1 requests_per_second="), "{text}");
+            assert!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.1"}"#) > Some(0.0));
+            run_successfully(&server, "limit actor raft gate_timeout=unlimited");
+        });
+        flood.beside(operator).await.unwrap();
+        let first = flood.calls.len();
+        flood.for_seconds(2).await;
+        assert!(!flood.results().await[first..].iter().any(is_rejection));
+    });
+}
+
+/// Lets each of `clients` put a key, and repeat this for `time`. All must succeed, although most wait for half of their deadline.
+fn expect_to_fit(clients: u32, time: Duration) {
+    let server = start_with_small_capacity();
+    let deadline = (Duration::from_secs(1) * clients / CAPACITY).mul_f64(1.6);
+    block_on(async {
+        let (client, began) = (Client::connect(&server).await, Instant::now());
+        let repeat = async |_| {
+            loop {
+                client.clone().kv.put(within(deadline, put("key", ""))).await.expect("the load fits");
+                if began.elapsed() >= time {
+                    return;
+                }
+            }
+        };
+        join_all((0..clients).map(repeat)).await;
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn a_burst_that_fits_gets_no_error() {
+    expect_to_fit(2 * CAPACITY, Duration::ZERO);
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn a_crowd_that_waits_for_its_answers_gets_no_error() {
+    expect_to_fit(3 * CAPACITY / 2, Duration::from_secs(4));
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn a_connection_without_deadlines_is_slowed_down_and_keeps_its_lease() {
+    let server = start_with_small_capacity();
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        let id = client.grant(2).await;
+        let (renewals, requests) = tokio::sync::mpsc::channel(1);
+        renewals.send(LeaseKeepAliveRequest { id }).await.unwrap();
+        let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
+        let mut responses = client.lease.lease_keep_alive(requests).await.unwrap().into_inner();
+        let keep_alive = async {
+            while responses.message().await.unwrap().unwrap().ttl > 0 {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+                renewals.send(LeaseKeepAliveRequest { id }).await.unwrap();
+            }
+        };
+        let overload = async {
+            // This is the work of 12 s. At the gate, the last puts would wait longer than the member's own timeout of 7 s.
+            let mut flood = Flood::new(&client, 4 * CAPACITY, None);
+            flood.for_seconds(3).await;
+            assert_eq!(server.metric(LIMITED_CONNECTIONS), Some(1.0));
+            flood.results().await.into_iter().for_each(|result| result.expect("no put fails"));
+        };
+        tokio::select! {
+            () = keep_alive => panic!("the lease has expired"),
+            () = overload => {}
+        }
+        eventually_async(async || server.metric(LIMITED_CONNECTIONS) == Some(0.0)).await;
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn ten_thousand_waiters_on_a_limited_connection_get_their_turns() {
+    let server = start_with_small_capacity();
+    block_on(async {
+        let channel = common::raw::channel(&server).await;
+        let client = Client::from_channel(channel.clone());
+        let leases = join_all((0..100).map(|_| async { client.clone().grant(600).await })).await;
+        let mut flood = Flood::new(&client, 4 * CAPACITY, None);
+        flood.beside(eventually_async(async || server.metric(LIMITED_CONNECTIONS) == Some(1.0))).await;
+        let take_turn = |number: usize| {
+            let (mut locks, lease) = (LockClient::new(channel.clone()), leases[number / 100]);
+            tokio::spawn(async move {
+                let held = locks.lock(LockRequest { name: format!("lock-{}", number % 100).into(), lease }).await?;
+                locks.unlock(UnlockRequest { key: held.into_inner().key }).await
+            })
+        };
+        let turns = join_all((0..10_000).map(take_turn));
+        run_successfully(&server, "limit gate proposals slots=10000");
+        run_successfully(&server, "limit actor wal syncs_per_second=unlimited");
+        let turns = tokio::time::timeout(Duration::from_secs(60), turns).await.expect("all get their turns in time");
+        turns.into_iter().for_each(|turn| _ = turn.unwrap().expect("a turn with the lock"));
+    });
+}
+
+#[test]
+#[ignore = "needs go, and an idle machine"]
+fn no_rejection_orphans_the_key_of_a_go_mutex_or_election() {
+    let server = start_with_small_capacity();
+    let mut go = Command::new(common::tool("go"));
+    go.args(["run", "-buildvcs=false", "./overload", &server.endpoint()]);
+    let output = common::run_with_input(go.current_dir(common::repository().join("tests/clients/go")), "");
+    println!("{}", output.expect("no key is left behind"));
+}
