@@ -61,6 +61,17 @@ tests:
               runbook_url: config/manual/runbook.md#actdmailboxfull
               summary: The mailbox of wal on a is 100% full
               description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
+  - name: a bottleneck raises an alert unless it is intended
+    interval: 30s
+    input_series:
+      - {series: 'actd_bottleneck_seconds_total{job="actd", instance="a", name="wal", by="disk", intended="false"}', values: "0+24x60"}
+      - {series: 'actd_bottleneck_seconds_total{job="actd", instance="b", name="wal", by="disk", intended="false"}', values: "0+12x60"}
+      - {series: 'actd_bottleneck_seconds_total{job="actd", instance="a", name="budget", by="quota", intended="true"}', values: "0+30x60"}
+    promql_expr_test:
+      - expr: count by (instance, alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{instance="a", alertname="actdBottleneck", name="wal"}', value: 1}
   - name: a problem that a member has found
     interval: 30s
     input_series:

@@ -239,7 +239,7 @@ fn mixed_load_causes_no_false_alarm() {
                 let found = problems(member);
                 // On a busy machine, requests and the disk can really be slow.
                 let is_wrong = |problem: &&Problem| {
-                    !["slow_requests", "disk_slow", "member_trouble"].contains(&problem.id.as_str())
+                    !["slow_requests", "bottleneck", "disk_slow", "member_trouble"].contains(&problem.id.as_str())
                 };
                 assert_eq!(found.iter().find(is_wrong), None);
                 found.iter().for_each(|problem| println!("{}", problem.text));

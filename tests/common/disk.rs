@@ -1,8 +1,11 @@
 //! Disks that are full or slow.
 
 use std::{
+    fs::File,
+    os::unix::fs::FileExt,
     path::Path,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use crate::Server;
@@ -37,6 +40,27 @@ impl SmallFileSystem {
 impl Drop for SmallFileSystem {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg(self.0.path()).status();
+    }
+}
+
+/// The time of each `fdatasync` of a server. Unlike [`SlowSyncs`], it does not slow the other system calls down.
+pub struct SyncTime(File);
+
+impl SyncTime {
+    /// Takes effect at the next start of `server`, which must not be a static program.
+    pub fn preload(server: &mut Server, time: Duration) -> Self {
+        let [library, file] = ["syncs.so", "syncs"].map(|name| &*server.dir().join(name).display().to_string().leak());
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/syncs.c");
+        let status = Command::new(crate::tool("cc")).args(["-shared", "-fPIC", source, "-o", library]).status();
+        assert!(status.expect("run the compiler").success());
+        server.env.extend([("LD_PRELOAD", library), ("SYNC_DELAY_FILE", file)]);
+        let sync_time = Self(File::create(file).expect("create a file"));
+        sync_time.set(time);
+        sync_time
+    }
+
+    pub fn set(&self, time: Duration) {
+        self.0.write_all_at(&(time.as_micros() as u64).to_ne_bytes(), 0).expect("write the file");
     }
 }
 

@@ -63,14 +63,18 @@ fn doctor_names_the_limit_that_writes_wait_for() {
     run_successfully(&server, "limit gate proposals slots=4");
     run_successfully(&server, "limit actor wal syncs_per_second=10");
     let _load = Load::of_puts(&server);
-    let advice = "Try: `actdctl limit actor wal syncs_per_second=40 --for=10m`";
-    let output = eventually(advice, || {
-        let output = String::from_utf8_lossy(&run(&server, "doctor").stdout).into_owned();
-        if output.contains("Try: ") { Ok(output) } else { Err(output) }
-    });
-    assert!(output.contains("gate proposals slots=16") && !output.contains("disk"), "{output}");
-    run_successfully(&server, "limit gate proposals slots=16");
-    eventually(advice, || String::from_utf8_lossy(&run(&server, "doctor").stdout).contains(advice));
+    let wait_for_advice = |advice: &str| {
+        eventually(advice, || {
+            let output = String::from_utf8_lossy(&run(&server, "doctor").stdout).into_owned();
+            if output.contains(advice) { Ok(output) } else { Err(output) }
+        })
+    };
+    // The log explains the wait at the gate.
+    let output = wait_for_advice("Reset it with `actdctl limit actor wal syncs_per_second=default`.");
+    assert!(output.contains("syncs_per_second from no limit to 10") && !output.contains("disk"), "{output}");
+    run_successfully(&server, "limit actor wal syncs_per_second=50");
+    let output = wait_for_advice("Try: `actdctl limit gate proposals slots=10000 --for=10m`");
+    assert!(output.contains("slots from 10000 to 4") && !output.contains("disk"), "{output}");
 }
 
 #[test]

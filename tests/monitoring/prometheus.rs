@@ -47,7 +47,8 @@ const KNOWN_VALUES: [(&str, &str, usize, f64); 18] = [
     ("Refused or dropped messages", "{{instance}} {{actor}} {{reason}}", 0, 0.0),
 ];
 /// These panels are empty, or may be, until something is wrong.
-const TROUBLE_PANELS: [&str; 7] = [
+const TROUBLE_PANELS: [&str; 8] = [
+    "Bottlenecks",
     "Critical problems",
     "Problems",
     "Slowest watchers: revisions",

@@ -7,6 +7,8 @@ use std::{collections::BTreeMap, fmt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::problems::quote_for_shell;
+
 /// What a limit belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -55,6 +57,26 @@ pub struct LimitChange {
     /// A duration such as `10m`, after which the previous values apply again.
     #[serde(rename = "for")]
     pub duration: Option<String>,
+}
+
+/// A new value for one limit, which the server recommends. It is displayed as the arguments of `actdctl limit`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Suggestion {
+    pub kind: Kind,
+    pub name: String,
+    pub setting: String,
+    pub value: String,
+    /// `None` means the whole cluster.
+    pub member: Option<String>,
+}
+
+impl fmt::Display for Suggestion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, name, setting, value, member } = self;
+        write!(f, "{kind} {} {setting}={}", quote_for_shell(name), value.replace(' ', ""))?;
+        member.iter().try_for_each(|member| write!(f, " --member={}", quote_for_shell(member)))
+    }
 }
 
 /// The response of `PATCH /limits`.

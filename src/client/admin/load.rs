@@ -2,7 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{limits::KnobLoad, problems::Problem};
+use super::{
+    limits::{Kind, KnobLoad, Suggestion},
+    problems::Problem,
+};
+
+/// A part is a bottleneck if work waits long for it for more than this share of the time.
+pub const BOTTLENECK_SHARE: f64 = 0.5;
 
 /// The response of `/actors`, without the fields that only the dashboard reads.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -13,6 +19,8 @@ pub struct LoadReport {
     pub problems: Vec<Problem>,
     pub actors: Vec<ActorLoad>,
     pub knobs: Vec<KnobLoad>,
+    /// The worst first. Empty up to release 0.3.0.
+    pub parts: Vec<Part>,
     /// The owners with the highest rates, in descending order of cost.
     pub owners: Vec<OwnerLoad>,
     /// The load by prefix, the highest cost first. While authentication is enabled, only root gets all prefixes.
@@ -88,6 +96,55 @@ pub struct ActorLoad {
     /// Whether the actor only looks after the member, so that no request passes through it.
     pub is_housekeeping: bool,
     pub is_paused: bool,
+}
+
+/// An actor, a gate, `cpu` or `budget`: something for which work can wait.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Part {
+    pub name: String,
+    /// `None` for `cpu` and `budget`.
+    pub kind: Option<Kind>,
+    /// The messages in an actor's mailbox, or the callers that wait at a gate.
+    pub queued: usize,
+    /// The permits of a gate that are in use.
+    pub admitted: Option<usize>,
+    /// The limit for `queued` of an actor, or for `admitted` of a gate.
+    pub capacity: Option<usize>,
+    pub per_second: Option<f64>,
+    pub busy: Option<f64>,
+    pub wait_p99_seconds: Option<f64>,
+    pub is_paused: bool,
+    /// Their `help` is empty.
+    pub limits: Vec<KnobLoad>,
+    /// The rate of `actd_bottleneck_seconds_total` in the last five seconds.
+    pub waited: f64,
+    /// That rate in percent, for each second of the last minute. Zeros at the beginning are left out.
+    pub history: Vec<u8>,
+    /// Set if `waited` is above 0.5.
+    pub bottleneck: Option<Bottleneck>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Bottleneck {
+    /// The key of a limit, or `disk`, `link`, `work` or `quota`.
+    pub by: String,
+    /// Whether a budget or the limit of background work causes the wait.
+    pub intended: bool,
+    /// What waits, on which member, and why.
+    pub text: String,
+    pub advice: String,
+    /// The limit that should help.
+    pub trial: Option<Suggestion>,
+}
+
+impl Part {
+    /// Sorts bottlenecks first, then intended ones, and each group by its waits.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let group = self.bottleneck.as_ref().map_or(2, |bottleneck| u8::from(bottleneck.intended));
+        (group, std::cmp::Reverse((self.waited * 100.0).round() as u64))
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -69,6 +69,8 @@ pub struct MemberStatus {
     pub cost: f64,
     pub owners: Vec<OwnerLoad>,
     pub prefixes: Vec<PrefixLoad>,
+    /// As in `/actors`.
+    pub parts: Vec<load::Part>,
     /// The last log entry that this member has synced. It may have applied later ones.
     pub last_index: u64,
     /// The term of the entry at `last_index`.

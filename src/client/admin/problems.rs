@@ -223,7 +223,7 @@ pub struct Problem {
     pub text: String,
     pub effect: String,
     pub advice: String,
-    /// Only `slow_requests` and `disk_slow` have one.
+    /// Only `slow_requests`, `bottleneck` and `disk_slow` have one.
     pub cause: Option<Cause>,
     #[serde(flatten)]
     pub about: About,
@@ -321,7 +321,7 @@ impl Problem {
     }
 }
 
-fn quote_for_shell(word: &str) -> String {
+pub(super) fn quote_for_shell(word: &str) -> String {
     match word.chars().all(|c| c.is_alphanumeric() || "-_.:/@".contains(c)) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
@@ -600,6 +600,11 @@ problems! {
         "Members have had different settings for over ten minutes",
         "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections.",
         "Start all members with the same values.";
+    BOTTLENECK, Note, "bottleneck", "actdBottleneck",
+        scope: Member, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
+        "There is a bottleneck",
+        "For most of the time, work waits more than 25 ms for this part, or is shed by it.",
+        "`actdctl doctor` says why, and which limit helps.";
     PREFIX_FULL, Note, "prefix_full", "actdPrefixFull",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A prefix has reached its budget",

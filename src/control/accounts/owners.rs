@@ -11,7 +11,7 @@ use std::{
 };
 
 use actd_client::admin::{
-    limits::format_bytes,
+    limits::{Kind, Suggestion, format_bytes},
     load::OwnerLoad,
     problems::{Details, WATCHERS},
 };
@@ -21,7 +21,7 @@ use actd_kit::{
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 
-use crate::monitor::problems::slowness::Greedy;
+use crate::monitor::bottlenecks::Greedy;
 
 /// The owner of clients with a Unix socket.
 const LOCAL: &str = "local";
@@ -396,7 +396,7 @@ pub fn greedy_writer(reports: &[Report], voters: usize) -> Option<Greedy> {
     let text = format!("the writes of {} take {percent:.0} % of the applier's time", owner.name);
     // A client whose requests time out sends many more than are applied.
     let applied_writes = owner.per_second.applied_writes;
-    let found = greedy(reports, owner, text, &quarter_of_requests(applied_writes));
+    let found = greedy(reports, owner, text, quarter_of_requests(applied_writes));
     // The lowest budget is one request a second. It is no advice if it does not even halve the load.
     Some(if applied_writes < 2.0 { Greedy { budget: None, ..found } } else { found })
 }
@@ -411,13 +411,13 @@ pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
     // would hit the owner's small requests, too.
     let limit = match bytes(owner) > requests * LIST_BYTES_MIN {
         true => quarter_of_requests(requests),
-        false => format!("bytes_per_second={:.0}KiB", sent_bytes / 4.0 / 1024.0),
+        false => ("bytes_per_second", format!("{:.0}KiB", sent_bytes / 4.0 / 1024.0)),
     };
-    Some(greedy(reports, owner, text, &limit))
+    Some(greedy(reports, owner, text, limit))
 }
 
-fn quarter_of_requests(per_second: f64) -> String {
-    format!("requests_per_second={:.0}", (per_second / 4.0).max(1.0))
+fn quarter_of_requests(per_second: f64) -> (&'static str, String) {
+    ("requests_per_second", format!("{:.0}", (per_second / 4.0).max(1.0)))
 }
 
 /// Returns the owner that sends most of the passwords that must be checked.
@@ -425,17 +425,22 @@ pub fn main_login(reports: &[Report]) -> Option<String> {
     main_cause(reports, |report| report.per_second.checked_passwords, 1.0).map(|owner| owner.name.clone())
 }
 
-/// `limit` is the budget that would slow `owner` down.
-fn greedy(reports: &[Report], owner: &Report, text: String, limit: &str) -> Greedy {
+/// `setting` and `value` are the budget that would slow `owner` down.
+fn greedy(reports: &[Report], owner: &Report, text: String, (setting, value): (&str, String)) -> Greedy {
     let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
-    Greedy { name: owner.name.clone(), text, budget: budget_arguments(&owner.name, limit), is_only_owner: !has_others }
+    let name = owner.name.clone();
+    let budget = Suggestion { kind: Kind::Owner, name: name.clone(), setting: setting.to_owned(), value, member: None };
+    Greedy { budget: is_safe_in_shell(&name).then_some(budget), name, text, is_only_owner: !has_others }
 }
 
-/// Returns the arguments of `actdctl limit` for this budget, unless the name is not safe in a shell. Operators paste them, and clients
-/// choose the names in their certificates.
+/// Returns the arguments of `actdctl limit` for this budget, unless the name is not safe in a shell.
 pub(crate) fn budget_arguments(owner: &str, limit: &str) -> Option<String> {
-    let is_plain = owner.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.starts_with('-');
-    is_plain.then(|| format!("owner {owner} {limit}"))
+    is_safe_in_shell(owner).then(|| format!("owner {owner} {limit}"))
+}
+
+/// Operators paste our commands, and clients choose the names in their certificates.
+fn is_safe_in_shell(owner: &str) -> bool {
+    owner.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.starts_with('-')
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
@@ -590,7 +595,10 @@ mod tests {
         (0..16).for_each(|_| writer.usage.add_write(100, Duration::from_millis(20)));
         let reports = owners.reports(start + Duration::from_secs(1));
         assert!(greedy_writer(&reports, 1).is_none());
-        assert_eq!(greedy_writer(&reports, 3).unwrap().budget.unwrap(), "owner writer requests_per_second=4");
+        assert_eq!(
+            greedy_writer(&reports, 3).unwrap().budget.unwrap().to_string(),
+            "owner writer requests_per_second=4"
+        );
     }
 
     #[test]

@@ -217,6 +217,7 @@ impl Monitor {
         self.update(|health| {
             health.problems = problems;
             health.links.clear();
+            health.parts = Arc::default();
         });
     }
 
@@ -249,7 +250,10 @@ impl Monitor {
         self.silences.measure(&mut now);
         let problems = self.detector.update(&now);
         let is_slow = self.detector.is_slow(&now);
+        let parts = Arc::new(self.detector.bottlenecks.ranked().to_vec());
+        self.detector.bottlenecks.add_last_period(Arc::make_mut(&mut self.health.bottleneck_times), turn.now);
         let before = self.update(|health| {
+            health.parts = parts;
             health.is_slow = is_slow;
             health.links = now.members.iter().filter_map(|member| member.shown_link()).collect();
             std::mem::replace(&mut health.problems, problems)

@@ -1,4 +1,4 @@
-//! The actor `monitor`: measures the load, finds problems, keeps the history of load and key sizes, and remembers [`incidents`].
+//! The actor `monitor`: measures the load, finds [`bottlenecks`] and problems, keeps the history of load and key sizes, and remembers [`incidents`].
 //! It only reads, and the member serves without it. Acting on faults is the job of the [guard](crate::guard).
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
@@ -20,6 +20,7 @@
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
 //! - **After a panic**, a new core continues the published history and incidents, and searches for problems anew.
 
+pub mod bottlenecks;
 mod core;
 pub mod counters;
 pub mod files;
@@ -43,7 +44,10 @@ use actd_kit::actor::{Mailbox, Sender};
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, Guard};
 
-use self::load::Load;
+use self::{
+    bottlenecks::{RankedPart, Totals},
+    load::Load,
+};
 pub use self::{
     core::{Monitor, Wiring},
     messages::{Control, Effect, Message, Timer},
@@ -58,11 +62,14 @@ pub struct Health {
     pub load: Load,
     /// All problems that exist now, the worst first.
     pub problems: Vec<Problem>,
+    /// How long work has waited for each part in the last seconds.
+    pub parts: Arc<Vec<RankedPart>>,
+    pub bottleneck_times: Arc<Totals>,
     /// The links to the other members, from the same moment as `problems`.
     pub links: Vec<Link>,
     /// The files with certificates, and when they expire: time since 1970.
     pub certificates: Vec<(String, Duration)>,
-    /// Whether requests or syncs were slow in the last second.
+    /// Whether requests or syncs were slow in the last second, or work has waited long.
     pub is_slow: bool,
     /// The load in the last hour and the last day.
     pub history: Arc<History>,
@@ -75,6 +82,11 @@ impl Health {
     /// Returns the worst problem, apart from the fact that requests fail.
     pub fn worst_cause(&self) -> Option<&Problem> {
         self.problems.iter().find(|problem| !problem.is(&REQUESTS_FAIL))
+    }
+
+    /// Whether this member acknowledges entries late because of its own log or CPU.
+    pub fn is_log_late(&self) -> bool {
+        self.parts.iter().any(|part| ["cpu", "wal", "raft"].contains(&part.name.as_str()) && part.finding.is_some())
     }
 
     /// Returns the ids of the problems that this member tells the others.

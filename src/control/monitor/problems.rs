@@ -20,9 +20,9 @@ mod old_revisions;
 pub mod overload;
 pub mod settings;
 pub(crate) mod silence;
-pub mod slowness;
+mod slowness;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::time::Duration;
 

@@ -31,7 +31,7 @@ use super::{
     fair_queue::{FairQueue, Source},
     knobs::{self, Reading},
     shedding::{Queue, QueuedCall, Shedder},
-    stopwatch::{Reason, Stopwatch},
+    stopwatch::{LONG_WAIT, Reason, Stopwatch},
     tuning::Setting,
 };
 
@@ -61,6 +61,7 @@ struct Inner {
     window_bytes: AtomicUsize,
     /// Runs while callers wait because of the window.
     window_reached: Stopwatch,
+    long_waits: Stopwatch,
     /// The sum of the waits of all callers, as far as they have ended.
     wait_nanos: AtomicU64,
     shedder: Mutex<Shedder>,
@@ -237,7 +238,11 @@ struct WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.gate.0.wait_nanos.fetch_add(self.began.elapsed().as_nanos() as u64, Relaxed);
+        let waited = self.began.elapsed();
+        self.gate.0.wait_nanos.fetch_add(waited.as_nanos() as u64, Relaxed);
+        if waited > LONG_WAIT {
+            self.gate.0.long_waits.add(self.began + LONG_WAIT, self.began + waited);
+        }
         if self.has_permit {
             return;
         }
@@ -272,6 +277,7 @@ impl Gate {
             window_slots: usize::MAX.into(),
             window_bytes: usize::MAX.into(),
             window_reached: Stopwatch::default(),
+            long_waits: Stopwatch::default(),
             wait_nanos: 0.into(),
             shedder: Shedder::new(Queue::Gate).into(),
         }))
@@ -508,6 +514,11 @@ impl Gate {
     /// The sum of the waits of all callers, as far as they have ended.
     pub fn total_wait_time(&self) -> Duration {
         Duration::from_nanos(self.0.wait_nanos.load(Relaxed))
+    }
+
+    /// The total time in which a caller had waited for more than [`LONG_WAIT`], as far as these waits have ended.
+    pub fn long_wait_time(&self, now: Instant) -> Duration {
+        self.0.long_waits.total(now)
     }
 
     pub fn knobs(&self, now: Instant) -> impl Iterator<Item = Reading> {

@@ -8,6 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+/// Work that waits longer than this for a part of the member makes that part a bottleneck.
+pub const LONG_WAIT: Duration = Duration::from_millis(25);
+
 /// A stopwatch runs while at least one reason is set.
 #[derive(Clone, Copy, Debug)]
 pub enum Reason {
@@ -25,7 +28,7 @@ const ALL_REASONS: u64 = (1 << REASON_BITS) - 1;
 
 /// Times are in nanoseconds since `start`.
 #[derive(Debug)]
-pub(super) struct Stopwatch {
+pub struct Stopwatch {
     start: Instant,
     /// The reasons in the low bits, and above them the time since which there has been one. 0 if there is none.
     running: AtomicU64,
@@ -37,17 +40,21 @@ pub(super) struct Stopwatch {
 
 impl Default for Stopwatch {
     fn default() -> Self {
+        Self::new(Instant::now())
+    }
+}
+
+impl Stopwatch {
+    pub fn new(start: Instant) -> Self {
         Self {
-            start: Instant::now(),
+            start,
             running: 0.into(),
             counted: 0.into(),
             counted_until: 0.into(),
             last_reading: NeverFalling::default(),
         }
     }
-}
 
-impl Stopwatch {
     fn nanos(&self, time: Instant) -> u64 {
         time.saturating_duration_since(self.start).as_nanos() as u64
     }
@@ -73,7 +80,7 @@ impl Stopwatch {
     }
 
     /// Adds a time whose end is known. The end can be in the future.
-    pub(super) fn add(&self, from: Instant, to: Instant) {
+    pub fn add(&self, from: Instant, to: Instant) {
         let from = self.nanos(from).min(self.running_since().unwrap_or(u64::MAX));
         self.count(from, self.nanos(to));
     }
@@ -88,7 +95,7 @@ impl Stopwatch {
         (running != 0).then_some(running >> REASON_BITS)
     }
 
-    pub(super) fn total(&self, now: Instant) -> Duration {
+    pub fn total(&self, now: Instant) -> Duration {
         let now = self.nanos(now);
         // Writers change these fields in the opposite order. So a concurrent change can be missed, but not counted twice.
         let counted = self.counted.load(SeqCst);

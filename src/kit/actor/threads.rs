@@ -144,6 +144,8 @@ impl ThreadStats {
 pub struct CpuWaits {
     /// Its cgroup had used up its CPU limit.
     pub throttled: f64,
+    /// The length of the cgroup's periods in which that has happened. Unlike `throttled`, this does not grow with the cores.
+    pub throttled_periods: f64,
     /// All cores were busy. This is the longest wait of one of the threads that handle requests.
     pub for_core: f64,
 }
@@ -164,26 +166,44 @@ impl CpuWaits {
             let (_id, rest) = line.split_once(':')?;
             rest.split_once(':')
         });
-        let throttled = groups.flat_map(|(controllers, group)| {
+        let groups = groups.flat_map(|(controllers, group)| {
             let has_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
             let root = Path::new("/sys/fs/cgroup").join(controllers);
             // A parent can have the limit. And in a container, the root is the group of the container.
             let groups = Path::new(group.trim_start_matches('/')).ancestors().filter(move |_| has_cpu);
-            groups.filter_map(move |group| throttled_nanos(&read(root.join(group).join("cpu.stat"))))
+            groups.map(move |group| root.join(group))
         });
-        Self { throttled: throttled.fold(0.0, f64::max) / 1e9, for_core: for_core.fold(0.0, f64::max) / 1e9 }
+        let mut waits = Self { for_core: for_core.fold(0.0, f64::max) / 1e9, ..Self::default() };
+        for group in groups {
+            let stat = read(group.join("cpu.stat"));
+            waits.throttled = waits.throttled.max(throttled_nanos(&stat).unwrap_or(0.0) / 1e9);
+            if let Some(periods) = stat_field(&stat, "nr_throttled ").filter(|periods| *periods > 0.0) {
+                // Only one of these files exists. Both end with the period, in microseconds.
+                let limit = read(group.join("cpu.cfs_period_us")) + &read(group.join("cpu.max"));
+                let micros = limit.split_whitespace().last().and_then(|period| period.parse::<f64>().ok());
+                waits.throttled_periods += periods * micros.unwrap_or(0.0) / 1e6;
+            }
+        }
+        waits
     }
 
     pub fn per_second_since(&self, earlier: &Self, time: Duration) -> Self {
         let rate = |now: f64, before: f64| (now - before) / time.as_secs_f64().max(1.0);
-        Self { throttled: rate(self.throttled, earlier.throttled), for_core: rate(self.for_core, earlier.for_core) }
+        Self {
+            throttled: rate(self.throttled, earlier.throttled),
+            throttled_periods: rate(self.throttled_periods, earlier.throttled_periods),
+            for_core: rate(self.for_core, earlier.for_core),
+        }
     }
 }
 
 /// Reads `cpu.stat` of cgroup v1 or v2.
 fn throttled_nanos(stat: &str) -> Option<f64> {
-    let field = |name| stat.lines().find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok());
-    field("throttled_time ").or_else(|| Some(field("throttled_usec ")? * 1e3))
+    stat_field(stat, "throttled_time ").or_else(|| Some(stat_field(stat, "throttled_usec ")? * 1e3))
+}
+
+fn stat_field(stat: &str, name: &str) -> Option<f64> {
+    stat.lines().find_map(|line| line.strip_prefix(name)?.parse().ok())
 }
 
 /// Returns the CPU time of all threads of the process by name, also of those that libraries have started. Empty without

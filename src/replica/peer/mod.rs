@@ -203,6 +203,9 @@ pub struct MemberReport {
     /// `None` if the member runs etcd or a release up to 0.2.0. See [`Self::obstacle`].
     #[serde(rename = "obstacle")]
     pub stated_obstacle: Option<Obstacle>,
+    /// Whether the member's own log or CPU is a bottleneck, so that late acknowledgements say nothing about its links.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_log_late: bool,
     /// When this member asked for the report. So the report describes a later moment.
     #[serde(skip)]
     pub asked_at: Option<Instant>,

@@ -24,6 +24,8 @@ pub struct Backlog {
     pub lag_entries: u64,
     /// The age of the oldest entry that it has not acknowledged.
     pub lag: Duration,
+    /// Whether it answers, and does not wait for a snapshot.
+    pub takes_entries: bool,
     /// The total time in which entries have waited for room in its window.
     pub window_full_time: Duration,
 }
@@ -67,6 +69,7 @@ impl Backlogs {
             let oldest_missing = self.samples.iter().find(|(_, index)| *index > flow.matched);
             let backlog = self.by_member.entry(*id).or_default();
             backlog.unacknowledged_bytes = flow.unacknowledged_bytes;
+            backlog.takes_entries = flow.takes_entries;
             backlog.lag_entries = last_index.saturating_sub(flow.matched);
             backlog.lag = oldest_missing.map_or(Duration::ZERO, |(time, _)| now - *time);
             if flow.is_window_full {

@@ -7,13 +7,13 @@
 
 use std::{
     net::IpAddr,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use actd_client::admin::{
-    limits::{BudgetReport, GateLoad, OwnerLimits, PrefixAmounts, PrefixReport},
-    load::{ActorLoad, LoadReport, MemberConnection, MemberLoad},
+    limits::{BudgetReport, GateLoad, Kind, KnobLoad, OwnerLimits, PrefixAmounts, PrefixReport},
+    load::{ActorLoad, LoadReport, MemberConnection, MemberLoad, Part},
 };
 use actd_control::{
     accounts::owners,
@@ -24,7 +24,8 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Gate, Stats, placement,
+        Gate, Stats,
+        placement::{self, MailboxLimit},
         threads::{self, ThreadStats},
         tuning::{ActorState, OwnerBudget, PrefixBudget},
     },
@@ -245,6 +246,11 @@ fn is_loopback_name(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
+pub(super) fn ranked_parts(node: &Node) -> Vec<Part> {
+    let health = node.health();
+    StatusReport { node, now: Instant::now(), health: &health, earlier: health.load.earlier_counters() }.parts()
+}
+
 /// Creates the JSON about actors and gates.
 struct StatusReport<'a> {
     node: &'a Node,
@@ -277,8 +283,6 @@ impl StatusReport<'_> {
         });
         let applied_per_second =
             self.earlier.map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
-        let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
-        let writes = write_count(&node.replica.metrics().stages.write_totals());
         let own_member = view.members.get(node.replica.settings().member_id);
         let (cost, owners) = owners::load(&node.replica.accounts().owners.reports(self.now));
         let report = LoadReport {
@@ -292,7 +296,7 @@ impl StatusReport<'_> {
                 keys: view.kv.index.count(actd_store::mvcc::KeyRange::ALL, view.kv.revision),
                 store_bytes: view.store_bytes(),
                 requests_per_second: node.calls_per_second(),
-                writes_per_second: self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes)),
+                writes_per_second: self.writes_per_second(),
                 entries_per_second: applied_per_second,
                 cost,
             },
@@ -300,6 +304,7 @@ impl StatusReport<'_> {
             problems: self.health.problems.clone(),
             actors: actors.iter().filter_map(|(name, actors)| self.combined_load(name, actors)).collect(),
             knobs: node.knob_loads(),
+            parts: self.parts(),
             owners,
             prefixes: node.prefix_reports(is_root).into_iter().map(|report| report.load).collect(),
         };
@@ -310,6 +315,63 @@ impl StatusReport<'_> {
         overview["thread_cpu_seconds"] =
             threads::cpu_times().into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect();
         overview
+    }
+
+    fn writes_per_second(&self) -> Option<f64> {
+        let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
+        let writes = write_count(&self.node.replica.metrics().stages.write_totals());
+        self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes))
+    }
+
+    /// Returns the actors, the gates, `cpu` and `budget`, the worst first. Those that cannot be a bottleneck and have no limit are
+    /// left out, unless they are paused.
+    fn parts(&self) -> Vec<Part> {
+        let (actors, gates, knobs) = (self.node.actors_by_name(), self.node.registry.gates(), self.node.knob_loads());
+        let others = ["cpu", "budget"].map(|name| Part { name: name.to_owned(), ..Part::default() });
+        let of_actors = actors.iter().filter_map(|(name, actors)| self.actor_part(name, actors));
+        let all = of_actors.chain(gates.iter().map(|gate| self.gate_part(gate))).chain(others);
+        let complete = |mut part: Part| {
+            let limits = knobs.iter().filter(|knob| Some(knob.kind) == part.kind && knob.name == part.name);
+            part.limits = limits.map(|knob| KnobLoad { help: String::new(), ..knob.clone() }).collect();
+            let Some(ranked) = self.health.parts.iter().find(|ranked| ranked.name == part.name) else {
+                return (part.is_paused || !part.limits.is_empty()).then_some(part);
+            };
+            let bottleneck = ranked.finding.as_ref().map(|finding| finding.shown.clone());
+            Some(Part { waited: ranked.share, history: ranked.history.clone(), bottleneck, ..part })
+        };
+        let mut parts = Vec::from_iter(all.filter_map(complete));
+        parts.sort_by_key(Part::rank);
+        parts
+    }
+
+    fn actor_part(&self, name: &str, actors: &[Arc<Stats>]) -> Option<Part> {
+        let load = self.combined_load(name, actors)?;
+        let capacities = actors.iter().map(|actor| actor.controls.capacity.load(Relaxed));
+        let has_capacity = placement::actor_info(name).mailbox_limit != MailboxLimit::Clients;
+        Some(Part {
+            name: load.name,
+            kind: Some(Kind::Actor),
+            queued: load.messages,
+            capacity: Some(capacities.fold(0, usize::saturating_add)).filter(|sum| has_capacity && *sum != usize::MAX),
+            // The mailbox of `rpc` has only the answers of other actors.
+            per_second: if name == "rpc" { self.node.calls_per_second() } else { Some(load.per_second) },
+            busy: Some(load.busy),
+            wait_p99_seconds: load.wait_p99_seconds,
+            is_paused: load.is_paused,
+            ..Part::default()
+        })
+    }
+
+    fn gate_part(&self, gate: &Gate) -> Part {
+        Part {
+            name: gate.name().to_owned(),
+            kind: Some(Kind::Gate),
+            queued: gate.waiting(),
+            admitted: Some(gate.slot_usage().used),
+            capacity: Some(gate.window().slots).filter(|slots| *slots != usize::MAX),
+            per_second: self.writes_per_second().filter(|_| gate.name() == "proposals"),
+            ..Part::default()
+        }
     }
 
     /// Returns how much a counter has grown per second since `earlier`, from `old_value` to `new_value`.

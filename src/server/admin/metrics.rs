@@ -258,6 +258,11 @@ fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Arc<Sta
 fn update_actor_metrics(readings: &Readings, node: &Node) {
     let registry = &node.registry;
     node.actors_by_name().iter().for_each(|(name, actors)| update_actors(readings, node, name, actors));
+    for (series, total) in node.health().bottleneck_times.iter() {
+        let intended = if series.intended { "true" } else { "false" };
+        let labels = [("name", series.name.as_str()), ("by", &series.by), ("intended", intended)];
+        readings.bottleneck.with(&labels).add(0, total.total(Instant::now()));
+    }
     for gate in registry.gates() {
         let slots = gate.slot_usage();
         let bytes = gate.byte_usage();

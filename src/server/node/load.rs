@@ -173,7 +173,7 @@ impl Replica {
             return None;
         }
         self.metrics.budget_delays.increment(1);
-        self.metrics.budget_wait.with(&[]).add(0, wait);
+        self.metrics.budget_wait.with(&[]).add(1, wait);
         Some(tokio::time::sleep(wait))
     }
 

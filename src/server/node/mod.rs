@@ -15,6 +15,7 @@ mod admission;
 mod answer;
 mod audit;
 pub(crate) mod blame;
+mod bottlenecks;
 mod branches;
 mod caller;
 pub(crate) mod deletions;

@@ -151,7 +151,7 @@ actd_kit::metrics_table! {
             "Size of the data in the store without what compaction is about to remove.";
 
         problems: Labeled<Gauge>, "actd_problem",
-            "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests and disk_slow also have the label cause.";
+            "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests, bottleneck and disk_slow also have the label cause.";
         connections: Gauge, "actd_client_connections", "Number of open connections to the client and metrics ports.";
         disk_free_bytes: Labeled<Gauge>, "actd_disk_free_bytes", "Free space on the disk of the store or of the log, whichever has less.";
         leases: Gauge, "actd_leases", "Number of leases. The same on all members.";
@@ -177,6 +177,8 @@ actd_kit::metrics_table! {
             "Number of batches of messages that the actor has handled.";
         actor_busy: MetricFamily, "actd_actor_busy_seconds_total",
             "Time in which the actor has worked, or was held by its limit or a pause. Its rate is between 0 and 1. rpc and watch_hub have a series for each thread.";
+        bottleneck: MetricFamily, "actd_bottleneck_seconds_total",
+            "Time in which work has waited more than 25 ms for this part, or was shed by it, unless an earlier part explains the wait. Its rate is between 0 and 1; above 0.5, the part is a bottleneck. by is the key of a limit, or disk, link, work or quota. intended is true for budgets and for the limits of background work.";
         actor_handled: Labeled<Counter>, "actd_actor_messages_total", "Number of messages that the actor has handled.";
         actor_restarts: Labeled<Counter>, "actd_actor_restarts_total",
             "Number of times the actor was started again after a panic. Missing if its panic ends the process.";

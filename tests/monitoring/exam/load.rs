@@ -15,7 +15,7 @@ use tonic::Request;
 
 use crate::support::run_successfully;
 
-pub(super) async fn fill(member: &Server, keys: usize) {
+pub(crate) async fn fill(member: &Server, keys: usize) {
     let mut client = Client::connect(member).await;
     for first in (0..keys).step_by(100) {
         let puts = Vec::from_iter((first..first + 100).map(|n| put(format!("/data/{n:06}"), vec![b'v'; 100]).op()));
@@ -24,7 +24,7 @@ pub(super) async fn fill(member: &Server, keys: usize) {
 }
 
 /// Returns a token of root.
-pub(super) async fn enable_logins(member: &Server) -> String {
+pub(crate) async fn enable_logins(member: &Server) -> String {
     for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
         run_successfully(member, command);
     }
@@ -33,7 +33,7 @@ pub(super) async fn enable_logins(member: &Server) -> String {
 }
 
 /// Sorting costs the member much more than this process, which would otherwise be the slow part.
-pub(super) fn sorted_list() -> RangeRequest {
+pub(crate) fn sorted_list() -> RangeRequest {
     RangeRequest { sort_order: 2, sort_target: 4, limit: 2_000, ..get_range("/data/", "/data0") }
 }
 
@@ -46,7 +46,7 @@ struct Ended {
 
 /// The requests of a light load, in the order in which they were sent. `None` while a request is in progress.
 #[derive(Clone, Default)]
-pub(super) struct Times(Arc<Mutex<Vec<Option<Ended>>>>);
+pub(crate) struct Times(Arc<Mutex<Vec<Option<Ended>>>>);
 
 impl Times {
     pub(super) fn p99_of_next(&self, count: usize) -> f64 {
@@ -75,7 +75,7 @@ impl Times {
 
 /// Sends 10 puts, 9 gets and a list in each second, whatever the member does. The list sorts `listed` keys and returns ten,
 /// because this process would need much longer for a large response than the member.
-pub(super) fn light_load(
+pub(crate) fn light_load(
     runtime: &Runtime,
     member: &Server,
     token: Option<String>,
@@ -112,7 +112,7 @@ pub(super) fn light_load(
 }
 
 /// Keeps `count` requests in progress. After an error, a client waits a second.
-pub(super) fn greedy_load<F: Future<Output = bool> + Send>(
+pub(crate) fn greedy_load<F: Future<Output = bool> + Send>(
     runtime: &Runtime,
     client: Client,
     count: usize,

@@ -12,7 +12,7 @@ use common::{Server, tls::Authority};
 use crate::cluster::relay::Network;
 
 /// Puts a relay in front of each member's peer port.
-pub(super) fn connect_through(network: &Network, members: &mut [Server]) {
+pub(crate) fn connect_through(network: &Network, members: &mut [Server]) {
     let mut cluster = Vec::new();
     for (id, member) in members.iter_mut().enumerate() {
         let listener = TcpListener::bind(("127.0.0.1", common::free_ports::<1>()[0])).unwrap();
@@ -83,10 +83,10 @@ impl Drop for BusyLoop {
 }
 
 /// Gives a member only `micros` of CPU time in each 100 ms.
-pub(super) struct Throttle(PathBuf, u32);
+pub(crate) struct Throttle(PathBuf, u32);
 
 impl Throttle {
-    pub(super) fn start(member: &Server, micros: u64) -> Self {
+    pub(crate) fn start(member: &Server, micros: u64) -> Self {
         let group = PathBuf::from(format!("/sys/fs/cgroup/cpu/actd-exam-{}", member.pid()));
         fs::create_dir(&group).expect("needs root and cgroup v1");
         fs::write(group.join("cpu.cfs_quota_us"), micros.to_string()).unwrap();

@@ -7,8 +7,8 @@
 
 mod faults;
 mod healthy;
-mod load;
-mod machine;
+pub(super) mod load;
+pub(super) mod machine;
 
 use std::{
     any::Any,

@@ -27,14 +27,17 @@ use super::{
     overload::Overload,
     settings::Settings,
     silence,
-    slowness::{Counters, Finding, Greedy, MANY_LEASES, Slowness},
+    slowness::{SlowRequests, Slowness},
 };
 use crate::{
     guard::{
         DiskFault,
         disks::{DiskObservation, LOG_WRITE_TIME_MAX, LogSyncs, STORE_SYNC_TIME_MAX, SYNC_TIME_MAX, SyncTimes},
     },
-    monitor::Found,
+    monitor::{
+        Found,
+        bottlenecks::{Bottlenecks, Counters, Finding, Greedy, MANY_LEASES, Path},
+    },
 };
 
 /// Refusals of the last minute count.
@@ -168,6 +171,8 @@ pub struct MemberObservation {
     pub round_trip: Option<Duration>,
     /// Unknown for this member.
     pub speed: Speed,
+    /// See [`actd_replica::peer::MemberReport::is_log_late`].
+    pub is_log_late: bool,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
     pub matched: Option<u64>,
     /// Set if the member runs, but its peer URLs do not lead to its process.
@@ -190,7 +195,7 @@ pub struct MemberObservation {
 }
 
 impl MemberObservation {
-    pub(super) fn reports(&self, kind: &ProblemKind) -> bool {
+    pub(crate) fn reports(&self, kind: &ProblemKind) -> bool {
         self.problems.iter().any(|id| id == kind.id)
     }
 }
@@ -228,8 +233,9 @@ pub struct Detector {
     /// By the id of a problem, advice that fits its details better than that of its kind.
     advice: BTreeMap<&'static str, String>,
     slowness: Slowness,
-    /// The last finding about slow requests.
-    finding: Option<Finding>,
+    pub(crate) bottlenecks: Bottlenecks,
+    /// By the id of a problem, its last known cause.
+    causes: BTreeMap<&'static str, Cause>,
     /// By the id of a problem, a number that says how bad it is now. Only problems that are about a delay have one.
     strengths: BTreeMap<&'static str, u64>,
     leader: u64,
@@ -335,19 +341,18 @@ impl Detector {
             if let Some(advice) = self.advice.get(kind.id) {
                 problem.advice.clone_from(advice);
             }
-            match self.finding.clone().filter(|_| kind.id == kinds::SLOW_REQUESTS.id) {
-                Some(Finding { cause, advice, .. }) => Problem { cause: Some(cause), advice, ..problem },
-                None => Problem { cause: (kind.id == kinds::DISK_SLOW.id).then_some(Cause::Log), ..problem },
-            }
+            let cause = self.causes.get(kind.id).copied();
+            Problem { cause: cause.or((kind.id == kinds::DISK_SLOW.id).then_some(Cause::Log)), ..problem }
         };
         let mut problems: Vec<_> = reported.map(problem).collect();
         problems.sort_by_key(Problem::rank);
         problems
     }
 
-    /// Whether requests or syncs were slow in the last second.
+    /// Whether requests or syncs were slow in the last second, or work has waited long.
     pub(crate) fn is_slow(&self, now: &Observation) -> bool {
         self.slowness.needs_cpu_waits()
+            || self.bottlenecks.has_long_waits()
             || now.store_sync_time >= STORE_SYNC_TIME_SLOW / 2
             || self.sync_times.average > SYNC_TIME_MAX
     }
@@ -369,14 +374,28 @@ impl Detector {
     /// If another problem in `found` explains slow requests, they are not reported separately.
     fn find_slowness(&mut self, now: &Observation, found: &mut Found) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
-        let mut finding = self.slowness.update(now, is_outage);
-        if is_outage || finding.is_some() || found.details_mut(&kinds::DISK_SLOW).is_some() {
+        self.bottlenecks.update(now);
+        let mut slow = self.slowness.update(now, is_outage, &self.bottlenecks);
+        if is_outage || slow.is_some() || found.details_mut(&kinds::DISK_SLOW).is_some() {
             // Deadlines that are usually long enough are exceeded now.
             found.remove(&kinds::CALLS_FAIL);
         }
         if let Some(lag) = self.applier_lag(now) {
-            match self.slowness.explain_lag(now, lag) {
-                Some(explained) => finding = Some(explained),
+            // This needs no times of requests: they are known only when requests end, and few do then.
+            let causes = [Cause::Throttling, Cause::Store, Cause::Writer, Cause::Expiry];
+            match self
+                .bottlenecks
+                .worst_on(Path::Writes)
+                .filter(|finding| causes.contains(&finding.cause) && !is_outage)
+            {
+                Some(finding) => {
+                    let symptom = format!("writes wait {} s for the applier", lag.as_secs());
+                    slow = Some(SlowRequests {
+                        finding: Some(finding.clone()),
+                        symptom,
+                        average_ms: lag.as_millis() as u64,
+                    });
+                }
                 None => {
                     self.strengths.insert(kinds::APPLIER_BEHIND.id, lag.as_secs());
                     found.add(&kinds::APPLIER_BEHIND, format!("{} by {} s", now.name_of(now.own_id), lag.as_secs()));
@@ -391,26 +410,50 @@ impl Detector {
             found.remove(&kinds::STORE_SLOW);
         }
         let expired = self.slowness.expired_leases();
-        if expired > MANY_LEASES && finding.as_ref().is_none_or(|finding| finding.cause != Cause::Expiry) {
+        if expired > MANY_LEASES && slow.as_ref().is_none_or(|slow| slow.cause() != Cause::Expiry) {
             self.strengths.insert(kinds::MASS_EXPIRY.id, expired as u64);
             found.add(&kinds::MASS_EXPIRY, format!("{expired:.0} in a second"));
         }
-        let Some(Finding { cause, text, about, symptom, average_ms, .. }) = &finding else { return };
-        let had_slow_disk = self.observed.keys().any(|position| PROBLEM_KINDS[*position].id == kinds::DISK_SLOW.id);
-        let text = match found.details_mut(&kinds::DISK_SLOW) {
-            Some(details) if *cause == Cause::Log => {
-                details.text += &format!(", so {symptom}");
-                return;
-            }
-            // The last slow requests end when the disk is fast again.
-            None if had_slow_disk && *cause >= Cause::Log => return,
-            _ if *cause == Cause::Unknown => format!("on {}, {symptom}", now.name_of(now.own_id)),
-            _ => format!("{text}; {symptom}"),
+        if let Some(slow) = &slow {
+            self.report_slow_requests(now, slow, found);
+        }
+        let is_disk_slow = found.details_mut(&kinds::DISK_SLOW).is_some();
+        let is_reported = |finding: &Finding| {
+            slow.as_ref().is_some_and(|slow| slow.finding.as_ref() == Some(finding))
+                || is_disk_slow && finding.cause == Cause::Log
         };
-        found.add(&kinds::SLOW_REQUESTS, Details { text, about: vec![about.clone()] });
+        let further = self.bottlenecks.unintended().find(|finding| !is_reported(finding));
+        match further.filter(|_| !is_outage).cloned() {
+            Some(finding) => {
+                found.add(&kinds::BOTTLENECK, Details { text: finding.shown.text, about: vec![finding.about] });
+                self.advice.insert(kinds::BOTTLENECK.id, finding.shown.advice);
+                self.causes.insert(kinds::BOTTLENECK.id, finding.cause);
+            }
+            // The signal is an average of some seconds, so the note needs no delay at its end.
+            None => self.observed.retain(|position, _| PROBLEM_KINDS[*position].id != kinds::BOTTLENECK.id),
+        }
+    }
+
+    fn report_slow_requests(&mut self, now: &Observation, slow: &SlowRequests, found: &mut Found) {
+        let (SlowRequests { finding, symptom, average_ms }, cause) = (slow, slow.cause());
+        let had_slow_disk = self.observed.keys().any(|position| PROBLEM_KINDS[*position].id == kinds::DISK_SLOW.id);
+        let details = match (found.details_mut(&kinds::DISK_SLOW), finding) {
+            (Some(details), _) if cause == Cause::Log => return details.text += &format!(", so {symptom}"),
+            // Rare syncs are no bottleneck, however long they take.
+            (Some(details), None) => return details.text += &format!(", and {symptom}"),
+            // The last slow requests end when the disk is fast again.
+            (None, _) if had_slow_disk && cause >= Cause::Log => return,
+            (_, None) => Details::new(format!("on {}, {symptom}", now.name_of(now.own_id))),
+            (_, Some(Finding { shown, about, .. })) => {
+                Details { text: format!("{}; {symptom}", shown.text), about: vec![about.clone()] }
+            }
+        };
+        let kind = &kinds::SLOW_REQUESTS;
+        found.add(kind, details);
         // A clear cause says more than a longer time.
-        self.strengths.insert(kinds::SLOW_REQUESTS.id, u64::from(*cause < Cause::Cores) << 32 | average_ms);
-        self.finding = finding;
+        self.strengths.insert(kind.id, u64::from(cause < Cause::Cores) << 32 | average_ms);
+        self.advice.insert(kind.id, finding.as_ref().map_or(kind.advice, |finding| &finding.shown.advice).to_owned());
+        self.causes.insert(kind.id, cause);
     }
 
     /// Returns for how long a problem has existed, and how bad it is. `None` if the last observation, at `uptime`, has not found it.
@@ -623,7 +666,7 @@ impl Observation {
         voters().filter(|member| member.is_connected).count() > voters().count() / 2
     }
 
-    pub(super) fn name_of(&self, id: u64) -> &str {
+    pub(crate) fn name_of(&self, id: u64) -> &str {
         let member = self.members.iter().find(|member| member.id == id);
         member.map_or("a new or removed member", |member| &member.name)
     }

@@ -4,22 +4,24 @@ use actd_client::admin::{
     links::{Link, LinkCause, LinkFault},
     problems::{self as kinds, PROBLEM_KINDS, Problem, Severity},
 };
-use actd_kit::web::refusals;
+use actd_kit::{actor::threads::CpuWaits, web::refusals};
 use actd_store::cluster::repair::Replacement;
 
 use super::{
     detector::{Detector, MemberObservation, Observation},
     settings::CommonFlags,
     silence::Silences,
-    slowness::{Greedy, Requests},
 };
-use crate::guard::{DiskFault, disks::DiskObservation};
+use crate::{
+    guard::{DiskFault, disks::DiskObservation},
+    monitor::bottlenecks::{ActorTimes, Greedy, Requests, Waits},
+};
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
 const NAMES: [(u64, &str); 3] = [(1, "a"), (2, "b"), (3, "c")];
 
 /// A healthy cluster of three members, led by member 1.
-pub(super) fn healthy() -> Observation {
+pub(crate) fn healthy() -> Observation {
     let member = |(id, name): (u64, &str)| MemberObservation {
         id,
         name: name.to_owned(),
@@ -229,12 +231,17 @@ fn members_that_are_behind() {
     assert_eq!(run.observe(5, &now)[0].text, "A member applies writes late: a by 4 s");
     // One owner keeps the applier busy, and no request ends.
     now.greedy_writer = Some(Greedy { text: "bob".to_owned(), ..Greedy::default() });
-    for _ in 0..5 {
-        now.counters.apply_time += 1.0;
+    for second in 0..5 {
+        let (work, waits) = (f64::from(second), vec![Waits { oldest: 5.0, ..Waits::default() }]);
+        now.counters.actors =
+            vec![ActorTimes { name: "apply", work, thread_work: work, waits, is_held_by_pause: false }];
         problems = run.observe(1, &now);
     }
     assert_eq!(ids(&problems), ["slow_requests"]);
-    assert_eq!(problems[0].text, "Requests are slow: bob; writes wait 9 s for the applier");
+    assert_eq!(
+        problems[0].text,
+        "Requests are slow: on a, writes wait for apply, because bob; writes wait 9 s for the applier"
+    );
 }
 
 #[test]
@@ -318,7 +325,7 @@ fn under_a_cpu_limit_a_checkpoint_may_take_longer_before_the_disk_is_blamed() {
             now.uptime = Duration::from_secs(second);
             now.store_sync_time = now.uptime;
             let throttled = throttled * second as f64;
-            now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled, for_core: 0.0 });
+            now.counters.cpu = Some(CpuWaits { throttled, ..CpuWaits::default() });
             found = detector.update(&now);
         }
         ids(&found).contains(&"disk_hangs")
@@ -336,11 +343,14 @@ fn other_problems() {
         now.paused_actors.extend(is_paused.then(|| "apply".to_owned()));
         for second in 0..9 {
             now.uptime = Duration::from_secs(second);
-            now.log_syncs.count = second;
-            now.log_syncs.total_time = Duration::from_millis(if has_slow_syncs { 400 * second } else { 0 });
+            now.log_syncs.count = 2 * second;
+            now.log_syncs.total_time = Duration::from_millis(if has_slow_syncs { 800 * second } else { 0 });
             let time = second as f64;
             now.counters.writes = Requests { count: 2.0 * time, time, stages: [0.0, 0.0, time, 0.0, 0.0, 0.0] };
-            now.counters.cpu = Some(actd_kit::actor::threads::CpuWaits { throttled: throttled * time, for_core: 0.0 });
+            now.counters.cpu =
+                Some(CpuWaits { throttled: throttled * time, throttled_periods: throttled * time, for_core: 0.0 });
+            now.counters.actors =
+                vec![ActorTimes { name: "wal", work: now.log_syncs.total_time.as_secs_f64(), ..ActorTimes::default() }];
             found = detector.update(&now);
         }
         found
@@ -524,8 +534,7 @@ fn a_long_checkpoint_on_a_busy_machine_is_not_blamed_on_the_disk() {
         let (mut run, mut now) = (Run::default(), healthy());
         let seconds = (1..5).map(|second| {
             now.store_sync_time = Duration::from_secs(second);
-            now.counters.cpu =
-                Some(actd_kit::actor::threads::CpuWaits { throttled: 0.0, for_core: share * second as f64 });
+            now.counters.cpu = Some(CpuWaits { for_core: share * second as f64, ..CpuWaits::default() });
             run.observe(1, &now).len()
         });
         seconds.max()

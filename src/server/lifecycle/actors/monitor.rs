@@ -17,38 +17,30 @@ use actd_control::{
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
         load::Sample,
-        problems::{
-            MemberObservation, Observation, failing_owners,
-            leaks::Holdings,
-            overload::Overload,
-            slowness::{Counters, Requests},
-        },
+        problems::{MemberObservation, Observation, failing_owners, leaks::Holdings, overload::Overload},
     },
 };
 use actd_kit::{
     actor::{
         Environment, Sender, Worker,
         placement::{ActorThreads, stop_actor},
-        threads::{CpuWaits, ThreadStats},
+        threads::ThreadStats,
         timers::unix_time,
         tuning::ActorState,
         watchdog,
     },
-    metrics::AtomicHistogram,
-    sim,
     web::refusals,
 };
 use actd_replica::peer::MemberReport;
 use actd_store::{
     cluster::ids::hex,
     mvcc::growth,
-    request::stages::Class,
     storage::{Backlog, Storage, layout::has_store},
 };
 
 use crate::{
     lifecycle::start::{next_start, security::self_signed_dir},
-    node::{Caller, Handles, Limits, Node},
+    node::{Caller, Handles, Node},
 };
 
 /// The running monitor, and the files to save when it stops.
@@ -266,37 +258,6 @@ fn measure_period(node: &Node, last: &Period) -> Period {
     }
 }
 
-fn slowness_counters(node: &Node, now: Instant) -> Counters {
-    let (metrics, actors) = (node.replica.metrics(), node.registry.actors());
-    let requests = |times: &AtomicHistogram, class| Requests {
-        count: times.counts().total() as f64,
-        time: times.sum().as_secs_f64(),
-        stages: metrics.stages.totals(&[class]).map(|(_, time)| time.as_secs_f64()),
-    };
-    let Limits { passwords, lists, searches, whole_answers, .. } = node.replica.limits();
-    let list_gates = [lists, searches, whole_answers];
-    Counters {
-        writes: requests(&metrics.write_times, Class::Write),
-        reads: requests(&metrics.read_times, Class::Read),
-        logins: Requests {
-            count: passwords.total_waits() as f64,
-            time: passwords.total_wait_time().as_secs_f64(),
-            ..Requests::default()
-        },
-        lists: Requests { count: list_gates.iter().map(|gate| gate.total_waits() as f64).sum(), ..Requests::default() },
-        waiting_lists: list_gates.iter().map(|gate| gate.waiting() as f64).sum(),
-        apply_time: actors
-            .iter()
-            .find(|actor| actor.name == "apply")
-            .map_or(0.0, |actor| actor.time_in_turns(now).as_secs_f64()),
-        store_wait: metrics.store.store_blocked.with(&[]).sum().as_secs_f64(),
-        expired_leases: metrics.lease_expiry_delays.with(&[]).counts().total() as f64,
-        budget_wait: metrics.budget_wait.with(&[]).sum().as_secs_f64(),
-        knobs: node.registry.knobs(),
-        cpu: (node.health().is_slow && sim::machine().is_none()).then(CpuWaits::read),
-    }
-}
-
 /// The core adds the fields that are left out here.
 fn observe(node: &Node) -> Observation {
     let (now, replica) = (Instant::now(), &node.replica);
@@ -329,6 +290,7 @@ fn observe(node: &Node) -> Observation {
             silent_for: Duration::ZERO,
             round_trip: latency.last_round_trip(),
             speed: report.speed,
+            is_log_late: report.is_log_late,
             matched: None,
             address_fault: replica.member_connections().address_fault(member.id),
             link: links.iter().find(|link| link.peer == hex(member.id)).cloned(),
@@ -353,7 +315,7 @@ fn observe(node: &Node) -> Observation {
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
         needs_write_to_compact: replica.needs_write_to_compact(),
         deletable_keys: replica.deletable_keys(),
-        counters: slowness_counters(node, now),
+        counters: node.bottleneck_counters(now),
         outcomes: replica.metrics().rpcs.outcomes.read(),
         overload: Overload::find(&owners),
         holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),

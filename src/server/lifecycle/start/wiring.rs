@@ -289,6 +289,7 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
             && !raft.is_disk_stalled
             && !is_stopping,
         stated_obstacle: Some(guard.obstacle),
+        is_log_late: handles.monitor.health().is_log_late(),
         ..MemberReport::new(guard.is_disk_full, handles.monitor.health().reported_problems())
     };
     if guard.has_old_peer {

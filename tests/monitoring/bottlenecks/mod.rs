@@ -1,0 +1,168 @@
+//! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the query of the tuning guide,
+//! and `doctor` must agree with it.
+//!
+//! The tests must run one at a time. `BOTTLENECK_HEALTHY_SECONDS=600` is the full form of the healthy ones.
+
+mod healthy;
+mod planted;
+
+use std::time::{Duration, Instant};
+
+use common::{Client, Server, calls::put, disk::SyncTime, eventually};
+use serde_json::json;
+use tokio::runtime::{Builder, Runtime};
+
+use super::{
+    exam::{load::greedy_load, machine::connect_through},
+    prometheus::Prometheus,
+};
+use crate::{
+    cluster::relay::{Link, Network},
+    support::{run, run_successfully},
+};
+
+const SYNC_TIME: Duration = Duration::from_millis(5);
+/// The positions of members in a [`Scene`]. A sole member is the leader.
+const LEADER: usize = 0;
+const FOLLOWER: usize = 1;
+const OTHER_FOLLOWER: usize = 2;
+
+struct Scene {
+    /// Runs the load and the network.
+    runtime: Runtime,
+    prometheus: Prometheus,
+    network: Network,
+    /// The leader comes first.
+    members: Vec<Member>,
+}
+
+struct Member {
+    name: String,
+    /// Its number in the network.
+    id: u64,
+    server: Server,
+    sync_time: SyncTime,
+}
+
+impl Scene {
+    fn start(count: usize) -> Self {
+        Self::start_with(count, &[], None)
+    }
+
+    /// With a `link`, the members reach each other through relays.
+    fn start_with(count: usize, flags: &[&str], link: Option<Link>) -> Self {
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let mut servers = common::prepare_cluster_in(&common::memory_dir(), common::actd(), count);
+        let network = Network::default();
+        if let Some(link) = link {
+            runtime.block_on(async { connect_through(&network, &mut servers) });
+            let ids = 0..count as u64;
+            ids.clone().for_each(|from| ids.clone().for_each(|to| network.set_link(from, to, link)));
+        }
+        let target = |(id, server): (usize, &Server)| {
+            let address = format!("127.0.0.1:{}", server.client_port);
+            json!({ "targets": [address], "labels": { "instance": format!("n{id}") } })
+        };
+        let targets = Vec::from_iter(servers.iter().enumerate().map(target));
+        let prometheus =
+            Prometheus::start(servers[0].dir(), &json!([{ "job_name": "actd", "static_configs": targets }]));
+        let start = |(id, mut server): (u64, Server)| {
+            let sync_time = SyncTime::preload(&mut server, SYNC_TIME);
+            server.add_flags(flags);
+            server.spawn();
+            network.set_process(id, server.pid());
+            Member { name: format!("n{id}"), id, server, sync_time }
+        };
+        let mut members = Vec::from_iter((0..).zip(servers).map(start));
+        members.iter_mut().for_each(|member| member.server.wait_until_healthy());
+        let leads = |member: &Member| member.server.metric("etcd_server_is_leader") == Some(1.0);
+        let leader = eventually("a leader", || members.iter().position(leads));
+        members.swap(LEADER, leader);
+        let scene = Self { runtime, prometheus, network, members };
+        scene.wait_until(&format!(r#"count(rate(actd_bottleneck_seconds_total{{name="wal"}}[5s])) == {count}"#));
+        scene
+    }
+
+    fn server(&self, member: usize) -> &Server {
+        &self.members[member].server
+    }
+
+    fn client(&self, member: usize) -> Client {
+        self.runtime.block_on(Client::connect(self.server(member)))
+    }
+
+    fn limit(&self, arguments: &str) {
+        run_successfully(self.server(LEADER), &format!("limit {arguments}"));
+    }
+
+    /// Lets so many callers on one connection repeat a call, which returns whether it has succeeded.
+    fn repeat<F: Future<Output = bool> + Send>(
+        &self,
+        member: usize,
+        callers: usize,
+        call: impl FnOnce(Client) -> F + Clone + Send + 'static,
+    ) {
+        greedy_load(&self.runtime, self.client(member), callers, call);
+    }
+
+    fn repeat_puts(&self, member: usize, callers: usize, value_bytes: usize) {
+        let call = async move |mut client: Client| client.put(put("key", vec![0; value_bytes])).await.is_ok();
+        self.repeat(member, callers, call);
+    }
+
+    /// Returns the sorted lines of the query in the guide, for the last five seconds: `n0 wal disk`.
+    fn ask_guide(&self) -> Vec<String> {
+        let guide = std::fs::read_to_string(common::repository().join("config/manual/tuning.md")).unwrap();
+        let query = guide.split("```promql\n").nth(1).and_then(|block| block.lines().next()).expect("a query");
+        let describe = |(labels, rate): (serde_json::Value, f64)| {
+            assert!(rate < 1.1, "{labels}: {rate}");
+            let words = ["instance", "name", "by"].map(|label| labels[label].as_str().unwrap()).join(" ");
+            if labels["intended"] == "true" { words + " (intended)" } else { words }
+        };
+        let lines = self.prometheus.query(&query.replace("[1m]", "[5s]")).unwrap();
+        let mut lines = Vec::from_iter(lines.into_iter().map(describe));
+        lines.sort();
+        lines
+    }
+
+    fn doctor(&self) -> String {
+        String::from_utf8_lossy(&run(self.server(LEADER), "doctor").stdout).into_owned()
+    }
+
+    /// Waits until the query has exactly the `expected` lines, each for a member, and `doctor` says all of `diagnosis`. If that is
+    /// empty, `doctor` must name no bottleneck.
+    fn expect(&self, expected: &[(usize, &str)], diagnosis: &[&str]) {
+        let line = |(member, part): &(usize, &str)| format!("{} {part}", self.members[*member].name);
+        let mut lines = Vec::from_iter(expected.iter().map(line));
+        lines.sort();
+        let doctor = eventually(&lines.join(", "), || {
+            common::long_pause();
+            let (found, doctor) = (self.ask_guide(), self.doctor());
+            let agrees = match diagnosis {
+                [] => !names_bottleneck(&doctor),
+                texts => texts.iter().all(|text| doctor.contains(text)),
+            };
+            if found == lines && agrees { Ok(doctor) } else { Err(format!("{found:?}, {doctor}")) }
+        });
+        println!("{lines:?}: {}", doctor.lines().next().unwrap_or_default());
+    }
+
+    /// Checks for some time that nothing is named.
+    fn expect_none(&self) {
+        let seconds = std::env::var("BOTTLENECK_HEALTHY_SECONDS").map_or(10, |text| text.parse().unwrap());
+        let end = Instant::now() + Duration::from_secs(seconds);
+        while Instant::now() < end {
+            let (found, doctor) = (self.ask_guide(), self.doctor());
+            assert!(found.is_empty() && !names_bottleneck(&doctor), "{found:?}, {doctor}");
+            common::long_pause();
+        }
+    }
+
+    fn wait_until(&self, condition: &str) {
+        eventually(condition, || self.prometheus.query(condition).is_ok_and(|lines| !lines.is_empty()));
+    }
+}
+
+fn names_bottleneck(diagnosis: &str) -> bool {
+    diagnosis.lines().any(|line| line.contains(" wait for ") && line.contains(", because "))
+}

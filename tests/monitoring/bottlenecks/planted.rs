@@ -1,0 +1,266 @@
+//! Each test plants a bottleneck. It must be named, and none of its victims.
+
+use std::time::Duration;
+
+use actd_client::pb::etcdserverpb::{
+    AuthenticateRequest, Compare, SnapshotRequest, WatchCreateRequest,
+    auth_client::AuthClient,
+    compare::{CompareResult, TargetUnion},
+};
+use common::{
+    Client,
+    calls::{Op, WatchStream, compare, conditional_txn, put},
+};
+
+use super::{FOLLOWER, LEADER, OTHER_FOLLOWER, Scene};
+use crate::{
+    cluster::relay::Link,
+    limits::knobs,
+    monitoring::exam::{
+        load::{enable_logins, fill, sorted_list},
+        machine::Throttle,
+    },
+};
+
+const SLOW_SYNC: Duration = Duration::from_millis(120);
+
+fn on_all_members(part: &str) -> [(usize, &str); 3] {
+    [LEADER, FOLLOWER, OTHER_FOLLOWER].map(|member| (member, part))
+}
+
+#[test]
+#[ignore = "needs prometheus, root and cgroup v1"]
+fn a_cpu_limit() {
+    let scene = Scene::start(1);
+    scene.repeat_puts(LEADER, 50, 100);
+    let _throttle = Throttle::start(scene.server(LEADER), 5_000);
+    scene.expect(&[(LEADER, "cpu quota")], &["wait for cpu, because the member is throttled"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn slow_disks() {
+    let scene = Scene::start(3);
+    scene.members.iter().for_each(|member| member.sync_time.set(SLOW_SYNC));
+    scene.repeat_puts(FOLLOWER, 20, 100);
+    scene.expect(&on_all_members("wal disk"), &["a sync of the log takes"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_sync_that_hangs() {
+    let scene = Scene::start(1);
+    scene.repeat_puts(LEADER, 4, 100);
+    scene.members[LEADER].sync_time.set(Duration::from_secs(600));
+    scene.expect(&[(LEADER, "wal disk")], &["a write of the log has not ended"]);
+    scene.wait_until(r#"rate(actd_bottleneck_seconds_total{name="wal"}[5s]) > 0.95 < 1.05"#);
+    scene.wait_until(r#"rate(actd_actor_busy_seconds_total{actor="wal"}[5s]) > 0.95 < 1.05"#);
+    scene.wait_until(r#"rate(actd_thread_busy_seconds_total{thread="wal"}[5s]) > 0.95 < 1.05"#);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_limit_on_syncs() {
+    let scene = Scene::start(3);
+    scene.limit("actor wal syncs_per_second=10");
+    scene.repeat_puts(FOLLOWER, 20, 100);
+    let reset = "Reset it with `actdctl limit actor wal syncs_per_second=default`";
+    scene.expect(&on_all_members("wal syncs_per_second"), &["wait for wal, because somebody has changed", reset]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
+    let scene = Scene::start(3);
+    scene.members[FOLLOWER].sync_time.set(SLOW_SYNC);
+    scene.repeat_puts(LEADER, 20, 100);
+    scene.expect(&[(FOLLOWER, "wal disk")], &["a sync of the log takes"]);
+    scene.limit("gate proposals slots=1");
+    let expected = [(FOLLOWER, "wal disk"), (LEADER, "proposals slots")];
+    scene.expect(&expected, &["a sync of the log takes", "wait for proposals"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn writes_that_compare_many_keys() {
+    let scene = Scene::start(1);
+    scene.runtime.block_on(fill(scene.server(LEADER), 20_000));
+    scene.repeat(LEADER, 100, async |mut client: Client| {
+        let exists = compare("/", CompareResult::Greater, TargetUnion::Version(0));
+        let all_exist = Compare { range_end: "0".into(), ..exists };
+        client.txn(conditional_txn(vec![all_exist; 4], [put("key", "").op()], [])).await.is_ok()
+    });
+    scene.expect(&[(LEADER, "apply work")], &["wait for apply, because the writes of 127.0.0.1"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_paused_applier() {
+    let scene = Scene::start(1);
+    scene.repeat_puts(LEADER, 4, 100);
+    scene.limit("actor apply state=paused");
+    scene.expect(&[(LEADER, "apply state")], &["has paused an actor"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_link_that_has_become_slow() {
+    let scene = Scene::start_with(3, &[], Some(Link::default()));
+    scene.repeat_puts(LEADER, 4, 100);
+    let (leader, far) = (&scene.members[LEADER], &scene.members[FOLLOWER]);
+    scene.network.set_link(leader.id, far.id, Link { latency: Duration::from_millis(150), ..Link::default() });
+    let peer = format!("peer-{}", far.name);
+    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {peer}, because the link is slow")]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_link_that_carries_too_few_bytes() {
+    let scene = Scene::start_with(3, &[], Some(Link::default()));
+    let (leader, far) = (&scene.members[LEADER], &scene.members[FOLLOWER]);
+    scene.network.set_link(leader.id, far.id, Link { delay: Duration::from_millis(100), ..Link::default() });
+    scene.repeat_puts(LEADER, 1, 20_000);
+    let peer = format!("peer-{}", far.name);
+    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {peer}, because the link is slow")]);
+    scene.wait_until("actd_peer_lag_seconds > 2 and actd_peer_unacknowledged_bytes > 100000");
+    scene.wait_until(&format!(r#"rate(actd_actor_busy_seconds_total{{actor="{peer}"}}[5s]) > 0.95 < 1.05"#));
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_limit_on_unacknowledged_bytes() {
+    let scene = Scene::start(3);
+    scene.limit("actor peer unacknowledged_bytes=16KiB");
+    scene.repeat_puts(LEADER, 50, 20_000);
+    let peers =
+        [FOLLOWER, OTHER_FOLLOWER].map(|peer| format!("peer-{} unacknowledged_bytes", scene.members[peer].name));
+    let reset = "Reset it with `actdctl limit actor peer unacknowledged_bytes=default`";
+    scene.expect(&[(LEADER, &peers[0]), (LEADER, &peers[1])], &[reset]);
+    scene.wait_until("rate(actd_peer_window_full_seconds_total[5s]) > 0.9 and actd_peer_unacknowledged_bytes < 90000");
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn writes_of_which_raft_admits_few() {
+    let scene = Scene::start(1);
+    scene.limit("actor raft queue_delay=1ms");
+    scene.repeat_puts(LEADER, 1_000, 0);
+    let reset = "Reset it with `actdctl limit actor raft queue_delay=default`";
+    scene.expect(&[(LEADER, "raft queue_delay")], &[reset]);
+    scene.wait_until(r#"rate(actd_gate_busy_seconds_total{gate="proposals"}[5s]) > 0.9 < 1.05"#);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn writes_that_are_shed_before_they_have_waited_long() {
+    let scene = Scene::start(1);
+    scene.limit("gate proposals slots=1");
+    scene.limit("actor raft gate_timeout=1ms");
+    scene.repeat_puts(LEADER, 20, 100);
+    scene.expect(&[(LEADER, "raft gate_timeout")], &["actor raft gate_timeout=default"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn few_slots_for_the_writes_through_a_follower() {
+    let scene = Scene::start(3);
+    scene.limit("gate proposals slots=2");
+    scene.repeat_puts(FOLLOWER, 40, 100);
+    scene.expect(&[(FOLLOWER, "proposals slots")], &["Reset it with `actdctl limit gate proposals slots=default`"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn few_bytes_for_writes() {
+    let scene = Scene::start(1);
+    scene.limit("gate proposals bytes=16KiB");
+    scene.repeat_puts(LEADER, 40, 10_000);
+    scene.expect(&[(LEADER, "proposals bytes")], &["Reset it with `actdctl limit gate proposals bytes=default`"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_slow_log_does_not_hide_the_lists() {
+    let scene = Scene::start(1);
+    scene.runtime.block_on(fill(scene.server(LEADER), 5_000));
+    scene.limit("gate lists slots=1");
+    scene.repeat(LEADER, 20, async |mut client: Client| client.range(sorted_list()).await.is_ok());
+    scene.expect(&[(LEADER, "lists slots")], &["Reset it with `actdctl limit gate lists slots=default`"]);
+    scene.members[LEADER].sync_time.set(SLOW_SYNC);
+    scene.repeat_puts(LEADER, 4, 100);
+    scene.expect(&[(LEADER, "lists slots"), (LEADER, "wal disk")], &["wait for lists", "a sync of the log takes"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn many_logins() {
+    let scene = Scene::start_with(1, &["--bcrypt-cost=10"], None);
+    scene.limit("gate passwords slots=1");
+    scene.runtime.block_on(enable_logins(scene.server(LEADER)));
+    let auth = AuthClient::new(scene.runtime.block_on(common::raw::channel(scene.server(LEADER))));
+    for caller in 0..10 {
+        let mut auth = auth.clone();
+        scene.runtime.spawn(async move {
+            for attempt in 0.. {
+                let login = AuthenticateRequest { name: "root".into(), password: format!("{caller}-{attempt}") };
+                _ = auth.authenticate(login).await;
+            }
+        });
+    }
+    scene.expect(&[(LEADER, "passwords slots")], &["logins wait for passwords"]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_budget() {
+    let scene = Scene::start(1);
+    scene.limit("owner 127.0.0.1 requests_per_second=20");
+    scene.repeat_puts(LEADER, 10, 100);
+    scene.expect(&[(LEADER, "budget quota (intended)")], &[]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn watchers_that_replay_many_events() {
+    let scene = Scene::start(1);
+    knobs::fill(scene.server(LEADER), 200, 100);
+    scene.limit("actor watch_hub catch_up_percent=1");
+    scene.repeat(LEADER, 10, async |client: Client| {
+        let (key, range_end) = ("/fill/".into(), "/fill0".into());
+        let create = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+        let mut stream = WatchStream::with_watcher(&client, create).await;
+        let mut events = 0;
+        while events < 20_000
+            && let Ok(Some(response)) = stream.message().await
+        {
+            events += response.events.len();
+        }
+        true
+    });
+    scene.expect(&[(LEADER, "watch_hub catch_up_percent (intended)")], &[]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn leases_that_expire_faster_than_they_are_revoked() {
+    let scene = Scene::start(1);
+    scene.limit("actor lease_expirer revocations_per_second=10");
+    let client = scene.client(LEADER);
+    let grants = (0..1_000).map(async |_| client.clone().grant(2).await);
+    scene.runtime.block_on(futures_util::future::join_all(grants));
+    scene.expect(&[(LEADER, "lease_expirer revocations_per_second (intended)")], &[]);
+}
+
+#[test]
+#[ignore = "needs prometheus"]
+fn a_download_at_its_limit() {
+    let scene = Scene::start(1);
+    knobs::fill(scene.server(LEADER), 10, 10_000);
+    scene.limit("actor snapshotter bytes_per_second=1MiB");
+    scene.repeat(LEADER, 1, async |mut client: Client| {
+        let mut chunks = client.maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
+        while let Ok(Some(_)) = chunks.message().await {}
+        true
+    });
+    scene.expect(&[(LEADER, "snapshotter bytes_per_second (intended)")], &[]);
+}
