@@ -51,9 +51,12 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
     assert_eq!(server.metric(r#"actd_limit{limit="syncs_per_second",name="wal"}"#), Some(10.0));
     let table = eventually("the wait is shown", || {
         let table = run_successfully(&server, "actors");
-        table.lines().any(|line| line.contains("wal syncs_per_second") && line.contains(" s/s")).then_some(table)
+        table.lines().any(|line| line.contains(" wal │") && line.contains("syncs_per_second=10")).then_some(table)
     });
-    assert!(!table.contains("verifier") && run_successfully(&server, "actors --all").contains("verifier"), "{table}");
+    assert!(!table.contains("verifier") && table.contains("No work waits long for"), "{table}");
+    let all = run_successfully(&server, "gates --all");
+    assert!(all.lines().any(|line| line.contains("wal syncs_per_second") && line.contains(" s/s")), "{all}");
+    assert!(all.contains("verifier") && all.contains("gate lists slots"), "{all}");
 }
 
 #[test]
@@ -88,7 +91,7 @@ fn the_window_of_the_gate_is_shown_as_the_limit_that_binds() {
     });
     eventually("the wait is counted", || waited(&server, "queue_delay") > 0.0);
     assert_eq!(waited(&server, "proposals"), 0.0);
-    let table = run_successfully(&server, "gates");
+    let table = run_successfully(&server, "gates proposals");
     assert!(table.contains("raft queue_delay") && table.contains("admitted now") && !table.contains("peer"), "{table}");
 }
 

@@ -559,7 +559,7 @@ problems! {
         scope: Member, names: Anything, course: Steady, delay: Seconds(60), below: [],
         "Work has waited for a limit for over a minute",
         "This work is late. If it arrives faster than the limit allows, it gets later and later.",
-        "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use.";
+        "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors --all` shows its use.";
     READS_SLOW, Warning, "reads_slow", "actdSlowDiskReads",
         scope: Member, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Reads from the disk are slow",

@@ -1,11 +1,11 @@
-//! Shows the load of the actors and gates of all members, for the commands `actors` and `gates`.
+//! Shows the bottlenecks of all members, and the load of their actors and gates, for the command `actors` and its alias `gates`.
 
 use std::collections::BTreeSet;
 
 use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     limits::{Kind, KnobLoad},
-    load::{ActorLoad, LoadReport},
+    load::{ActorLoad, LoadReport, Part},
 };
 use actd_kit::actor::placement::kind_of;
 use actd_kit::go::GoDuration;
@@ -20,32 +20,29 @@ use crate::{
     table,
 };
 
+/// A part has a row of its own if work waits long for it in this share of the time.
+const SHOWN_SHARE: f64 = 0.05;
+
 pub(crate) static ACTORS: Command = Command::new(
     "actors [NAME]",
-    "Shows the load of all members' actors, and the use of their limits.\n\n\
-     `actors NAME` says what the limits of an actor do, and `limit actor` changes them.",
+    "Shows the bottlenecks: the actors and gates that work waits for, the worst first.\n\n\
+     `actors NAME` says what the limits of an actor or a gate do, and `limit` changes them.",
 )
-.remote(|| Task::with_flags(actors));
+.remote(|| Task::with_flags(|call, flags| show(call, Kind::Actor, flags)));
 
-pub(crate) static GATES: Command = Command::new(
-    "gates [NAME]",
-    "Shows the limits for requests in progress, and their use.\n\n\
-     `gates NAME` says what the limits of a gate do, and `limit gate` changes them.",
-)
-.remote(|| Task::new(|call| show(call, Kind::Gate, ActorsFlags::default())));
+pub(crate) static GATES: Command =
+    Command::new("gates [NAME]", "An alias of `actors`. As JSON, it shows only the gates.")
+        .remote(|| Task::with_flags(|call, flags| show(call, Kind::Gate, flags)));
 
-#[derive(Args, Default)]
+#[derive(Args)]
 struct ActorsFlags {
-    /// also show the actors through which no request passes
+    /// also show the load of all actors, and the use of all limits
     all: bool,
     /// time between updates of the output (0: print once)
     watch: GoDuration,
 }
 
-async fn actors(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
-    show(call, Kind::Actor, flags).await
-}
-
+/// `kind` matters only for JSON.
 async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
     if call.given.args.len() > 1 {
         return Err(Exit::bad_args(format!("expected at most one name; `limit {kind}` changes limits")));
@@ -57,7 +54,15 @@ async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
         let shown = match (format, kind) {
             (Format::Json, Kind::Gate) => json_line(&admin.get_from_all::<Value>("/gates").await?.to_json("gates")),
             (Format::Json, _) => json_line(&admin.get_from_all::<Value>("/actors").await?.to_json("load")),
-            _ => tables(&admin.get_from_all("/actors").await?, kind, name.as_deref(), flags.all)?,
+            _ => {
+                let answers = admin.get_from_all("/actors").await?;
+                let text = match name.as_deref() {
+                    Some(name) => tables(&answers, Some(name))?,
+                    None if flags.all => ranking(&answers.members) + &tables(&answers, None)?,
+                    None => ranking(&answers.members) + &describe_rest(&answers.members),
+                };
+                text + &answers.missing_text()
+            }
         };
         if interval.is_zero() {
             return write(shown);
@@ -70,8 +75,74 @@ async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
     }
 }
 
+fn has_row(part: &Part) -> bool {
+    part.waited >= SHOWN_SHARE || part.is_paused
+}
+
+/// Returns a sentence for each bottleneck, and a row for each part that work waits for.
+fn ranking(members: &[(String, LoadReport)]) -> String {
+    let parts = members.iter().flat_map(|(member, report)| report.parts.iter().map(move |part| (member, part)));
+    let mut parts = Vec::from_iter(parts.filter(|(_, part)| has_row(part)));
+    parts.sort_by_key(|(_, part)| part.rank());
+    let bottlenecks = Vec::from_iter(parts.iter().filter_map(|(_, part)| part.bottleneck.as_ref()));
+    let mut text = String::new();
+    if bottlenecks.iter().all(|bottleneck| bottleneck.intended)
+        && members.iter().any(|(_, report)| !report.parts.is_empty())
+    {
+        text += "No bottleneck found.\n";
+    }
+    for same in bottlenecks.chunk_by(|a, b| a.advice == b.advice) {
+        for bottleneck in same {
+            text += &format!("{}: {}.\n", if bottleneck.intended { "Intended" } else { "Bottleneck" }, bottleneck.text);
+        }
+        if !same[0].advice.is_empty() {
+            text += &format!("  {}\n", same[0].advice);
+        }
+    }
+    let rows = Vec::from_iter(parts.iter().map(|(member, part)| part_row(member, part)));
+    text + &table_unless_empty(&["part", "member", "waited for", "by", "queued", "per second"], &rows)
+}
+
+fn part_row(member: &str, part: &Part) -> Vec<String> {
+    let by = part.bottleneck.as_ref().map_or("", |bottleneck| &bottleneck.by);
+    let limit = part.limits.iter().find(|limit| limit.setting == by);
+    vec![
+        part.name.clone(),
+        member.to_owned(),
+        if part.is_paused { "paused".to_owned() } else { format!("{:.0}%", 100.0 * part.waited) },
+        limit.map_or_else(|| by.to_owned(), |limit| format!("{by}={}", limit.value)),
+        match (part.kind, part.capacity) {
+            (None, _) => String::new(),
+            (Some(Kind::Actor), Some(capacity)) => format!("{} of {capacity}", part.queued),
+            _ => part.queued.to_string(),
+        },
+        part.per_second.map(|rate| format!("{rate:.0}")).unwrap_or_default(),
+    ]
+}
+
+/// Sums up the parts that have no row.
+fn describe_rest(members: &[(String, LoadReport)]) -> String {
+    let names = |is_old: bool| {
+        let members = members.iter().filter(|(_, report)| report.parts.is_empty() == is_old);
+        Vec::from_iter(members.map(|(name, _)| name.as_str())).join(", ")
+    };
+    let count = members.iter().flat_map(|(_, report)| &report.parts).filter(|part| !has_row(part)).count();
+    let mut text = String::new();
+    if count > 0 {
+        text += &format!("No work waits long for {count} parts of {}. ", names(false));
+    }
+    if !names(true).is_empty() {
+        text += &format!("The release of {} does not look for bottlenecks. ", names(true));
+    }
+    text + "`actdctl actors --all` shows all actors and limits.\n"
+}
+
+fn table_unless_empty(headings: &[&str], rows: &[Vec<String>]) -> String {
+    if rows.is_empty() { String::new() } else { table::render(headings, rows) }
+}
+
 /// Each actor and limit has a row for each member, so that members are easy to compare.
-fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_all: bool) -> Result<String, Exit> {
+fn tables(answers: &Answers<LoadReport>, name: Option<&str>) -> Result<String, Exit> {
     let (mut actors, mut knobs, mut help) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (member, report) in &answers.members {
         // The name of a kind, such as `peer`, stands for all its actors. Names like `peer-ID` and `rpc-0` are accepted, too.
@@ -80,15 +151,13 @@ fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_a
                 report.actor_title(own) == report.actor_title(name) || kind_of(own) == name || own == kind_of(name)
             })
         };
-        for actor in report.actors.iter().filter(|actor| kind == Kind::Actor && is_meant(&actor.name)) {
-            if !actor.is_housekeeping || actor.is_paused || shows_all || name.is_some() {
-                actors.push(actor_row(member, actor));
-                help.extend(name.map(|_| format!("This actor {}.\n", actor.about)));
-            }
+        for actor in report.actors.iter().filter(|actor| is_meant(&actor.name)) {
+            actors.push(actor_row(member, actor));
+            help.extend(name.map(|_| format!("This actor {}.\n", actor.about)));
         }
         // The limits of raft take effect at the gate `proposals`.
-        let is_at_gate = |knob: &KnobLoad| kind == Kind::Gate && knob.name == "raft" && is_meant("proposals");
-        for knob in report.knobs.iter().filter(|knob| knob.kind == kind && is_meant(&knob.name) || is_at_gate(knob)) {
+        let is_at_gate = |knob: &KnobLoad| knob.name == "raft" && is_meant("proposals");
+        for knob in report.knobs.iter().filter(|knob| is_meant(&knob.name) || is_at_gate(knob)) {
             let limit = format!("{} {} {}", knob.kind, knob.name, knob.setting);
             let waited = if knob.waited < 0.005 { String::new() } else { format!("{:.2} s/s", knob.waited) };
             knobs.push(vec![limit, member.clone(), knob.value.clone(), knob.used.clone(), waited]);
@@ -96,16 +165,12 @@ fn tables(answers: &Answers<LoadReport>, kind: Kind, name: Option<&str>, shows_a
         }
     }
     if let Some(name) = name.filter(|_| help.is_empty()) {
-        return Err(Exit::failed(format!("there is no {kind} {name:?}; `actdctl {kind}s` lists them")));
+        return Err(Exit::failed(format!("there is no actor or gate {name:?}; `actdctl actors --all` lists them")));
     }
-    let table = |headings: &[&str], rows: Vec<_>| match rows.is_empty() {
-        true => String::new(),
-        false => table::render(headings, &group_by_name(rows)),
-    };
+    let table = |headings: &[&str], rows| table_unless_empty(headings, &group_by_name(rows));
     Ok(String::from_iter(help)
         + &table(&["actor", "member", "mailbox", "messages/s", "busy", "wait p99", "work p99"], actors)
-        + &table(&["limit", "member", "value", "used", "waited for it"], knobs)
-        + &answers.missing_text())
+        + &table(&["limit", "member", "value", "used", "waited for it"], knobs))
 }
 
 fn actor_row(member: &str, actor: &ActorLoad) -> Vec<String> {
@@ -128,4 +193,44 @@ fn group_by_name(rows: Vec<Vec<String>>) -> Vec<Vec<String>> {
         grouped.insert(end, row);
     }
     grouped
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn bottlenecks_come_first_and_the_rest_has_one_line() {
+        let budget = json!({ "by": "quota", "intended": true, "text": "on a, some requests wait for budget" });
+        let wal = json!({ "by": "syncs_per_second", "text": "on b, writes wait for wal", "advice": "Reset it." });
+        let limits = json!([{ "setting": "syncs_per_second", "value": "10" }]);
+        let members = json!([
+            ["a", { "parts": [{ "name": "budget", "waited": 1.0, "bottleneck": budget }, { "name": "wal" }] }],
+            ["b", { "parts": [
+                { "name": "wal", "kind": "actor", "waited": 0.75, "queued": 3, "capacity": 64, "limits": limits, "bottleneck": wal },
+                { "name": "lists", "kind": "gate", "waited": 0.2, "queued": 1, "capacity": 4 },
+                { "name": "apply", "waited": 0.01 },
+            ] }],
+            ["c", {}],
+        ]);
+        let members: Vec<_> = serde_json::from_value(members).unwrap();
+        let expected = "\
+Bottleneck: on b, writes wait for wal.
+  Reset it.
+Intended: on a, some requests wait for budget.
+┌────────┬────────┬────────────┬─────────────────────┬─────────┬────────────┐
+│  PART  │ MEMBER │ WAITED FOR │         BY          │ QUEUED  │ PER SECOND │
+├────────┼────────┼────────────┼─────────────────────┼─────────┼────────────┤
+│    wal │      b │        75% │ syncs_per_second=10 │ 3 of 64 │            │
+│ budget │      a │       100% │               quota │         │            │
+│  lists │      b │        20% │                     │       1 │            │
+└────────┴────────┴────────────┴─────────────────────┴─────────┴────────────┘
+";
+        assert_eq!(ranking(&members), expected);
+        let rest = "No work waits long for 2 parts of a, b. The release of c does not look for bottlenecks. ";
+        assert!(describe_rest(&members).starts_with(rest));
+        assert_eq!(ranking(&members[2..]), "");
+    }
 }

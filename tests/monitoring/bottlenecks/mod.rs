@@ -1,5 +1,5 @@
 //! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the query of the tuning guide,
-//! and `doctor` must agree with it.
+//! and `doctor` and `actdctl actors` must agree with it.
 //!
 //! The tests must run one at a time. `BOTTLENECK_HEALTHY_SECONDS=600` is the full form of the healthy ones.
 
@@ -144,6 +144,18 @@ impl Scene {
             };
             if found == lines && agrees { Ok(doctor) } else { Err(format!("{found:?}, {doctor}")) }
         });
+        let phrases = expected.iter().map(|(member, part)| {
+            let name = part.split(' ').next().unwrap();
+            (format!(": on {}, ", self.members[*member].name), format!(" wait for {name}, because "))
+        });
+        let phrases = Vec::from_iter(phrases);
+        eventually("actdctl actors agrees", || {
+            let text = run_successfully(self.server(LEADER), "actors");
+            let named = Vec::from_iter(text.lines().filter(|line| names_bottleneck(line)));
+            let is_named =
+                |(on, part): &(String, String)| named.iter().any(|line| line.contains(on) && line.contains(part));
+            if named.len() == expected.len() && phrases.iter().all(is_named) { Ok(()) } else { Err(text) }
+        });
         println!("{lines:?}: {}", doctor.lines().next().unwrap_or_default());
     }
 
@@ -156,6 +168,8 @@ impl Scene {
             assert!(found.is_empty() && !names_bottleneck(&doctor), "{found:?}, {doctor}");
             common::long_pause();
         }
+        let text = run_successfully(self.server(LEADER), "actors");
+        assert!(text.starts_with("No bottleneck found."), "{text}");
     }
 
     fn wait_until(&self, condition: &str) {
