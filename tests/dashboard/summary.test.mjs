@@ -28,6 +28,8 @@ test("requests are fast only if nothing speaks against it", () => {
     "The actor wal is paused.": (_a, _b, _c, own) => { own.actors[0].is_paused = true; },
     "c: The disk does not respond": (_a, _b, c) => c.problems.push({ severity: "critical", text: "The disk does not respond" }),
     "10 % of the requests fail.": (_, b) => { b.failed_per_second = 30; },
+    "The bottleneck is wal on b.": (_, b) => { b.parts = [{ name: "wal", bottleneck: {} }]; },
+    "No problems. As intended, snapshots wait.": (_a, _b, _c, own) => { own.parts = [{ bottleneck: { intended: true, text: "snapshots wait" } }]; },
     "Some writes through b are slow: their p99 is 2 s.": (_, b) => { b.write_p99_seconds = 2; },
   };
   for (const [expected, change] of Object.entries(cases)) {

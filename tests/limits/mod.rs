@@ -4,7 +4,7 @@ mod budgets;
 mod causes;
 mod changes;
 pub(crate) mod knobs;
-mod load;
+pub(crate) mod load;
 mod overload;
 mod owners;
 mod writes;

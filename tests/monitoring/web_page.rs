@@ -16,7 +16,10 @@ use common::{
 };
 use serde_json::{Value, json};
 
-use crate::support::{get_json, knob, run_successfully};
+use crate::{
+    limits::load::Load,
+    support::{get_json, knob, run_successfully},
+};
 
 fn start(flags: &[&str]) -> Server {
     Server::start(&common::server_under_test(), flags)
@@ -93,9 +96,10 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     browser.click("#periods button:last-child");
     browser.wait_for_text("#periods [aria-pressed=true]", "24 h");
 
-    browser.click("#tab-limits");
+    browser.click("#tab-actors");
     browser.wait_for_text("#limit-note", "All limits have their defaults.");
-    browser.click("#knob-table [data-name=syncs_per_second] button");
+    browser.click("#flow [data-part=wal]");
+    browser.click("#part-wal [data-name=syncs_per_second] button");
     browser.wait_for_text("dialog", "Syncs of the log.");
     submit(&browser, &[("syncs_per_second", "many")]);
     browser.wait_for_text("dialog .error", "many");
@@ -111,14 +115,13 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     // The server has refused the value `many`.
     assert_eq!(browser.errors().len(), 1);
 
-    browser.click("#tab-internals");
     for actor in ["rpc", "raft", "wal", "apply", "watch_hub"] {
-        browser.wait_for(&format!("document.querySelector('#flow [data-actor={actor}]')"));
+        browser.wait_for(&format!("document.querySelector('#flow [data-part={actor}]')"));
     }
     let mut pending_puts = None;
     run_successfully(&server, "limit actor apply state=paused");
     // While an actor is paused, the page must report it as the reason for slow requests.
-    browser.wait_for("document.querySelector('[data-name=apply] .pill').innerText === 'paused'");
+    browser.wait_for("document.querySelector('#part-apply .pill')?.innerText === 'paused'");
     let endpoint = server.endpoint();
     pending_puts.get_or_insert_with(|| {
         std::thread::spawn(move || {
@@ -126,12 +129,12 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
             (0..30).map(|_| post(&endpoint, "/v3/kv/put", body)).collect::<Vec<_>>()
         })
     });
-    browser.wait_for("/paused, [1-9]/.test(document.querySelector('#flow [data-actor=apply]').innerText)");
+    browser.wait_for("/paused.*mailbox [1-9]/s.test(document.querySelector('#flow [data-part=apply]').innerText)");
     browser.click("#tab-overview");
     browser.wait_for_text("#status", "paused an actor that all writes need");
-    browser.click("#tab-internals");
+    browser.click("#tab-actors");
     run_successfully(&server, "limit actor apply state=running");
-    browser.wait_for("!document.querySelector('[data-name=apply] .pill, [data-name=verifier]')");
+    browser.wait_for("!document.querySelector('#part-apply .pill, #part-verifier')");
     drop(pending_puts);
     assert_eq!(browser.errors(), [] as [Value; 0]);
 }
@@ -146,7 +149,7 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
         submit(&browser, values);
         browser.wait_for(DIALOG_IS_CLOSED);
     };
-    browser.open(&format!("{}/dashboard#/limits", server.endpoint()));
+    browser.open(&format!("{}/dashboard#/actors", server.endpoint()));
     browser.wait_for_text("#limit-note", "All limits have their defaults.");
     browser.click("#limit-prefix");
     submit(&[("name", "/a/"), ("keys", "5"), ("bytes", "2 MiB")]);
@@ -163,7 +166,7 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
         submit(&[("requests_per_second", "100")]);
     });
     assert_eq!(budgets()["owners"], json!({ "127.0.0.1": { "requests_per_second": 100 } }));
-    browser.click("#tab-limits");
+    browser.click("#tab-actors");
     browser.click("#limit-table [aria-label='Change… /a/ keys']");
     browser.wait_for("document.querySelector('dialog [name=bytes]')?.value === '2 MiB'");
     submit(&[("keys", "")]);
@@ -172,6 +175,50 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
     submit(&[]);
     browser.wait_for("!document.querySelector('#limit-table').innerText.includes('/a/')");
     assert_eq!(budgets()["prefixes"], json!({}));
+    assert_eq!(browser.errors(), [] as [Value; 0]);
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
+    let browser = Browser::start(1280);
+    let mut members = common::prepare_cluster_in(&common::memory_dir(), &common::server_under_test(), 3);
+    common::start_all(&mut members);
+    browser.open(&format!("{}/dashboard#/actors", members[0].endpoint()));
+    browser.wait_for_text("#bottleneck", "No bottleneck");
+    browser.wait_for_text("#diagram-title", "of n0");
+
+    // The log is fast enough with this limit, but the writes through n1 wait for each other.
+    run_successfully(&members[0], "limit actor wal syncs_per_second=50");
+    run_successfully(&members[0], "limit gate proposals slots=1");
+    let _load = Load::of_puts(&members[1]);
+    browser
+        .wait_for_text("#bottleneck", "On n1, writes wait for proposals, because somebody has changed the limit slots");
+    browser.wait_for_text("#diagram-title", "of n1");
+    browser.wait_for_text("#flow [data-part=proposals]", "▲ bottleneck");
+    browser.wait_for_text("#parts .part:first-child", "proposals by slots");
+    browser.wait_for("!document.querySelector('#part-snapshotter') && !document.body.innerText.includes('fast')");
+    // The frame of a window takes up to 100 of its 800 pixels.
+    browser.wait_for("document.querySelector('#flow').getBoundingClientRect().bottom + scrollY < 700");
+    browser.click("#part-proposals .summary");
+    browser.wait_for_text("#part-proposals .owners", "127.0.0.1");
+    browser.click("#member-choice [data-member=n2]");
+    browser.wait_for_text("#diagram-title", "of n2");
+    browser.wait_for("!document.querySelector('#flow .bottleneck')");
+
+    browser.click("#try");
+    submit(&browser, &[]);
+    browser.wait_for_text("#limit-table", "minutes left");
+    browser.wait_for_text("#bottleneck", "No bottleneck");
+    assert_eq!(knob(members[1].client_port, "slots")["value"], "10000");
+    browser.wait_for_text("#effect-marks", "10000");
+    browser.click("#member-choice [data-member=n1]");
+    browser.wait_for_text("#effect [data-series=write_p99_seconds]", "highest");
+
+    browser.click("#flow [data-part=wal]");
+    browser.click("#parts [aria-label='Reset… wal syncs_per_second']");
+    submit(&browser, &[]);
+    browser.wait_for_text("#part-wal [data-name=syncs_per_second]", "no limit");
     assert_eq!(browser.errors(), [] as [Value; 0]);
 }
 
@@ -227,27 +274,31 @@ fn a_phone_tells_the_incidents_and_the_culprit_while_the_first_member_is_down() 
     browser.wait_for_text("[data-tile=members].warning", "2 of 3");
     browser.wait_for_text("#member-table [data-name=n0]", "no answer");
     browser.wait_for_text("#member-table [data-name=n0]", "voter");
-    open("limits", "#limit-table", "48 MiB");
+    open("actors", "#limit-table", "48 MiB");
     browser.wait_for_text("#limit-table", "127.0.0.1");
     open(&format!("keys?key={long_key}"), "#detail", "xxxxx");
     open("keys?key=/app/name", "#detail table", "by 127.0.0.11");
     open("changes?below=/app/&from=1", "#changes-table", "/app/name");
     open("leases", "#lease-table", &long_key);
     open("space", "#space-table", "/");
-    open("internals", "#actor-table", "wal");
-    open("limits", "#knob-table", "proposals");
-    browser.click("#knob-table [aria-label$='proposals bytes']");
+    open("actors?member=n0", "#flow", "n0 does not answer");
+    open("actors?member=n1", "#flow", "wal");
+    browser.click("#all-parts");
+    browser.click("#part-proposals .summary");
+    browser.click("#parts [aria-label='Change… proposals bytes']");
     browser.wait_for("document.querySelector('dialog [name=bytes]')?.value === '48 MiB'");
     assert_nothing_is_cut_off(&browser);
     click_in_dialog(&browser, "Cancel");
 
     members[2].kill();
-    for tab in ["load", "limits", "internals", "keys", "changes", "leases", "space", "overview"] {
+    for tab in ["load", "actors", "keys", "changes", "leases", "space", "overview"] {
         open(tab, &format!("#tab-{tab}[aria-selected=true]"), "");
         browser.wait_for_text("#status.critical", "No quorum");
     }
     assert_eq!(browser.run("return document.querySelector('#status').innerText.includes('fast')"), json!(false));
     browser.wait_for_text("[data-tile=members].critical", "no quorum");
+    open("actors", "#flow", "mailbox");
+    open("overview", "#status", "No quorum");
 
     // When the quorum is back, the page still tells what has happened.
     members[2].restart_without_health_check();
@@ -451,11 +502,10 @@ fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
     let [metrics, _] = common::free_ports();
     let _server = start(&[&format!("--listen-metrics-urls=http://127.0.0.1:{metrics}")]);
     browser.open(&format!("http://127.0.0.1:{metrics}/dashboard"));
-    for (tab, table, row) in [("limits", "knob", "slots"), ("internals", "actor", "wal")] {
-        browser.click(&format!("#tab-{tab}"));
-        browser.wait_for(&format!("document.querySelector('#{table}-table [data-name={row}]')"));
-    }
-    assert_eq!(browser.run("return document.querySelectorAll('table button').length"), json!(0));
+    browser.click("#tab-actors");
+    browser.click("#flow [data-part=proposals]");
+    browser.wait_for_text("#part-proposals [data-name=slots]", "10000");
+    assert_eq!(browser.run("return document.querySelectorAll('table button, .details button').length"), json!(0));
     assert_eq!(browser.run("return document.querySelector('#tab-keys').hidden"), json!(true));
     assert_nothing_is_cut_off(&browser);
 }

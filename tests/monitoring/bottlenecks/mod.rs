@@ -1,5 +1,5 @@
 //! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the query of the tuning guide,
-//! and `doctor` and `actdctl actors` must agree with it.
+//! and `doctor`, `actdctl actors` and the dashboard must agree with it.
 //!
 //! The tests must run one at a time. `BOTTLENECK_HEALTHY_SECONDS=600` is the full form of the healthy ones.
 
@@ -8,7 +8,7 @@ mod planted;
 
 use std::time::{Duration, Instant};
 
-use common::{Client, Server, calls::put, disk::SyncTime, eventually};
+use common::{Client, Server, browser::Browser, calls::put, disk::SyncTime, eventually};
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
@@ -28,6 +28,7 @@ const FOLLOWER: usize = 1;
 const OTHER_FOLLOWER: usize = 2;
 
 struct Scene {
+    browser: Browser,
     /// Runs the load and the network.
     runtime: Runtime,
     prometheus: Prometheus,
@@ -78,7 +79,7 @@ impl Scene {
         let leads = |member: &Member| member.server.metric("etcd_server_is_leader") == Some(1.0);
         let leader = eventually("a leader", || members.iter().position(leads));
         members.swap(LEADER, leader);
-        let scene = Self { runtime, prometheus, network, members };
+        let scene = Self { browser: Browser::start(1280), runtime, prometheus, network, members };
         scene.wait_until(&format!(r#"count(rate(actd_bottleneck_seconds_total{{name="wal"}}[5s])) == {count}"#));
         scene
     }
@@ -156,6 +157,19 @@ impl Scene {
                 |(on, part): &(String, String)| named.iter().any(|line| line.contains(on) && line.contains(part));
             if named.len() == expected.len() && phrases.iter().all(is_named) { Ok(()) } else { Err(text) }
         });
+        self.open_dashboard();
+        for (member, part) in expected {
+            let (name, class) =
+                (part.split(' ').next().unwrap(), if part.contains("intended") { "intended" } else { "bottleneck" });
+            self.browser.click(&format!("#member-choice [data-member={}]", self.members[*member].name));
+            self.browser.wait_for_text("#diagram-title", &self.members[*member].name);
+            self.browser.wait_for_text(&format!("#flow .{class}[data-part={name}]"), name);
+        }
+        let says = |(_, part): &(String, String)| {
+            format!("document.querySelector('#bottleneck').innerText.includes({part:?})")
+        };
+        self.browser.wait_for(&Vec::from_iter(phrases.iter().map(says)).join(" || "));
+        self.browser.open("about:blank");
         println!("{lines:?}: {}", doctor.lines().next().unwrap_or_default());
     }
 
@@ -170,6 +184,12 @@ impl Scene {
         }
         let text = run_successfully(self.server(LEADER), "actors");
         assert!(text.starts_with("No bottleneck found."), "{text}");
+        self.open_dashboard();
+        self.browser.wait_for_text("#bottleneck", "No bottleneck:");
+    }
+
+    fn open_dashboard(&self) {
+        self.browser.open(&format!("{}/dashboard#/actors", self.server(LEADER).endpoint()));
     }
 
     fn wait_until(&self, condition: &str) {

@@ -29,7 +29,7 @@ fn on_all_members(part: &str) -> [(usize, &str); 3] {
 }
 
 #[test]
-#[ignore = "needs prometheus, root and cgroup v1"]
+#[ignore = "needs prometheus, chromium, root and cgroup v1"]
 fn a_cpu_limit() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 50, 100);
@@ -38,7 +38,7 @@ fn a_cpu_limit() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn slow_disks() {
     let scene = Scene::start(3);
     scene.members.iter().for_each(|member| member.sync_time.set(SLOW_SYNC));
@@ -47,7 +47,7 @@ fn slow_disks() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_sync_that_hangs() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 4, 100);
@@ -59,7 +59,7 @@ fn a_sync_that_hangs() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_limit_on_syncs() {
     let scene = Scene::start(3);
     scene.limit("actor wal syncs_per_second=10");
@@ -69,7 +69,7 @@ fn a_limit_on_syncs() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
     let scene = Scene::start(3);
     scene.members[FOLLOWER].sync_time.set(SLOW_SYNC);
@@ -81,7 +81,7 @@ fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn writes_that_compare_many_keys() {
     let scene = Scene::start(1);
     scene.runtime.block_on(fill(scene.server(LEADER), 20_000));
@@ -94,7 +94,7 @@ fn writes_that_compare_many_keys() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_paused_applier() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 4, 100);
@@ -103,7 +103,7 @@ fn a_paused_applier() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_link_that_has_become_slow() {
     let scene = Scene::start_with(3, &[], Some(Link::default()));
     scene.repeat_puts(LEADER, 4, 100);
@@ -114,7 +114,7 @@ fn a_link_that_has_become_slow() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_link_that_carries_too_few_bytes() {
     let scene = Scene::start_with(3, &[], Some(Link::default()));
     let (leader, far) = (&scene.members[LEADER], &scene.members[FOLLOWER]);
@@ -127,7 +127,7 @@ fn a_link_that_carries_too_few_bytes() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_limit_on_unacknowledged_bytes() {
     let scene = Scene::start(3);
     scene.limit("actor peer unacknowledged_bytes=16KiB");
@@ -140,7 +140,7 @@ fn a_limit_on_unacknowledged_bytes() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn writes_of_which_raft_admits_few() {
     let scene = Scene::start(1);
     scene.limit("actor raft queue_delay=1ms");
@@ -151,7 +151,7 @@ fn writes_of_which_raft_admits_few() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn writes_that_are_shed_before_they_have_waited_long() {
     let scene = Scene::start(1);
     scene.limit("gate proposals slots=1");
@@ -161,7 +161,7 @@ fn writes_that_are_shed_before_they_have_waited_long() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn few_slots_for_the_writes_through_a_follower() {
     let scene = Scene::start(3);
     scene.limit("gate proposals slots=2");
@@ -170,7 +170,7 @@ fn few_slots_for_the_writes_through_a_follower() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn few_bytes_for_writes() {
     let scene = Scene::start(1);
     scene.limit("gate proposals bytes=16KiB");
@@ -179,7 +179,7 @@ fn few_bytes_for_writes() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_slow_log_does_not_hide_the_lists() {
     let scene = Scene::start(1);
     scene.runtime.block_on(fill(scene.server(LEADER), 5_000));
@@ -192,7 +192,7 @@ fn a_slow_log_does_not_hide_the_lists() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn many_logins() {
     let scene = Scene::start_with(1, &["--bcrypt-cost=10"], None);
     scene.limit("gate passwords slots=1");
@@ -211,7 +211,7 @@ fn many_logins() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_budget() {
     let scene = Scene::start(1);
     scene.limit("owner 127.0.0.1 requests_per_second=20");
@@ -220,7 +220,7 @@ fn a_budget() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn watchers_that_replay_many_events() {
     let scene = Scene::start(1);
     knobs::fill(scene.server(LEADER), 200, 100);
@@ -241,7 +241,7 @@ fn watchers_that_replay_many_events() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn leases_that_expire_faster_than_they_are_revoked() {
     let scene = Scene::start(1);
     scene.limit("actor lease_expirer revocations_per_second=10");
@@ -252,7 +252,7 @@ fn leases_that_expire_faster_than_they_are_revoked() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs prometheus and chromium"]
 fn a_download_at_its_limit() {
     let scene = Scene::start(1);
     knobs::fill(scene.server(LEADER), 10, 10_000);

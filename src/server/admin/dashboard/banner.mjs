@@ -30,6 +30,8 @@ export function showBanner() {
   const items = [...others, ...notes].map(item);
   show(severity, first, hasDetails ? [details, items.length > 0 && el("ul", { class: "problems" }, items)]
     : worst && [" ", link("overview", {}, others.length ? `Details and ${others.length} more` : "Details", { "aria-label": "Details of the problems" })]);
+  // The tab Actors has a sentence of its own.
+  $("status").hidden = !$("actors").hidden && !severity;
   announce(worst?.id ?? summary.replace(/[\d.]+/g, ""), summary);
   document.body.classList.remove("stale");
 }
@@ -46,6 +48,7 @@ export function showNoAnswer(error) {
 }
 
 function show(severity, ...content) {
+  $("status").hidden = false;
   $("status").className = `card status ${severity}`;
   setContent($("status"), el("div", {}, content));
 }

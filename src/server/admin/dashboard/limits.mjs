@@ -1,4 +1,4 @@
-// The tab Limits: what differs from the defaults, from `/limits`, and the limits of this member's gates and actors.
+// The limits and budgets that differ from their defaults, from `/limits`, and the dialogs that change them.
 
 import { api, serverTime } from "./api.mjs";
 import { ask } from "./dialog.mjs";
@@ -57,26 +57,29 @@ function showChanged(note) {
         limit.time && el("span", {}, dayAndClock(Date.parse(limit.time) / 1000, serverTime() / 1000), limit.by && el("small", { class: "soft" }, `by ${limit.by}`)),
         limit.source !== "file" && el("span", { class: "row" },
           remaining != null && button("Keep…", title, set(`Keep ${value}?`, "Keep", value)),
-          kind in BUDGET_TEXTS && button("Change…", title, () => changeBudget(kind, name, member)),
+          button("Change…", title, () => kind in BUDGET_TEXTS ? changeBudget(kind, name, member)
+            : change(kind, name, `Limit of the ${kind} ${name}`, [], { [setting]: value }, member)),
           remaining != null && beforeTrial ? button("End…", title, set(`Go back to ${beforeTrial}?`, "End the trial", beforeTrial))
             : button("Reset…", title, set("Remove this value?", "Remove", "default"))),
       ];
     }));
 }
 
-export function showLimits() {
-  const { knobs, may_change } = state.own;
-  $("new-budget").hidden = !may_change;
-  setTable($("knob-table"), [["Limit", "text"], ["Value", NUMBER], ["Used", `full ${NUMBER}`], ["Waited for it", NUMBER], ["", "right"]],
-    knobs.map(knob => [
-      [el("b", {}, knob.name), ` ${knob.setting}`, el("small", { class: "soft" }, knob.help)], knob.value, knob.used,
-      knob.waited < 0.005 ? "–" : el("span", { class: "pill warning" }, `${knob.waited.toFixed(2)} s/s`),
-      button("Change…", `${knob.name} ${knob.setting}`, () => changeKnob(knob)),
-    ]), index => ({ "data-name": knobs[index].setting }));
+/** Returns the buttons for a limit of a part of `member`. A value for one member can be removed only on that member's page. */
+export function limitButtons({ kind, name, setting, value, help }, member) {
+  const title = `${name} ${setting}`;
+  const [changed] = limits.filter(limit => limit.kind === kind && limit.setting === setting && [name, name.split("-")[0]].includes(limit.name)
+    && (limit.source === "cluster" || member.is_self && limit.member === member.name)).sort((a, b) => +b.is_in_force - +a.is_in_force);
+  const reset = () => ask("Remove this value?", `${kind} ${changed.name} ${setting}, for ${scopeOf(changed)}`, [], "Remove",
+    () => send({ kind, name: changed.name, member: changed.member, values: { [setting]: "default" } }));
+  return [button("Change…", title, () => change(kind, name, `Limit of the ${kind} ${name}`, [help], { [setting]: value })),
+    changed && button("Reset…", title, reset)];
 }
 
-function changeKnob({ kind, name, setting, value, help }) {
-  return change(kind, name, `Limit of the ${kind} ${name}`, [help], { [setting]: value });
+/** Asks whether to try a value that the server has suggested. */
+export function tryLimit({ kind, name, setting, value, member }) {
+  ask(`Try ${value} for 10 minutes?`, [`${kind} ${name} ${setting}, for ${member ?? "all members"}`, "Afterwards, the present value applies again."], [], "Try",
+    () => send({ kind, name, member, values: { [setting]: value }, for: TRIAL }));
 }
 
 /** Opens the dialog for an owner or a prefix. Without `name`, the dialog asks for it. */

@@ -1,14 +1,15 @@
 // Tabs, addresses and updates.
 
+import { showActors } from "./actors.mjs";
 import { address } from "./address.mjs";
 import { api, post, setLogin, storage, token } from "./api.mjs";
 import { showBanner, showNoAnswer } from "./banner.mjs";
 import { ask } from "./dialog.mjs";
 import { $, findAll, pause, redraw } from "./dom.mjs";
+import { addPoint, loadChanges } from "./effect.mjs";
 import { showHistory } from "./history.mjs";
-import { showInternals } from "./internals.mjs";
 import { forgetSearch, showKeys } from "./keys.mjs";
-import { loadLimits, showLimits } from "./limits.mjs";
+import { loadLimits } from "./limits.mjs";
 import { showChanges, showLeases, showSpace } from "./lists.mjs";
 import { showLoad } from "./load.mjs";
 import { currentAddress } from "./navigation.mjs";
@@ -17,7 +18,7 @@ import { state } from "./state.mjs";
 
 /** For each tab, the function that shows an address. `refresh` fills the tabs that have none. */
 const TABS = {
-  overview: showHistory, load: null, limits: null, internals: null, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace,
+  overview: showHistory, actors: loadChanges, load: null, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace,
 };
 /** The last address of each tab, so that a click on the tab shows the same as before. */
 const lastAddress = {};
@@ -63,7 +64,7 @@ $("login").onclick = $("login-again").onclick = logIn;
 $("logout").onclick = () => { setLogin(null); location.reload(); };
 
 /** The views that show `state`. */
-const VIEWS = { overview: showOverview, load: showLoad, limits: showLimits, internals: showInternals };
+const VIEWS = { overview: showOverview, actors: showActors, load: showLoad };
 function showState() {
   const { own } = state, name = own.member.name || own.member.id, { role } = own.members.find(member => member.is_self) ?? {};
   const title = `${name}, ${!role ? "starting" : own.members.some(member => member.role === "leader") ? role : "no leader"}`;
@@ -87,7 +88,7 @@ async function refresh() {
   }
   answers = true;
   state.own.members.sort(byName);
-  if (!$("limits").hidden) loadLimits();
+  if (!$("actors").hidden) loadLimits();
   if (problemIds(before) !== problemIds(state.own) && !$("overview").hidden) showHistory();
   await redraw(showState);
 }
@@ -96,6 +97,7 @@ async function refreshMembers() {
   const answer = await api("/cluster", { signal: AbortSignal.timeout(5000) }).catch(() => null);
   if (!answer) return;
   state.members = answer.members.sort(byName);
+  addPoint(state.members);
   await redraw(() => answers && showState());
 }
 /** Calls `update` again and again while the page is visible. */
@@ -108,6 +110,7 @@ async function repeat(update, milliseconds) {
 repeat(refresh, 1000);
 repeat(refreshMembers, 1000);
 repeat(async () => $("overview").hidden || showHistory(), 5000);
+repeat(async () => $("actors").hidden || loadChanges(), 3000);
 document.addEventListener("visibilitychange", () => document.hidden || (refresh(), refreshMembers()));
 showAddress();
 refreshMembers();

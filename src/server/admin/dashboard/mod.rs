@@ -25,16 +25,17 @@ const PAGE: &str = concat!(
 /// Returns the script with this path.
 fn script(path: &str) -> Option<&'static str> {
     Some(match path.strip_prefix("/dashboard/")? {
+        "actors.mjs" => include_str!("actors.mjs"),
         "address.mjs" => include_str!("address.mjs"),
         "api.mjs" => include_str!("api.mjs"),
         "banner.mjs" => include_str!("banner.mjs"),
         "chart.mjs" => include_str!("chart.mjs"),
         "dialog.mjs" => include_str!("dialog.mjs"),
         "dom.mjs" => include_str!("dom.mjs"),
+        "effect.mjs" => include_str!("effect.mjs"),
         "encoding.mjs" => include_str!("encoding.mjs"),
         "format.mjs" => include_str!("format.mjs"),
         "history.mjs" => include_str!("history.mjs"),
-        "internals.mjs" => include_str!("internals.mjs"),
         "key.mjs" => include_str!("key.mjs"),
         "keys.mjs" => include_str!("keys.mjs"),
         "limits.mjs" => include_str!("limits.mjs"),
@@ -43,6 +44,7 @@ fn script(path: &str) -> Option<&'static str> {
         "main.mjs" => include_str!("main.mjs"),
         "navigation.mjs" => include_str!("navigation.mjs"),
         "overview.mjs" => include_str!("overview.mjs"),
+        "parts.mjs" => include_str!("parts.mjs"),
         "series.mjs" => include_str!("series.mjs"),
         "state.mjs" => include_str!("state.mjs"),
         "summary.mjs" => include_str!("summary.mjs"),

@@ -1,6 +1,7 @@
 // Decides what the page says about the cluster. `own` and `members` are those of `state.mjs`.
 
 import { bytes, number, percent, plural, seconds } from "./format.mjs";
+import { bottlenecks, nameOf, withOwnParts } from "./parts.mjs";
 
 /** @typedef {"" | "warning" | "critical"} Severity */
 
@@ -11,7 +12,6 @@ const sum = (items, field) => items.reduce((total, item) => total + (item[field]
 /** Returns the item with the highest value in this field, if any has one. */
 const withHighest = (items, field) => items.filter(item => item[field] != null).sort((a, b) => b[field] - a[field])[0];
 const isVoter = member => !["learner", "standby"].includes(member.role);
-const nameOf = member => member.name || member.id;
 const leaderOf = members => members.find(member => member.answers && member.role === "leader");
 
 /**
@@ -35,10 +35,13 @@ export function headline(own, members) {
   }
   const { share } = failures(members);
   if (share >= .01) return warning(`${percent(share)} of the requests fail.`);
+  const [bottleneck] = bottlenecks(withOwnParts(own, members.length ? members : null));
+  if (bottleneck && !bottleneck.intended) return warning(`The bottleneck is ${bottleneck.part.name} on ${nameOf(bottleneck.member)}.`);
   for (const kind of ["write", "read"]) {
     const slowest = withHighest(members, `${kind}_p99_seconds`), time = slowest?.[`${kind}_p99_seconds`];
     if (time > SLOW) return warning(`Some ${kind}s through ${nameOf(slowest)} are slow: their p99 is ${seconds(time)}.`);
   }
+  if (bottleneck) return { severity: "", text: `No problems. As intended, ${bottleneck.text}.` };
   const isIdle = !own.member.requests_per_second && !sum(members, "requests_per_second");
   return { severity: "", text: isIdle ? "No problems. There are no requests at the moment." : "No problems. Requests are fast." };
 }

@@ -1,0 +1,46 @@
+// Tests what the tab Actors says.
+
+import assert from "node:assert/strict";
+import test from "node:test";
+import { diagram, mainOwners, sentence, shownMember, withOwnParts } from "../../src/server/admin/dashboard/parts.mjs";
+
+const part = (name, waited = 0, bottleneck = null) => ({ name, waited, bottleneck, limits: [] });
+const waitsFor = (name, waited, fields = {}) => part(name, waited, { text: `on x, writes wait for ${name}`, advice: "", ...fields });
+const cluster = (...parts) => parts.map((parts, index) => ({ name: "abc"[index], is_self: !index, role: index ? "follower" : "leader", parts }));
+const say = members => sentence({ members }, members);
+
+test("the worst member is shown, unless another one is chosen", () => {
+  const members = cluster([waitsFor("budget", 1, { intended: true })], [waitsFor("wal", .6)], [waitsFor("wal", .95)]);
+  assert.deepEqual([undefined, "b", "gone"].map(name => shownMember(members, name).name), ["c", "b", "c"]);
+  assert.equal(shownMember(cluster([part("wal")], [part("wal", .4)])).name, "a");
+});
+
+test("the sentence prefers the cause that a limit can remove", () => {
+  const trial = { name: "alice" };
+  const members = cluster([waitsFor("cpu", 1)], [waitsFor("apply", .8, { trial, advice: "Send less. Try: `actdctl limit`" })]);
+  assert.deepEqual(say(members), { severity: "warning", text: "On x, writes wait for apply.", advice: "Send less.", trial });
+});
+
+test("the sentence says what is intended, and what is unknown", () => {
+  const { text, advice } = say(cluster([waitsFor("budget", 1, { intended: true })], [], undefined));
+  assert.deepEqual([text, advice], ["No bottleneck. As intended, on x, writes wait for budget.", "Nothing is known about b, c."]);
+  assert.equal(say([{ name: "a", role: "follower", parts: [part("wal")] }]).text, "Writes wait for a leader.");
+});
+
+test("the own parts need no answer of the cluster", () => {
+  const own = { members: [{ name: "a", is_self: true }, { name: "b" }], parts: [part("wal")] };
+  assert.deepEqual(withOwnParts(own, null).map(member => member.parts), [own.parts, undefined]);
+});
+
+test("the diagram has each bottleneck", () => {
+  const parts = [...["peer-e", "peer-d", "peer-c", "peer-b", "answers_unread"].map(name => waitsFor(name, 1)), part("wal"), part("guard")];
+  const { writes, others } = diagram(parts), names = parts => parts.map(part => part.name);
+  assert.deepEqual([names(writes[2]), names(others)], [["wal", "peer-c", "peer-d", "peer-e"], ["peer-b", "answers_unread"]]);
+});
+
+test("the clients of all members load the applier, but only its own load a gate", () => {
+  const members = [{ owners: [{ name: "alice", apply: .25, rows_per_second: 5 }] }, { owners: [{ name: "bob", apply: .75, rows_per_second: 9 }] }];
+  assert.deepEqual(mainOwners(part("apply"), members[0], members), [{ name: "bob", share: .75 }, { name: "alice", share: .25 }]);
+  assert.deepEqual(mainOwners(part("lists"), members[0], members), [{ name: "alice", share: 1 }]);
+  assert.deepEqual(mainOwners(part("guard"), members[0], members), []);
+});
