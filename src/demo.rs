@@ -6,7 +6,10 @@
 //! When the demo ends, it kills the members and deletes the directory. After `kill -9` of the demo, Linux ends the members, but
 //! the directory stays.
 
+mod noisy;
+
 use std::{
+    fmt,
     fs::{self, File},
     io::{self, Write},
     net::{Ipv4Addr, TcpListener},
@@ -26,8 +29,10 @@ use tokio::{
     time::sleep,
 };
 
-const USAGE: &str = "Usage: actd demo\n\n\
-    Starts a cluster of three members on this machine, with a little load. It has no flags.\n\
+use self::noisy::NoisyClient;
+
+const USAGE: &str = "Usage: actd demo [--noisy]\n\n\
+    Starts a cluster of three members on this machine, with a little load. --noisy adds a greedy client.\n\
     Ctrl-C ends the members, and deletes their data.";
 /// The name, client port and peer port of each member. Tools find the first one without a flag.
 const MEMBERS: [(&str, u16, u16); 3] = [("m1", 2379, 2380), ("m2", 22379, 22380), ("m3", 32379, 32380)];
@@ -42,9 +47,12 @@ const REQUEST_PAUSE: Duration = Duration::from_millis(10);
 /// Runs the demo if it is the first argument.
 pub(crate) fn run(args: &[String]) -> Option<ExitCode> {
     let result = match Vec::from_iter(args.iter().map(String::as_str))[..] {
-        ["demo"] => run_until_signal(),
+        ["demo"] => run_until_signal(false),
+        ["demo", "--noisy"] => run_until_signal(true),
         ["demo", "-h" | "--help"] => print(USAGE),
-        ["demo", other, ..] => Err(anyhow::anyhow!("unknown argument {other:?}\n\n{USAGE}")),
+        ["demo", "--noisy", other, ..] | ["demo", other, ..] => {
+            Err(anyhow::anyhow!("unknown argument {other:?}\n\n{USAGE}"))
+        }
         _ => return None,
     };
     Some(result.inspect_err(|e| eprintln!("Error: {e:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
@@ -58,7 +66,7 @@ fn url(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-fn run_until_signal() -> Result<()> {
+fn run_until_signal(is_noisy: bool) -> Result<()> {
     for port in MEMBERS.into_iter().flat_map(|(_, client, peer)| [client, peer]) {
         TcpListener::bind((Ipv4Addr::LOCALHOST, port)).with_context(|| {
             format!("the demo needs port {port}; stop the program that uses it, such as another actd or etcd")
@@ -72,7 +80,7 @@ fn run_until_signal() -> Result<()> {
         let dir = tempfile::TempDir::with_prefix("actd-demo-").context("cannot create a temporary directory")?;
         // The members are dropped before their directory.
         tokio::select! {
-            ended = run_cluster(dir.path()) => ended?,
+            ended = run_cluster(dir.path(), is_noisy) => ended?,
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
             _ = hangup.recv() => {}
@@ -82,8 +90,10 @@ fn run_until_signal() -> Result<()> {
     })
 }
 
-async fn run_cluster(dir: &Path) -> Result<()> {
-    let mut members = MEMBERS.into_iter().map(|member| Member::start(dir, member)).collect::<Result<Vec<_>>>()?;
+async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
+    let socket = |member| (is_noisy && member == MEMBERS[0]).then_some(noisy::SOCKET);
+    let mut members =
+        MEMBERS.into_iter().map(|member| Member::start(dir, member, socket(member))).collect::<Result<Vec<_>>>()?;
     let began = Instant::now();
     while let Err(e) = choose_leader(&members).await {
         members.iter_mut().try_for_each(Member::check)?;
@@ -95,17 +105,32 @@ async fn run_cluster(dir: &Path) -> Result<()> {
     let client = Client::new(members.iter().map(|member| &member.endpoint))?.with_timeout(Some(START_TIMEOUT));
     // Another server may take the port of a killed member. It does not know this lease, so it refuses the demo's writes.
     let lease = client.lease_grant(LeaseGrantRequest::seconds(i32::MAX.into())).await.context("cannot get a lease")?.id;
+    let mut noisy = if is_noisy { Some(NoisyClient::connect(dir).await?) } else { None };
     print(&format!("Three members run, with their data and logs in {}:\n", dir.display()))?;
     for Member { name, endpoint, process, .. } in &members {
         print(&format!("  {name}  {endpoint:<22}  pid {}", process.id()))?;
     }
     print(&format!("\nThe dashboard is at {}/dashboard", members[0].endpoint))?;
     print("One client writes keys with a lease below /demo/, and reads them.")?;
+    if is_noisy {
+        print("A noisy client sends expensive transactions as fast as it can. Its owner is `local`.")?;
+    }
     print("Ctrl-C ends the members, and deletes their data.\n")?;
 
     let client = client.with_timeout(Some(REQUEST_TIMEOUT));
     loop {
-        let load = run_load(&client, lease, &mut members).await?;
+        let quiet_load = run_load(&client, lease, &mut members);
+        let load = match &mut noisy {
+            None => quiet_load.await?.to_string(),
+            Some(noisy) => {
+                let mut of_noisy = Report::default();
+                let of_quiet = tokio::select! {
+                    report = quiet_load => report?,
+                    never = noisy.run(&mut of_noisy) => never,
+                };
+                format!("\n  quiet: {of_quiet}\n  noisy: {of_noisy}")
+            }
+        };
         match find_leader(&members).await {
             Some(leader) => print(&format!("leader {} (pid {}): {load}", leader.name, leader.process.id()))?,
             None => print(&format!("no leader answers: {load}"))?,
@@ -137,21 +162,49 @@ async fn find_leader(members: &[Member]) -> Option<&Member> {
 }
 
 /// Sends requests until the next report is due. Returns what the client has noticed.
-async fn run_load(client: &Client, lease: i64, members: &mut [Member]) -> Result<String> {
-    let (began, mut requests, mut errors, mut slowest) = (Instant::now(), 0, Vec::new(), Duration::ZERO);
+async fn run_load(client: &Client, lease: i64, members: &mut [Member]) -> Result<Report> {
+    let (began, mut report) = (Instant::now(), Report::default());
     while began.elapsed() < REPORT_INTERVAL {
         members.iter_mut().try_for_each(Member::check)?;
-        let (key, sent) = (format!("/demo/{}", requests / 2), Instant::now());
-        errors.extend(match requests % 2 {
+        let (key, sent) = (format!("/demo/{}", report.requests / 2), Instant::now());
+        let error = match report.requests % 2 {
             0 => client.put_with(PutRequest::new(key, "hello").with_lease(lease)).await.err(),
             _ => client.get(key).await.err(),
-        });
-        requests += 1;
-        slowest = slowest.max(sent.elapsed());
+        };
+        report.add(Report::of_request(sent, error));
         sleep(REQUEST_PAUSE).await;
     }
-    let reason = errors.last().map(|error| format!(" ({error})")).unwrap_or_default();
-    Ok(format!("{requests} requests, {} failed{reason}, the slowest took {} ms", errors.len(), slowest.as_millis()))
+    Ok(report)
+}
+
+/// What a client has noticed.
+#[derive(Default)]
+struct Report {
+    requests: u64,
+    failed: u64,
+    last_error: Option<actd_client::Error>,
+    slowest: Duration,
+}
+
+impl Report {
+    fn of_request(sent: Instant, error: Option<actd_client::Error>) -> Self {
+        Self { requests: 1, failed: error.is_some().into(), last_error: error, slowest: sent.elapsed() }
+    }
+
+    fn add(&mut self, later: Self) {
+        self.requests += later.requests;
+        self.failed += later.failed;
+        self.last_error = later.last_error.or(self.last_error.take());
+        self.slowest = self.slowest.max(later.slowest);
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { requests, failed, last_error, slowest } = self;
+        let reason = last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+        write!(f, "{requests} requests, {failed} failed{reason}, the slowest took {} ms", slowest.as_millis())
+    }
 }
 
 struct Member {
@@ -172,16 +225,22 @@ enum State {
 }
 
 impl Member {
-    fn start(dir: &Path, (name, client_port, peer_port): (&'static str, u16, u16)) -> Result<Self> {
+    /// The member also listens on the Unix `socket` in `dir`.
+    fn start(
+        dir: &Path,
+        (name, client_port, peer_port): (&'static str, u16, u16),
+        socket: Option<&str>,
+    ) -> Result<Self> {
         let (endpoint, peer_url, log) = (url(client_port), url(peer_port), dir.join(format!("{name}.log")));
         let client = Client::new([&endpoint])?.with_timeout(Some(REQUEST_TIMEOUT));
         let cluster = MEMBERS.map(|(name, _, port)| format!("{name}={}", url(port))).join(",");
+        let listen_urls = socket.map_or(endpoint.clone(), |socket| format!("{endpoint},unix://{socket}"));
         let log_file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
         command
             .arg0("actd")
             .args(["--name", name, "--initial-cluster", &cluster, "--auto-compaction-retention=1h"])
-            .args(["--listen-client-urls", &endpoint, "--advertise-client-urls", &endpoint])
+            .args(["--listen-client-urls", &listen_urls, "--advertise-client-urls", &endpoint])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             // On a small disk, the preallocated logs of three members would leave less than the default reserve.
             .arg("--disk-reserve-bytes=-1")

@@ -185,6 +185,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("ctl/keys/watch.rs", 2, "reading from standard input blocks; a task for each watch"),
     ("ctl/lib.rs", 1, "the runtime of the tool"),
     ("demo.rs", 2, "starts the process of each member, and again after it was killed"),
+    ("demo/noisy.rs", 1, "the requests in progress of the noisy client"),
 ];
 
 fn is_lock(name: &str) -> bool {

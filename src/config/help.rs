@@ -13,7 +13,7 @@ const LINE_WIDTH: usize = 100;
 pub(crate) fn usage() -> String {
     let lines = [
         ("actd [flags]", "Start a member."),
-        ("actd demo", "Start a cluster of three on this machine, to try it. Its data is deleted at the end."),
+        ("actd demo [--noisy]", "Start a cluster of three on this machine, to try it. Its data is deleted at the end."),
         ("actd --version", "Print the version."),
         ("actd -h | --help", "Print all flags with their meaning."),
         (

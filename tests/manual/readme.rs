@@ -31,11 +31,23 @@ fn the_tour_works_as_it_is_written() {
         "An operator has paused an actor",
         "m3 was killed",
         "m3 runs again",
-        "syncs_per_second is 10",
+        "because the writes of local take",
+        "Try: `actdctl limit owner local requests_per_second=",
+        "Intended: on m1, some requests wait for budget",
     ];
     for text in promised {
         assert!(output.contains(text), "{text:?} is missing:\n{output}");
     }
+    // The first report is from before the limit.
+    let requests_before_and_after = |client: &str| {
+        let reports = output.lines().filter_map(|line| line.strip_prefix(client)?.split(' ').next()?.parse().ok());
+        let requests: Vec<u64> = reports.collect();
+        (requests[0], requests[requests.len() - 1])
+    };
+    let (before, after) = requests_before_and_after("  quiet: ");
+    assert!(after > before * 3 / 2, "{output}");
+    let (before, after) = requests_before_and_after("  noisy: ");
+    assert!(after < before, "{output}");
 }
 
 #[test]

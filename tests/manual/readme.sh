@@ -16,7 +16,7 @@ eventually() {
 
 start_demo() {
     rm -f demo.log
-    actd demo &>demo.log &
+    actd demo "$@" &>demo.log &
     demo=$!
     eventually 'grep "The dashboard" demo.log'
 }
@@ -32,8 +32,14 @@ listeners() {
 # The programs are built already.
 cargo() {
     [[ $* == "build --release" ]] && return
-    [[ $* == "run --release -- demo" ]]
-    start_demo
+    if [[ $* == "run --release -- demo --noisy" ]]; then
+        builtin kill -INT $demo
+        wait $demo
+        cat demo.log
+    else
+        [[ $* == "run --release -- demo" ]]
+    fi
+    start_demo "${@:5}"
 }
 
 # The reader waits for the report with the new leader.
