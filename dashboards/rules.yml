@@ -465,7 +465,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdlimittoolow
           summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
-          description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors` shows its use."
+          description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors --all` shows its use."
       - alert: actdSlowDiskReads
         expr: count_over_time(max without (cause) (actd_problem{problem="reads_slow"})[15m:15s]) >= 16
         for: 1m
@@ -530,6 +530,14 @@ groups:
           runbook_url: config/manual/runbook.md#actdsettingsstaydifferent
           summary: "{{ $labels.instance }}: Members have had different settings for over ten minutes"
           description: "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections. Start all members with the same values."
+      - alert: actdBottleneck
+        expr: rate(actd_bottleneck_seconds_total{intended="false"}[5m]) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdbottleneck
+          summary: "{{ $labels.instance }}: There is a bottleneck"
+          description: "For most of the time, work waits more than 25 ms for this part, or is shed by it. `actdctl doctor` says why, and which limit helps."
       - alert: actdPrefixFull
         expr: actd_problem{problem="prefix_full"} == 1
         for: 5m

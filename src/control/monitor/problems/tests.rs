@@ -231,7 +231,7 @@ fn members_that_are_behind() {
     assert_eq!(run.observe(5, &now)[0].text, "A member applies writes late: a by 4 s");
     // One owner keeps the applier busy, and no request ends.
     now.greedy_writer = Some(Greedy { text: "bob".to_owned(), ..Greedy::default() });
-    for second in 0..5 {
+    for second in 0..7 {
         let (work, waits) = (f64::from(second), vec![Waits { oldest: 5.0, ..Waits::default() }]);
         now.counters.actors =
             vec![ActorTimes { name: "apply", work, thread_work: work, waits, is_held_by_pause: false }];
@@ -240,7 +240,7 @@ fn members_that_are_behind() {
     assert_eq!(ids(&problems), ["slow_requests"]);
     assert_eq!(
         problems[0].text,
-        "Requests are slow: on a, writes wait for apply, because bob; writes wait 9 s for the applier"
+        "Requests are slow: on a, writes wait for apply, because bob; writes wait 11 s for the applier"
     );
 }
 
