@@ -194,7 +194,6 @@ pub async fn resolve_address(host_and_port: &str) -> Result<SocketAddr, String> 
     best.copied().ok_or_else(|| format!("lookup {host}: {NO_SUCH_HOST}"))
 }
 
-#[cfg(any(test, feature = "test-support"))]
 pub mod test_support;
 #[cfg(test)]
 mod tests;

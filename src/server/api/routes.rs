@@ -122,8 +122,8 @@ impl Routes {
             request.extensions_mut().insert(Waited(waited));
         }
         let may_wait = call.as_ref().is_some_and(|call| call.method().may_wait);
-        if timeout.is_some() && !may_wait {
-            client.note_deadline();
+        if let Some(timeout) = timeout.filter(|_| !may_wait) {
+            client.note_timeout(timeout);
         }
         let progress = Arc::new(RequestProgress::new(client));
         let budget_wait = self.handler.node.replica.budget_wait_max(&origin.owner);

@@ -9,8 +9,11 @@
 //!
 //! **Backpressure.** Calls without a deadline are never shed. If they wait long, the server lowers SETTINGS_MAX_CONCURRENT_STREAMS. The
 //! queue then stands in the client, and renewals, cancellations and WINDOW_UPDATE frames pass it. The limit is halved and doubled by the
-//! wait, and is removed when the client no longer uses it. A connection with deadlines gets no limit, because those calls would expire in
-//! the client. The server does not enforce the limit, so calls that are already on their way do not fail.
+//! wait, and is removed when the client no longer uses it. The server does not enforce it, so calls that are already on their way do not
+//! fail.
+//!
+//! Calls with a deadline must not expire in the client. So a connection with short timeouts gets no limit. With long ones, the limit lasts
+//! for at most half of the shortest timeout, and returns only after the backlog has gone.
 
 use std::{
     collections::VecDeque,
@@ -32,6 +35,8 @@ pub(super) const PERIOD: Duration = Duration::from_millis(500);
 const LONG_WAIT: Duration = Duration::from_millis(500);
 const SHORT_WAIT: Duration = Duration::from_millis(125);
 const STREAMS_MIN: u32 = 100;
+/// A shorter timeout prevents the limit.
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 /// The limit is removed when it is so many times the calls of a period.
 const UNUSED_FACTOR: u32 = 8;
 /// Stands for no limit. Some clients read the value as a signed number.
@@ -52,6 +57,8 @@ pub(super) struct Backlog {
     had_waits: bool,
     /// The limit for short calls.
     limit: Option<u32>,
+    /// The last time without a limit and without long waits. No call has waited in the client for longer.
+    last_calm: Instant,
     /// The limit of `--max-concurrent-streams`, and the one that the client knows or gets with the next frame.
     configured_streams: u32,
     announced_streams: u32,
@@ -77,6 +84,7 @@ impl Backlog {
             period_calls: 0,
             had_waits: false,
             limit: None,
+            last_calm: now,
             configured_streams,
             announced_streams: configured_streams,
             must_announce: false,
@@ -146,10 +154,14 @@ impl Backlog {
 
     /// Adapts the limit of streams. `open_calls` includes the long ones.
     pub(super) fn end_period(&mut self, now: Instant, load: LoadSample, open_calls: u32) {
+        if self.limit.is_none() && (load.longest_wait < LONG_WAIT || !self.had_waits) {
+            self.last_calm = now;
+        }
         let calls = std::mem::take(&mut self.period_calls);
         let is_unused = |limit| limit / UNUSED_FACTOR > calls.max(STREAMS_MIN);
+        let may_expire = |timeout| timeout < LONG_TIMEOUT || now - self.last_calm > timeout / 2;
         self.limit = match self.limit {
-            _ if load.has_deadlines => None,
+            _ if load.shortest_timeout.is_some_and(may_expire) => None,
             limit if load.longest_wait >= LONG_WAIT => {
                 let in_progress = limit.unwrap_or(open_calls.saturating_sub(load.long_calls));
                 Some(STREAMS_MIN.max(in_progress / 2))
@@ -215,10 +227,26 @@ mod tests {
     }
 
     #[test]
-    fn a_call_with_a_deadline_restores_the_configured_limit() {
+    fn a_call_with_a_short_timeout_restores_the_configured_limit() {
         let mut backlog = Backlog::new(Instant::now(), 2_000);
         let waiting = LoadSample { longest_wait: LONG_WAIT, ..LoadSample::default() };
         assert_eq!(announced(&mut backlog, waiting), Some(500));
-        assert_eq!(announced(&mut backlog, LoadSample { has_deadlines: true, ..waiting }), Some(2_000));
+        let shortest_timeout = Some(Duration::from_secs(5));
+        assert_eq!(announced(&mut backlog, LoadSample { shortest_timeout, ..waiting }), Some(2_000));
+    }
+
+    #[test]
+    fn calls_with_long_timeouts_are_limited_for_half_of_their_time() {
+        let mut backlog = Backlog::new(Instant::now(), u32::MAX);
+        let shortest_timeout = Some(Duration::from_secs(60));
+        let waiting = LoadSample { longest_wait: LONG_WAIT, shortest_timeout, long_calls: 0 };
+        let mut is_limited_after = |load| {
+            announced(&mut backlog, load);
+            backlog.is_limited()
+        };
+        let periods = Vec::from_iter((0..200).map(|_| is_limited_after(waiting)));
+        assert_eq!(periods, [vec![true; 61], vec![false; 139]].concat());
+        assert!(!is_limited_after(LoadSample { longest_wait: SHORT_WAIT, ..waiting }));
+        assert!(is_limited_after(waiting));
     }
 }

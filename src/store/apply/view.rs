@@ -41,7 +41,6 @@ impl View {
     }
 
     /// Returns the view of a new store, for tests of the actors that read views.
-    #[cfg(any(test, feature = "test-support"))]
     pub fn empty() -> Self {
         let settings = super::Settings {
             member_id: 1,

@@ -41,7 +41,6 @@ pub mod saved_index;
 pub mod store;
 #[cfg(test)]
 mod store_tests;
-#[cfg(any(test, feature = "test-support"))]
 pub mod test_support;
 pub mod txn;
 pub mod view;

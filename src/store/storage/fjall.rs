@@ -180,7 +180,6 @@ impl FjallStorage {
     }
 
     /// Holds the locks of the engine's lists of tables, as a write does during its syncs, until the result is dropped.
-    #[cfg(any(test, feature = "test-support"))]
     pub fn lock_engine(&self) -> impl Sized + '_ {
         self.files.keyspaces.each_ref().map(|keyspace| keyspace.tree.get_version_history_lock())
     }

@@ -1,7 +1,7 @@
 //! What the calls of a connection tell its socket, which slows the client down if they wait too long.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -11,7 +11,8 @@ use crate::actor::shedding::WAIT_MIN;
 #[derive(Default)]
 pub(super) struct Load {
     longest_wait_millis: AtomicU32,
-    has_deadlines: AtomicBool,
+    /// `u32::MAX` minus the shortest timeout in milliseconds, so that 0 stands for none.
+    urgency: AtomicU32,
     long_calls: AtomicU32,
 }
 
@@ -20,7 +21,7 @@ pub(super) struct Load {
 pub struct LoadSample {
     /// The longest wait of a call in a queue. Zero if it was shorter than [`WAIT_MIN`].
     pub longest_wait: Duration,
-    pub has_deadlines: bool,
+    pub shortest_timeout: Option<Duration>,
     /// The number of open streams and waiting locks now.
     pub long_calls: u32,
 }
@@ -47,8 +48,9 @@ impl Client {
         self.0.load.longest_wait_millis.load(Relaxed) > 0
     }
 
-    pub fn note_deadline(&self) {
-        self.0.load.has_deadlines.store(true, Relaxed);
+    pub fn note_timeout(&self, timeout: Duration) {
+        let millis = timeout.as_millis().try_into().unwrap_or(u32::MAX);
+        self.0.load.urgency.fetch_max(u32::MAX - millis, Relaxed);
     }
 
     pub fn begin_long_call(&self) -> LongCall {
@@ -58,9 +60,10 @@ impl Client {
 
     pub fn sample_load(&self) -> LoadSample {
         let load = &self.0.load;
+        let urgency = load.urgency.swap(0, Relaxed);
         LoadSample {
             longest_wait: Duration::from_millis(load.longest_wait_millis.swap(0, Relaxed).into()),
-            has_deadlines: load.has_deadlines.swap(false, Relaxed),
+            shortest_timeout: (urgency > 0).then(|| Duration::from_millis((u32::MAX - urgency).into())),
             long_calls: load.long_calls.load(Relaxed),
         }
     }
