@@ -72,7 +72,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcdexcessivedatabasegrowth
           summary: "{{ $labels.instance }} reaches its quota within four hours"
-          description: Find out who writes so much (the board overview shows requests by method), or turn on auto-compaction.
+          description: Find out who writes so much (the Grafana dashboard overview shows requests by method), or turn on auto-compaction.
       - alert: etcdDatabaseHighFragmentationRatio
         expr: etcd_mvcc_db_total_size_in_use_in_bytes / etcd_mvcc_db_total_size_in_bytes < 0.5 and etcd_mvcc_db_total_size_in_use_in_bytes > 100e6
         for: 1h
@@ -80,7 +80,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcddatabasehighfragmentationratio
           summary: "Only {{ $value | humanizePercentage }} of the data on {{ $labels.instance }} is in use"
-          description: A compaction has not finished its clean-up. If this lasts, look for blocked commits on the board raft-and-wal.
+          description: A compaction has not finished its clean-up. If this lasts, look for blocked commits on the Grafana dashboard raft-and-wal.
 
   - name: actd
     rules:
@@ -91,7 +91,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdmailboxfull
           summary: "The mailbox of {{ $labels.actor }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-          description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
+          description: This actor cannot keep up. The Grafana dashboard actors shows whether it works or waits.
       - alert: actdDifferentData
         expr: max by (job) (actd_members_with_different_data) > 0
         for: 5m
@@ -99,7 +99,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actddifferentdata
           summary: "Members of {{ $labels.job }} have different data at the same revision"
-          description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
+          description: The server log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
       - alert: actdLeasesExpireLate
         expr: histogram_quantile(0.99, sum by (le, job, instance) (rate(actd_lease_expiry_delay_seconds_bucket[5m]))) > 5
         for: 5m
@@ -225,7 +225,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actddisksfull
           summary: "{{ $labels.instance }}: The disks of too many members are almost full"
-          description: "Puts fail on all members. Reads and small deletions work as long as these disks have room for the log. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
+          description: "Puts fail on all members. Reads and small deletions work as long as these disks have room for the WAL. Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves."
       - alert: actdActorStuck
         expr: actd_actor_doing_seconds{actor!="reader"} > 10
         for: 30s
@@ -289,7 +289,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdrequestsfail
           summary: "{{ $labels.instance }}: Requests fail"
-          description: "Clients of this member get errors, or wait for more than 5 s. Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members."
+          description: "Clients of this member get errors, or wait for more than 5 s. Fix the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members."
       - alert: actdSteppedAside
         expr: actd_problem{problem="stepped_aside"} == 1
         for: 5m
@@ -297,7 +297,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdsteppedaside
           summary: "{{ $labels.instance }}: A member sends its clients to the others"
-          description: "Clients that know other members use those. Clients that know only this member cannot connect. Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`."
+          description: "Clients that know other members use those. Clients that know only this member cannot connect. Repair its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`."
       - alert: actdLinkBroken
         expr: count_over_time(max without (cause) (actd_problem{problem="link_broken"})[15m:15s]) >= 16
         for: 1m
@@ -329,7 +329,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#etcdhighfsyncdurations
           summary: "{{ $labels.instance }}: The disk is slow"
-          description: "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow. Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one."
+          description: "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow. Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another one."
       - alert: actdSlowRequests
         expr: count_over_time(max without (cause) (actd_problem{problem="slow_requests"})[15m:15s]) >= 16
         for: 1m
@@ -457,7 +457,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdrequestsrefused
           summary: "{{ $labels.instance }}: Requests of clients are refused"
-          description: "These clients get errors. The log and the error of the client have the reason."
+          description: "These clients get errors. The server log and the client's error have the reason."
       - alert: actdLimitTooLow
         expr: actd_problem{problem="limit_too_low"} == 1
         for: 5m
@@ -545,7 +545,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdprefixfull
           summary: "{{ $labels.instance }}: A prefix has reached its budget"
-          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`."
+          description: "Puts below this prefix fail. All other keys work. `actdctl limit` shows and changes its quota. Or delete keys and run `actdctl compaction now`."
       - alert: actdBudgetReached
         expr: actd_problem{problem="budget_reached"} == 1
         for: 5m
@@ -553,7 +553,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdbudgetreached
           summary: "{{ $labels.instance }}: A budget refuses requests"
-          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, slow the client down, or raise the budget with `actdctl limit`."
+          description: "Requests above this rate wait or fail, as an operator has decided. This is no overload. If this is not intended, make the client send less, or raise its rate limit with `actdctl limit`."
       - alert: actdAccessDenied
         expr: actd_problem{problem="access_denied"} == 1
         for: 5m

@@ -60,7 +60,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#actdmailboxfull
               summary: The mailbox of wal on a is 100% full
-              description: This actor is slower than what is asked of it. The board actors shows whether it works or waits.
+              description: This actor cannot keep up. The Grafana dashboard actors shows whether it works or waits.
   - name: a bottleneck raises an alert unless it is intended
     interval: 30s
     input_series:

@@ -34,7 +34,7 @@ auth:
   client:
     # Clients connect with https.
     secureTransport: true
-    # Name of an existing secret with a certificate for the names in NOTES.txt. Empty: the chart makes an authority and a
+    # Name of an existing secret with a certificate for the names in NOTES.txt. Empty: the chart makes a CA and a
     # certificate, and keeps them on upgrades. A new certificate in the secret is used without a restart.
     existingSecret: ""
     # Clients need a certificate, too. The user is then its common name, unless the client logs in. This requires
@@ -55,7 +55,7 @@ auth:
     caFilename: ca.crt
 
   certManager:
-    # cert-manager makes and renews the certificates instead of the chart. Its issuer must have an authority of its own, as
+    # cert-manager makes and renews the certificates instead of the chart. Its issuer must have a CA of its own, as
     # an issuer of the type CA has.
     enabled: false
     # The issuer, for example {kind: ClusterIssuer, name: internal}.

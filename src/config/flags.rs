@@ -425,7 +425,7 @@ pub static TABLE: &[Group] = &[
     },
     Group {
         title: "Security",
-        about: "Certificates for clients and for other members, and access over plain HTTP.",
+        about: "TLS and mTLS for clients and peers, and access over plain HTTP.",
         flags: &[
             flag("cert-file", Text(|c| &mut c.client_tls.cert_file), "",
                 "server certificate for clients").key("client-transport-security.cert-file"),
@@ -437,7 +437,7 @@ pub static TABLE: &[Group] = &[
             flag("client-key-file", Text(|c| &mut c.client_tls.client_key_file), "",
                 "private key of --client-cert-file").key("client-transport-security.client-key-file"),
             flag("client-cert-auth", Bool(|c| &mut c.client_tls.client_cert_auth), "false",
-                "require client certificates; if a client sends no token, the common name in its certificate is its user name")
+                "require client certificates (mTLS); if a client sends no token, the common name in its certificate is its user name")
                 .key("client-transport-security.client-cert-auth"),
             flag("client-crl-file", Text(|c| &mut c.client_tls.crl_file), "",
                 "certificate revocation list for client certificates, in DER format").key(""),
@@ -460,7 +460,7 @@ pub static TABLE: &[Group] = &[
             flag("peer-client-key-file", Text(|c| &mut c.peer_tls.client_key_file), "",
                 "private key of --peer-client-cert-file").key("peer-transport-security.client-key-file"),
             flag("peer-client-cert-auth", Bool(|c| &mut c.peer_tls.client_cert_auth), "false",
-                "require client certificates from other members")
+                "require client certificates from peers (mTLS)")
                 .key("peer-transport-security.client-cert-auth"),
             flag("peer-trusted-ca-file", Text(|c| &mut c.peer_tls.trusted_ca_file), "",
                 "CA certificates that verify other members")
@@ -497,7 +497,7 @@ pub static TABLE: &[Group] = &[
     },
     Group {
         title: "Authentication",
-        about: "Passwords and tokens.",
+        about: "Passwords and tokens for RBAC.",
         flags: &[
             flag("auth-token", Text(|c| &mut c.auth_token), "simple",
                 "type of authentication tokens: simple, or jwt,pub-key=…,priv-key=…,sign-method=…,ttl=…; empty \
@@ -557,7 +557,7 @@ pub static TABLE: &[Group] = &[
     },
     Group {
         title: "Continuous backup",
-        about: "One member copies all changes within a second, so that actdctl restore can go back to any second. Set the same \
+        about: "One member copies all changes within a second, for point-in-time restore with actdctl restore. Set the same \
                 values on all members.",
         flags: &[
             flag("backup-url", Text(|c| &mut c.backup_url), "",
@@ -566,7 +566,7 @@ pub static TABLE: &[Group] = &[
             flag("backup-key-file", Text(|c| &mut c.backup_key_file), "",
                 "file with a secret of at least 32 bytes that encrypts the backup; keep a copy, because a restore needs it"),
             flag("backup-keep", Text(|c| &mut c.backup_keep), actd_replica::backup::settings::KeepRule::DEFAULT,
-                "which times can be restored; older parts of the backup are deleted"),
+                "retention: which times can be restored; older parts of the backup are deleted"),
             flag("backup-abandoned", Text(|c| &mut c.backup_abandoned), "",
                 "newest series of a backup that you do not want to restore; with --initial-cluster-state=auto, members \
                  without data then create a new cluster instead of waiting"),

@@ -408,7 +408,7 @@ problems! {
     DISKS_FULL, Critical, "disks_full", "actdDisksFull",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disks of too many members are almost full",
-        "Puts fail on all members. Reads and small deletions work as long as these disks have room for the log.",
+        "Puts fail on all members. Reads and small deletions work as long as these disks have room for the WAL.",
         "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
@@ -449,12 +449,12 @@ problems! {
         scope: ToldToOthers, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Requests fail",
         "Clients of this member get errors, or wait for more than 5 s.",
-        "Mend the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members.";
+        "Fix the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members.";
     STEPPED_ASIDE, Warning, "stepped_aside", "actdSteppedAside",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A member sends its clients to the others",
         "Clients that know other members use those. Clients that know only this member cannot connect.",
-        "Mend its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`.";
+        "Repair its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`.";
     LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
         scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Members run, but do not reach each other",
@@ -474,7 +474,7 @@ problems! {
         scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk is slow",
         "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow.",
-        "Use a local SSD, and keep other programs off this disk. --wal-dir moves the log to another one.";
+        "Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another one.";
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
         scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Requests are slow",
@@ -554,7 +554,7 @@ problems! {
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Slowness],
         "Requests of clients are refused",
         "These clients get errors.",
-        "The log and the error of the client have the reason.";
+        "The server log and the client's error have the reason.";
     LIMIT_TOO_LOW, Warning, "limit_too_low", "actdLimitTooLow",
         scope: Member, names: Anything, course: Steady, delay: Seconds(60), below: [],
         "Work has waited for a limit for over a minute",
@@ -609,12 +609,12 @@ problems! {
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A prefix has reached its budget",
         "Puts below this prefix fail. All other keys work.",
-        "`actdctl limit` shows the budgets and changes them. Or delete keys and run `actdctl compaction now`.";
+        "`actdctl limit` shows and changes its quota. Or delete keys and run `actdctl compaction now`.";
     BUDGET_REACHED, Note, "budget_reached", "actdBudgetReached",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A budget refuses requests",
         "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
-        "If this is not intended, slow the client down, or raise the budget with `actdctl limit`.";
+        "If this is not intended, make the client send less, or raise its rate limit with `actdctl limit`.";
     ACCESS_DENIED, Note, "access_denied", "actdAccessDenied",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness, Itself],
         "Clients are denied access",
@@ -679,7 +679,7 @@ problems! {
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness],
         "One owner has very many lists or watchers",
         "Other clients still get their share, but may be slower.",
-        "Nothing, if this is intended. Otherwise change the client, or give it a budget with `actdctl limit owner`.";
+        "Nothing, if this is intended. Otherwise change the client, or rate-limit it with `actdctl limit owner`.";
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ use crate::{
 
 pub(crate) static RESTORE: Command = Command::new(
     "restore --from URL [--at TIME]",
-    "Creates the data directories of a new cluster from the continuous backup.\n\nExamples:\n  \
+    "Point-in-time restore: creates a new cluster's data directories from the backup.\n\nExamples:\n  \
      actdctl restore --from s3://bucket/etcd --at '2026-12-23 12:03:07'\n  \
      actdctl restore --from file:///backup --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,…\n\n\
      To restore on each machine separately, add --name, and use the same --at and --initial-cluster-token on all.",
@@ -57,7 +57,7 @@ pub(crate) static RESTORE: Command = Command::new(
 struct RestoreFlags {
     #[command(flatten)]
     backup: FromFlags,
-    /// time to go back to, such as '2026-12-23 12:03:07' or '10m ago' (default: the newest state)
+    /// point in time to restore, such as '2026-12-23 12:03:07' or '10m ago' (default: the newest state)
     at: Option<String>,
     /// revision to go back to
     revision: Option<i64>,

@@ -37,7 +37,7 @@ use crate::{
 
 pub(crate) static RECOVER: Command = Command::new(
     "recover",
-    "Continues a cluster that has lost more than half of its members forever\n\nShows which members are left and what \
+    "Recovers from quorum loss, when more than half of the members are gone forever\n\nShows which members are left and what \
      would be lost. Refuses while a quorum answers. With --data-dir, it asks for the names of the members to give up, and \
      the member with the newest data then continues alone. Needs no login.",
 )

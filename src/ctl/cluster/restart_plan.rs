@@ -15,7 +15,7 @@ use crate::{connect::Call, keys::concurrency::run_program};
 
 pub(crate) static RESTART_PLAN: Command = Command::new(
     "restart-plan [-- program [args]]",
-    "Prints the order in which to restart all members, and waits for a healthy cluster before each restart.\n\nThe \
+    "Rolling restart: prints the order of the members, and waits for a healthy cluster before each restart.\n\nThe \
      program must restart one member and exit. It gets the member's name in the variable MEMBER. Without a program, \
      the command tells you which member is next, and waits until you have restarted it.\n\nExample:\n  \
      actdctl cluster restart-plan -- sh -c 'ssh $MEMBER sudo systemctl restart etcd'",

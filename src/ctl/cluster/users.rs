@@ -89,7 +89,7 @@ static USER_GRANT: Command =
 static USER_REVOKE: Command =
     Command::new("revoke-role <user name> <role name>", "Revokes a role from a user").remote(|| Task::new(user_revoke));
 
-pub(crate) static ROLE: Command = Command::new("role", "Shows and changes roles").group(&[
+pub(crate) static ROLE: Command = Command::new("role", "Shows and changes roles (RBAC)").group(&[
     &ROLE_ADD,
     &ROLE_DELETE,
     &ROLE_GET,

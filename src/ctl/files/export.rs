@@ -36,7 +36,7 @@ pub(crate) static EXPORT: Command = Command::new(
 struct ExportFlags {
     /// data directory of the member
     data_dir: String,
-    /// directory of the member's log, if it is outside of the data directory
+    /// directory of the member's WAL, if it is outside of the data directory
     wal_dir: String,
     /// only if no member is intact: leave out damaged rows and log entries, and make a new cluster for actd or etcd
     skip_damaged: bool,

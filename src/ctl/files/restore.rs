@@ -37,7 +37,7 @@ pub(crate) static RESTORE: Command = Command::new(
 struct RestoreFlags {
     /// directory to create (default: NAME.etcd)
     data_dir: String,
-    /// directory for the log, if it is to be outside of the data directory
+    /// directory for the write-ahead log (WAL), if outside of the data directory
     wal_dir: String,
     /// name of this member
     #[arg(default_value = "default")]

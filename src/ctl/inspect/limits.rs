@@ -22,7 +22,7 @@ use crate::{
 
 pub(crate) static LIMIT: Command = Command::new(
     "limit [actor|gate|owner|prefix NAME KEY=VALUE...]",
-    "Shows the limits that differ from their defaults, or changes them.\n\n\
+    "Changes limits, rate limits and quotas, or shows the changed ones.\n\n\
      A change is for all members, and is kept over restarts. With --member, it needs no quorum. For example:\n  \
      limit actor raft gate_timeout=50ms --for=10m\n  \
      limit actor wal syncs_per_second=100 --member=m1\n  \

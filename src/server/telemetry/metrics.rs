@@ -93,7 +93,7 @@ actd_kit::metrics_table! {
         rpcs_started: Labeled<Counter>, "grpc_server_started_total", "Number of RPCs started.";
         rpcs_handled: Labeled<Counter>, "grpc_server_handled_total", "Number of RPCs completed, by status code.";
         budget_refusals: Labeled<Counter>, "actd_budget_refusals_total",
-            "Number of calls that the budget of an owner or a prefix has refused. They are part of the failed calls in grpc_server_handled_total.";
+            "Number of calls that a budget (rate limit or quota) has refused. They are part of the failed calls in grpc_server_handled_total.";
         budget_delays: Counter, "actd_budget_delays_total", "Number of requests that have waited for the rate limit of an owner or a prefix.";
         budget_wait: MetricFamily, "actd_budget_wait_seconds_total", "Time for which requests have waited for the rate limit of an owner or a prefix.";
         rpc_messages_received: Labeled<Counter>, "grpc_server_msg_received_total",
@@ -153,10 +153,10 @@ actd_kit::metrics_table! {
         problems: Labeled<Gauge>, "actd_problem",
             "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests, bottleneck and disk_slow also have the label cause.";
         connections: Gauge, "actd_client_connections", "Number of open connections to the client and metrics ports.";
-        disk_free_bytes: Labeled<Gauge>, "actd_disk_free_bytes", "Free space on the disk of the store or of the log, whichever has less.";
+        disk_free_bytes: Labeled<Gauge>, "actd_disk_free_bytes", "Free space on the disk of the store or the WAL, whichever has less.";
         leases: Gauge, "actd_leases", "Number of leases. The same on all members.";
         certificate_expiry: Labeled<Gauge>, "actd_certificate_expiry_timestamp_seconds",
-            "When the certificate in this `file` expires, in seconds since 1970. Of several authorities, the last one counts. Read once a minute.";
+            "When the certificate in this `file` expires, in seconds since 1970. Of several CAs, the last one counts. Read once a minute.";
         refused_handshakes: Labeled<Counter>, "actd_tls_handshakes_refused_total",
             "Number of failed TLS handshakes, by `port` (client or peer) and `reason`. Only members with a certificate have it.";
         clock_offset: Labeled<Gauge>, "actd_peer_clock_offset_seconds",
@@ -203,7 +203,7 @@ actd_kit::metrics_table! {
         gate_busy: MetricFamily, "actd_gate_busy_seconds_total", "Time in which at least one request has waited at the gate. Its rate is between 0 and 1.";
         gate_slots_used: Labeled<Gauge>, "actd_gate_slots_used",
             "Number of requests in progress that count towards the gate's limit.";
-        gate_slots: Labeled<Gauge>, "actd_gate_slots", "Maximum number of requests in progress that the gate (a limit for one kind of work) admits. Absent for no limit.";
+        gate_slots: Labeled<Gauge>, "actd_gate_slots", "Maximum number of requests in progress that the gate (admission control for one kind of work) admits. Absent for no limit.";
         gate_bytes_used: Labeled<Gauge>, "actd_gate_bytes_used",
             "Size of the requests in progress that count towards the gate's limit.";
         gate_bytes: Labeled<Gauge>, "actd_gate_bytes", "Maximum size of the requests in progress that the gate admits. Absent for no limit.";

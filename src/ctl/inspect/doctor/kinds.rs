@@ -99,7 +99,7 @@ pub(super) static TLS_FLAGS_WRONG: ProblemKind = kind(
     &[],
     "Cannot check a member, because the TLS settings of this command do not fit it",
     "The member runs, and may be healthy.",
-    "Check whether the endpoint needs http:// or https://, and name the authority of its certificate with --cacert.",
+    "Check whether the endpoint needs http:// or https://, and name the CA of its certificate with --cacert.",
 );
 pub(super) static DOMINANT_OWNER: ProblemKind = kind(
     "dominant_owner",

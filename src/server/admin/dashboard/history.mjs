@@ -12,8 +12,8 @@ import { DAY, HOUR, PERIODS, overlaps, spanOf, spanOfIncident, timesOf, zoom } f
 const SERIES = [
   { name: "requests_per_second", title: "Requests per second", unit: "count" },
   { name: "failed_per_second", title: "Errors per second", unit: "count" },
-  { name: "write_p99_seconds", title: "Write time, p99", unit: "seconds" },
-  { name: "read_p99_seconds", title: "Read time, p99", unit: "seconds" },
+  { name: "write_p99_seconds", title: "Write latency, p99", unit: "seconds" },
+  { name: "read_p99_seconds", title: "Read latency, p99", unit: "seconds" },
   { name: "store_bytes", title: "Data", unit: "bytes" },
   { name: "memory_bytes", title: "Memory", unit: "bytes" },
 ];

@@ -10,7 +10,7 @@ import { state } from "./state.mjs";
 const SETTINGS = {
   owner: { requests_per_second: "Requests per second", bytes_per_second: "Size per second", weight: "Weight" },
   prefix: { keys: "Keys", bytes: "Size", requests_per_second: "Requests per second", bytes_per_second: "Size per second",
-    show: "Named in metrics and without a login" },
+    show: "Named in metrics and without authentication" },
 };
 const BUDGET_TEXTS = {
   owner: "An owner is a user, the name in a certificate, or an address. Its rates apply on each member.",

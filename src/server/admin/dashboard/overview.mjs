@@ -14,7 +14,7 @@ export function showOverview() {
   $("history-title").textContent = `History of ${own.member.name || "this member"}`;
   $("store").textContent = `${plural(own.member.keys, "key")} · revision ${number(own.member.revision)} · term ${own.member.term}`;
   setTable($("member-table"), [["Member"], ["State", "full"], ["Role"], ["Requests/s", NUMBER], ["Connections", NUMBER],
-    ["Write p99", NUMBER], ["Disk sync p99", NUMBER], ["Entries behind", NUMBER], ["Data", NUMBER], ["Disk free", NUMBER], ["Release", "right"]],
+    ["Write p99", NUMBER], ["WAL fsync p99", NUMBER], ["Entries behind", NUMBER], ["Data", NUMBER], ["Disk free", NUMBER], ["Release", "right"]],
   members.map(one => {
     // A member that runs etcd reports no numbers.
     const numbers = [number(one.requests_per_second), number(one.connections), seconds(one.write_p99_seconds),

@@ -110,8 +110,8 @@ export function tiles(own, members) {
       name: "errors", title: "Errors/s", value: number(failed.rate), severity: judge(failed.share, .01, .05),
       note: failed.rate ? `${percent(failed.share)} of the requests` : "",
     },
-    time("write", "Write time, p99"),
-    time("read", "Read time, p99"),
+    time("write", "Write latency, p99"),
+    time("read", "Read latency, p99"),
     fullest ? {
       name: "quota", title: "Quota used", value: percent(fullest.share), share: fullest.share,
       note: `${bytes(fullest.store_bytes)} of ${bytes(fullest.quota_bytes)}`,
