@@ -62,6 +62,6 @@ fn the_index_lists_each_page() {
 #[test]
 fn missing_files_and_headings_are_found() {
     let index = repository("config/manual/README.md");
-    assert!(resolves(&index, "disasters.md#a-member-is-lost") && resolves(&index, "../helm"));
+    assert!(resolves(&index, "disasters.md#replace-a-member") && resolves(&index, "../helm"));
     assert!(!resolves(&index, "disasters.md#a-member-is-found") && !resolves(&index, "miracles.md"));
 }
