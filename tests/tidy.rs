@@ -440,11 +440,11 @@ fn fjall_and_raft_are_each_used_in_one_module() {
     }
 }
 
-/// The README and the documentation of the crate show the same first program, which `tests/library/recipes.rs` runs.
+/// The manual and the documentation of the crate show the same first program, which `tests/library/recipes.rs` runs.
 #[test]
-fn the_readme_shows_the_first_steps() {
+fn the_manual_shows_the_first_steps() {
     let program = read_file("tests/examples/first_steps.rs");
-    assert!(read_file("README.md").contains(&program));
+    assert!(read_file("config/manual/clients.md").contains(&program));
     assert!(read_file("src/client/lib.rs").replace("//! ", "").replace("//!\n", "\n").contains(&program));
 }
 

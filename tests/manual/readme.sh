@@ -31,15 +31,15 @@ listeners() {
 
 # The programs are built already.
 cargo() {
-    [[ $* == "build --release" ]] && return
-    if [[ $* == "run --release -- demo --noisy" ]]; then
+    [[ $* == "build" ]] && return
+    if [[ $* == "run -- demo --noisy" ]]; then
         builtin kill -INT $demo
         wait $demo
         cat demo.log
     else
-        [[ $* == "run --release -- demo" ]]
+        [[ $* == "run -- demo" ]]
     fi
-    start_demo "${@:5}"
+    start_demo "${@:4}"
 }
 
 # The reader waits for the report with the new leader.
