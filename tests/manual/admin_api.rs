@@ -193,8 +193,9 @@ fn admin_api_reference_is_current() {
     text += "\n## Types\n";
     for path in files_below(&repository("src/client/admin"), "rs") {
         // Two modules have a type `Kind`, but each heading needs an anchor of its own.
-        let kind = if path.ends_with("incidents.rs") { " IncidentKind" } else { " LimitKind" };
-        text += &describe_types(&read(&path).replace(" Kind", kind));
+        let kind = if path.ends_with("incidents.rs") { "IncidentKind" } else { "LimitKind" };
+        let source = read(&path).replace(" Kind", &format!(" {kind}")).replace("<Kind>", &format!("<{kind}>"));
+        text += &describe_types(&source);
     }
     check_generated("admin-api.md", &text);
 }
