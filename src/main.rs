@@ -89,6 +89,11 @@ fn main() -> ExitCode {
     if config.advertises_unreachable_host() {
         log.notice(&advertise_default_host(&mut config));
     }
+    if config::ACTD_BUILD == "debug" {
+        log.notice(&Notice::info(
+            "this is a debug build, which is slow; for real use and for measuring, build with --release",
+        ));
+    }
     // The readable text format shows only settings that differ from their defaults.
     let settings = match log.is_text() {
         true => config::flags::changed_values(&config),

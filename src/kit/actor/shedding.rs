@@ -138,6 +138,11 @@ impl Shedder {
         }
     }
 
+    /// Returns false if [`Self::must_reject`] would reject no call.
+    pub fn has_evidence(&self) -> bool {
+        self.overload.is_some()
+    }
+
     /// Call [`Self::note_wait`] first.
     pub fn must_reject(&mut self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) -> bool {
         self.overload.take_if(|overload| now - overload.last_evidence > EVIDENCE_TIME.max(10 * overload.timeout_max));

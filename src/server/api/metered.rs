@@ -268,6 +268,8 @@ impl RequestProgress {
 }
 
 pub(crate) struct RequestBody<B> {
+    /// Data that was read from `body` before, and is not counted yet.
+    first_data: Option<Bytes>,
     body: B,
     message_counter: MessageCounter,
     call: Option<Call>,
@@ -288,6 +290,7 @@ pub(crate) type ReceivedFrame = Result<Frame<Bytes>, BoxError>;
 impl<B> RequestBody<B> {
     pub(crate) fn new(body: B, call: Option<Call>, progress: Arc<RequestProgress>, timeout: Duration) -> Self {
         Self {
+            first_data: None,
             body,
             message_counter: MessageCounter::default(),
             call,
@@ -297,6 +300,11 @@ impl<B> RequestBody<B> {
             timer: None,
             frames_put_back: Vec::new().into_iter(),
         }
+    }
+
+    pub(crate) fn after(mut self, first_data: Option<Bytes>) -> Self {
+        self.first_data = first_data;
+        self
     }
 
     /// Takes back frames that were already read from this body. The next reader gets them again.
@@ -357,7 +365,10 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
         if let Some(frame) = this.frames_put_back.next() {
             return Poll::Ready(Some(frame));
         }
-        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        let polled = match this.first_data.take() {
+            Some(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
+            None => Pin::new(&mut this.body).poll_frame(cx),
+        };
         // The timer exists only if the call has had to wait.
         let has_waited = this.timer.is_some();
         if has_waited
@@ -387,7 +398,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
     }
 
     fn is_end_stream(&self) -> bool {
-        self.frames_put_back.len() == 0 && self.body.is_end_stream()
+        self.frames_put_back.len() == 0 && self.first_data.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

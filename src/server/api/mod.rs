@@ -15,6 +15,7 @@ mod prefixes;
 mod reflection;
 mod routes;
 mod services;
+mod shedding;
 pub(crate) mod status;
 mod unary;
 pub(crate) mod watch;
@@ -30,7 +31,7 @@ use http::HeaderMap;
 pub(crate) use routes::{RECEIVE_TIMEOUT, Routes};
 
 use crate::{
-    node::{Caller, Node},
+    node::{Caller, Node, ShedState},
     telemetry::Span,
 };
 
@@ -49,7 +50,10 @@ pub struct Handler {
 
 /// An extension of a request that has waited long before its start.
 #[derive(Clone, Copy)]
-struct Waited(Duration);
+struct Waited {
+    time: Duration,
+    shed_state: ShedState,
+}
 
 impl Handler {
     pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
@@ -98,8 +102,9 @@ impl Handler {
         // Keep a token that is not valid UTF-8: it must be rejected later, not ignored.
         caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
         caller.deadline = routes::timeout_of(metadata).ok().flatten().map(|t| Instant::now() + t);
-        if let Some(Waited(waited)) = request.extensions().get() {
-            caller.set_waited(*waited);
+        if let Some(Waited { time, shed_state }) = request.extensions().get() {
+            caller.set_waited(*time);
+            caller.shed_state = *shed_state;
         }
         caller.span = request.extensions().get::<Span>().cloned().unwrap_or_default();
         caller.owner = Some(self.owner_of(metadata));

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::{actor::shedding::WAIT_MIN, web::clients::Client};
+use actd_kit::web::clients::Client;
 use actd_store::request::stages;
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -15,10 +15,10 @@ use prost::Message;
 use tonic::{Code, Status, body::Body};
 
 use super::{
-    Handler, Waited, body, headers,
+    Handler, body, headers,
     incoming::{IncomingCall, MISSING_MESSAGE, ResponseFuture},
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress, without_kind},
-    overload, reflection, services, status, unary,
+    overload, reflection, services, shedding, status, unary,
 };
 use crate::{node, telemetry::Span};
 
@@ -116,19 +116,14 @@ impl Routes {
         let interrupt = is_stream.then(interrupt).flatten();
         let is_server_stream = call.as_ref().is_some_and(|call| call.method().kind == "server_stream");
         let client = &self.handler.client;
-        metrics.call_waits.record(waited);
-        if waited >= WAIT_MIN {
-            client.note_wait(waited);
-            request.extensions_mut().insert(Waited(waited));
-        }
         let may_wait = call.as_ref().is_some_and(|call| call.method().may_wait);
-        if let Some(timeout) = timeout.filter(|_| !may_wait) {
-            client.note_timeout(timeout);
-        }
+        self.handler.note_start(waited, timeout.filter(|_| !may_wait));
+        let first_data = shedding::note_wait(&mut request, waited);
         let progress = Arc::new(RequestProgress::new(client));
         let budget_wait = self.handler.node.replica.budget_wait_max(&origin.owner);
         let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
-        let request = request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT));
+        let request =
+            request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT).after(first_data));
         let is_compressed = request.headers().contains_key(headers::ENCODING);
         let response = match (service, method) {
             ("etcdserverpb.KV", "Put") if !is_compressed => self.call_unary(method, request, Handler::put),

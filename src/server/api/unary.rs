@@ -61,7 +61,7 @@ where
 }
 
 /// Returns whether `data` is one complete message without compression.
-fn is_one_message(data: &[u8], bytes_max: usize) -> bool {
+pub(super) fn is_one_message(data: &[u8], bytes_max: usize) -> bool {
     matches!(data, [0, a, b, c, d, message @ ..]
         if u32::from_be_bytes([*a, *b, *c, *d]) as usize == message.len() && message.len() <= bytes_max)
 }

@@ -4,7 +4,7 @@
 use std::{
     cell::Cell,
     convert::Infallible,
-    future::poll_fn,
+    future::{poll_fn, ready},
     net::SocketAddr,
     pin::Pin,
     sync::{
@@ -423,10 +423,16 @@ where
         }
     };
     let routes = Arc::new(routes);
-    let handle = move |request, sent_at| {
+    let handle = move |mut request: Request<Incoming>, sent_at| {
+        if request.version() == http::Version::HTTP_2
+            && endpoints.has_grpc()
+            && let Some(rejection) = routes.handler().shed_early(&mut request, sent_at)
+        {
+            return ready(rejection).left_future();
+        }
         let (routes, allow_lists) = (routes.clone(), allow_lists.clone());
         // Boxed, because the HTTP library moves this large future several times.
-        Box::pin(async move { handle(&routes, &allow_lists, endpoints, is_tls, request, sent_at).await })
+        Box::pin(async move { handle(&routes, &allow_lists, endpoints, is_tls, request, sent_at).await }).right_future()
     };
     serve_with_handler(socket, connection, endpoints, &limits, may_serve, handle).await
 }

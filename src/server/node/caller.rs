@@ -18,7 +18,7 @@ use actd_store::{
 use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
 
-use super::span_attributes;
+use super::{ShedState, span_attributes};
 use crate::telemetry::Span;
 
 /// The origin of a call: the client, its credentials, and the runtime that waits for the response.
@@ -40,8 +40,7 @@ pub struct Caller {
     /// Whether this is a step of a lock or an election. Such a step skips the rate limits of prefixes, and the budgets for
     /// large responses. Otherwise a waiter could be refused just when it gets the lock.
     pub(super) is_recipe: bool,
-    /// Whether a lock could be orphaned if this call were shed.
-    pub(super) is_of_lock: bool,
+    pub(crate) shed_state: ShedState,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,
     /// Counts the memory of the responses. `None` if there is no connection.
@@ -70,7 +69,7 @@ impl Caller {
         owner: None,
         is_ahead: false,
         is_recipe: false,
-        is_of_lock: false,
+        shed_state: ShedState::Unchecked,
         connection: 0,
         memory: None,
         prefix: 0,
@@ -187,7 +186,7 @@ impl Caller {
 
     /// Returns false for calls that are never shed, even if they have a deadline.
     pub(super) fn may_be_shed(&self) -> bool {
-        self.limited_owner().is_some() && !self.is_member && !self.is_recipe && !self.is_of_lock
+        self.limited_owner().is_some() && !self.is_member && !self.is_recipe && self.shed_state != ShedState::OfLock
     }
 
     /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.

@@ -10,7 +10,7 @@ use super::{
 };
 
 #[derive(Clone, Copy)]
-pub(super) enum KeyRequest<'a> {
+pub(crate) enum KeyRequest<'a> {
     Range(&'a RangeRequest),
     Put(&'a PutRequest),
     Delete(&'a DeleteRangeRequest),

@@ -13,7 +13,7 @@
 use std::{
     sync::{
         Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -52,6 +52,8 @@ pub struct ProposalWindow {
     /// The owner of the last request, and how often it has changed since the last sample.
     last_owner: AtomicU64,
     owner_changes: AtomicU64,
+    /// Whether a request has waited before its start since the last sample.
+    has_backlog: AtomicBool,
     /// Number of proposals that were answered since the last sample, and the sum of their times since admission.
     answered: AtomicU64,
     answered_nanos: AtomicU64,
@@ -70,6 +72,7 @@ impl ProposalWindow {
             window_wait_nanos: 0.into(),
             last_owner: 0.into(),
             owner_changes: 0.into(),
+            has_backlog: false.into(),
             answered: 0.into(),
             answered_nanos: 0.into(),
             window: window.into(),
@@ -102,12 +105,20 @@ impl ProposalWindow {
 
     /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
     pub(crate) fn note_request(&self, caller: &Caller) {
+        if !caller.waited().is_zero() {
+            self.note_backlog();
+        }
         if let Some(owner) = caller.limited_owner().map(|owner| owner.id())
             && self.last_owner.load(Relaxed) != owner
         {
             self.last_owner.store(owner, Relaxed);
             self.owner_changes.fetch_add(1, Relaxed);
         }
+    }
+
+    /// Notes that a request has waited long before its start.
+    pub(super) fn note_backlog(&self) {
+        self.has_backlog.store(true, Relaxed);
     }
 
     /// Notes that a proposal was answered this long after its admission.
@@ -126,6 +137,7 @@ impl ProposalWindow {
             is_full: self.gate.waiting() > 0,
             // One change of the owner is not enough, because the previous owner may have stopped sending.
             has_several_owners: self.owner_changes.swap(0, Relaxed) > 1,
+            has_backlog: self.has_backlog.swap(false, Relaxed),
             used: Room { slots: used_slots, bytes: used_bytes },
             uncommitted,
             delay_max: Some(self.queue_delay.value()).filter(|value| *value != AUTO).map(Duration::from_micros),
@@ -164,6 +176,8 @@ struct Sample {
     /// Whether proposals wait for admission.
     is_full: bool,
     has_several_owners: bool,
+    /// Whether the RPC threads are behind. The CPU then limits, and a larger window would only make all writes wait longer.
+    has_backlog: bool,
     /// Number and size of the proposals in flight.
     used: Room,
     /// How many of them are not committed. The others wait for the applier, and cannot be lost.
@@ -250,7 +264,8 @@ impl Window {
         }
         if let Some(time) = sample.average_time {
             // The usual time rises only with the smallest window. Otherwise it would follow the queue that it must limit.
-            self.usual_time = if self.slots <= slots_min { time } else { self.usual_time.min(time) };
+            let may_rise = self.slots <= slots_min && !sample.has_backlog;
+            self.usual_time = if may_rise { time } else { self.usual_time.min(time) };
             if sample.is_full {
                 let is_slow = time > self.usual_time + self.delay_max.unwrap_or(self.usual_time / 2);
                 self.slots = if is_slow { self.slots * 2 / 3 } else { self.slots * 5 / 4 };
@@ -276,6 +291,7 @@ mod tests {
             window.update(Sample {
                 is_full: true,
                 has_several_owners,
+                has_backlog: false,
                 used: Room::default(),
                 uncommitted: 0,
                 average_time: Some(time),
@@ -285,6 +301,20 @@ mod tests {
         };
         let slots: Vec<usize> = (0..600).map(sample).skip(300).collect();
         (*slots.iter().min().unwrap(), *slots.iter().max().unwrap())
+    }
+
+    #[test]
+    fn a_backlog_in_the_sockets_does_not_make_slow_answers_usual() {
+        let slots_after_slow_answers = |has_backlog| {
+            let mut window = Window::default();
+            for millis in [10, 300, 300, 300] {
+                let average_time = Some(Duration::from_millis(millis));
+                window.update(Sample { is_full: millis > 10, has_backlog, average_time, ..Sample::default() });
+            }
+            window.slots
+        };
+        assert_eq!(slots_after_slow_answers(true), ALONE_SLOTS_MIN);
+        assert!(slots_after_slow_answers(false) > ALONE_SLOTS_MIN);
     }
 
     #[test]
@@ -377,6 +407,7 @@ mod tests {
             window.update(Sample {
                 is_full: true,
                 has_several_owners: false,
+                has_backlog: false,
                 used,
                 uncommitted: used.slots,
                 average_time: None,

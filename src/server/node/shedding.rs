@@ -8,7 +8,7 @@
 
 use std::{
     borrow::Cow,
-    sync::{Mutex, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Instant,
 };
 
@@ -39,11 +39,25 @@ struct Sockets {
     begun_calls: u64,
 }
 
+/// What load shedding knows about a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ShedState {
+    Unchecked,
+    /// [`Replica::start_early`] has counted the call, and has let it start. A gate can still shed it.
+    Started,
+    /// A lock could be orphaned if the call were shed.
+    OfLock,
+}
+
 impl Shedding {
     pub(super) fn new(raft: &Stats, client_threads: usize) -> Self {
         let sockets =
             |_| Sockets { shedder: Shedder::new(Queue::Socket), shares: Shares::default(), begun_calls: 0 }.into();
         Self { gate_timeout: raft.knob("gate_timeout"), sockets: (0..=client_threads).map(sockets).collect() }
+    }
+
+    fn sockets(&self, caller: &Caller) -> MutexGuard<'_, Sockets> {
+        self.sockets[caller.runtime_number()].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn may_shed(&self, caller: &Caller) -> bool {
@@ -53,11 +67,11 @@ impl Shedding {
     /// Fails if the call has waited too long before its start.
     pub(super) fn check_start(&self, caller: &Caller) -> Result<(), Error> {
         let waited = caller.waited();
-        if waited.is_zero() {
+        if waited.is_zero() || caller.shed_state == ShedState::Started {
             return Ok(());
         }
         let now = Instant::now();
-        let sockets = &mut *self.sockets[caller.runtime_number()].lock().unwrap_or_else(PoisonError::into_inner);
+        let sockets = &mut *self.sockets(caller);
         let is_quiet = sockets.shares.count(now, caller.source());
         let Some(timeout) = caller.deadline.map(|deadline| deadline.saturating_duration_since(now)) else {
             return Ok(());
@@ -94,6 +108,21 @@ impl Shedding {
 }
 
 impl Replica {
+    /// Returns whether calls in the sockets of this caller's thread have lately missed their deadlines.
+    pub(crate) fn is_overloaded(&self, caller: &Caller) -> bool {
+        self.limits.shedding.sockets(caller).shedder.has_evidence()
+    }
+
+    /// Makes the decision of [`Self::begin_key_request`] in advance, unless the request may be a step of a lock.
+    pub(crate) fn start_early(&self, caller: Caller, request: KeyRequest<'_>) -> Result<ShedState, Error> {
+        if matches!(request, KeyRequest::Range(range) if finds_neighbour(range)) || deletion_of(request).is_some() {
+            return Ok(ShedState::Unchecked);
+        }
+        self.limits.proposal_window.note_backlog();
+        let caller = self.caller_for_key(Cow::Owned(caller), request.first_key());
+        self.limits.shedding.check_start(&caller).map(|()| ShedState::Started)
+    }
+
     /// Returns the caller for all further steps of a read or write, unless its call is shed at once.
     pub(super) async fn begin_key_request<'a>(
         &self,
@@ -102,7 +131,7 @@ impl Replica {
     ) -> Result<Cow<'a, Caller>, Error> {
         let mut caller = self.caller_for_key(caller, permission.request.first_key());
         if caller.deadline.is_some() && self.is_of_lock(permission).await {
-            caller.to_mut().is_of_lock = true;
+            caller.to_mut().shed_state = ShedState::OfLock;
         }
         self.limits.shedding.check_start(&caller)?;
         Ok(caller)
@@ -110,13 +139,10 @@ impl Replica {
 
     /// Returns whether a request may be a step of a lock or an election that a client runs, and would leave its key behind if it failed.
     async fn is_of_lock(&self, permission: &mut Permission<'_>) -> bool {
-        let deletion = match permission.request {
-            KeyRequest::Range(range) => return finds_neighbour(range),
-            KeyRequest::Put(_) => None,
-            KeyRequest::Delete(delete) => Some(delete),
-            KeyRequest::Txn(txn) => only_deletion(txn),
-        };
-        let Some(deletion) = deletion.filter(|deletion| deletion.range_end.is_empty()) else { return false };
+        if let KeyRequest::Range(range) = permission.request {
+            return finds_neighbour(range);
+        }
+        let Some(deletion) = deletion_of(permission.request) else { return false };
         // If the key is missing, this member may be behind the one through which it was put.
         let may_be_leased =
             self.view.load().kv.index.get(&deletion.key, i64::MAX).is_none_or(|key| key.lease_bytes > 0);
@@ -128,6 +154,16 @@ impl Replica {
 /// A waiter finds the key before its own with such a range. If that fails, Go's `Campaign` does not resign.
 fn finds_neighbour(range: &RangeRequest) -> bool {
     range.limit == 1 && range.sort_target == SortTarget::Create as i32
+}
+
+/// Returns the deletion of a request that deletes one key, and writes nothing else.
+fn deletion_of(request: KeyRequest<'_>) -> Option<&DeleteRangeRequest> {
+    let deletion = match request {
+        KeyRequest::Range(_) | KeyRequest::Put(_) => None,
+        KeyRequest::Delete(delete) => Some(delete),
+        KeyRequest::Txn(txn) => only_deletion(txn),
+    };
+    deletion.filter(|deletion| deletion.range_end.is_empty())
 }
 
 /// Returns the deletion of a transaction whose success branch writes nothing else.

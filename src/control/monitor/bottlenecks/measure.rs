@@ -203,7 +203,13 @@ impl Period<'_> {
         // The time of the actor includes a sync that hangs.
         let writing = self.actors("wal").map(|(old, new)| new.work - old.work).sum::<f64>() / self.seconds;
         let held = self.limit_wait("wal", "syncs_per_second");
-        let allowed = LONG_WAIT * (new.count - old.count) as f64 / self.seconds;
+        let limit = self.now.counters.limits.iter().find(|limit| limit.setting.key == "syncs_per_second");
+        let batches = match limit {
+            // With `--unsafe-no-fsync`, the limit applies to writes, and no sync is ever counted.
+            Some(limit) if new.count == 0 && held > writing => limit.value as f64,
+            _ => (new.count - old.count) as f64 / self.seconds,
+        };
+        let allowed = LONG_WAIT * batches;
         let by = if held > writing { "syncs_per_second" } else { "disk" };
         let sync_time = new.average_since(old).unwrap_or(self.now.log_write_time).as_secs_f64();
         let wait =
