@@ -231,6 +231,12 @@ impl<T> Owner<T> {
 }
 
 impl<T> FairQueue<T> {
+    /// Returns the oldest request of a client with this owner, prefix and connection.
+    pub(crate) fn oldest(&self, source: Source) -> Option<&T> {
+        let prefix = self.owners.get(&source.owner)?.by_prefix.queues.get(&source.prefix)?;
+        Some(&prefix.by_connection.queues.get(&source.connection)?.front()?.request)
+    }
+
     #[cfg(test)]
     fn len(&self) -> usize {
         self.len

@@ -116,6 +116,7 @@ impl Resource {
 #[derive(Debug)]
 struct Waiter {
     bytes: usize,
+    began: Instant,
     admit: oneshot::Sender<()>,
 }
 
@@ -363,21 +364,35 @@ impl Gate {
             return Ok(permit);
         }
         self.0.total_waits.fetch_add(1, Relaxed);
+        let began = Instant::now();
         let (admit, admitted) = oneshot::channel();
         {
             let mut queue = self.queue();
             if queue.is_full_for(source, WAITING_MAX) {
                 return Err(QueueFull);
             }
-            queue.push(source, REQUEST_COST + bytes as u64, Waiter { bytes, admit });
+            queue.push(source, REQUEST_COST + bytes as u64, Waiter { bytes, began, admit });
             self.0.waiting.fetch_add(1, SeqCst);
         }
-        let began = Instant::now();
         let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false, began };
         self.admit_waiting();
         (&mut waiting.admitted).await.expect("a caller stays in the queue until it is admitted");
         waiting.has_permit = true;
         Ok(self.permit(bytes))
+    }
+
+    /// Returns whether callers wait here, and have lately missed their deadlines.
+    pub fn is_overloaded(&self) -> bool {
+        self.waiting() > 0 && self.shedder().has_evidence()
+    }
+
+    /// Returns whether [`Self::enter_or_shed`] would reject a call without letting it wait.
+    pub fn sheds_at_once(&self, source: Source, deadline: Instant) -> bool {
+        // Work with steps does not wait in the order of its arrival.
+        let oldest = || self.queue().oldest(source).map(|waiter| waiter.began);
+        let Some(began) = (source.steps_left == 0 && self.is_overloaded()).then(oldest).flatten() else { return false };
+        let now = Instant::now();
+        self.shedder().must_reject_new(now, QueuedCall { waited: now - began, timeout: deadline - now })
     }
 
     /// Like [`Self::enter_from`], for a call that may be shed. The caller must stop waiting at `deadline`, and keep the permit until
@@ -389,6 +404,9 @@ impl Gate {
         deadline: Instant,
         progress: impl Fn() -> u64,
     ) -> Result<Permit, Rejection> {
+        if self.sheds_at_once(source, deadline) {
+            return Err(Rejection::Shed);
+        }
         let began = Instant::now();
         let timeout = deadline.saturating_duration_since(began);
         // A client cancels its call a little before our deadline.

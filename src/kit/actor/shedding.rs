@@ -14,6 +14,9 @@
 //! gives evidence. Watching shows whether the load fits again. Rejections cannot show that: a client that waits for each answer sends
 //! more when it is rejected.
 //!
+//! A call that is rejected after its wait costs more than one that is rejected at once. So during a round, a gate also rejects a new call
+//! if an earlier one of its connection and prefix has waited for half of the short wait.
+//!
 //! At a gate, quiet clients do not wait long, because they get their turns. In a socket, calls wait in the order of their arrival. So
 //! there [`Shares`] finds the quiet ones, which are not rejected.
 
@@ -143,17 +146,31 @@ impl Shedder {
         self.overload.is_some()
     }
 
+    /// Decides about a call that would queue behind one that has `waited`.
+    pub fn must_reject_new(&self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) -> bool {
+        let (Some(overload), Some(backlog)) = (&self.overload, &self.backlog) else { return false };
+        let is_moving = now - backlog.last_progress <= stall_time(timeout);
+        is_moving && overload.is_shedding(now, timeout) && waited >= self.queue.short_wait(timeout) / 2
+    }
+
     /// Call [`Self::note_wait`] first.
     pub fn must_reject(&mut self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) -> bool {
         self.overload.take_if(|overload| now - overload.last_evidence > EVIDENCE_TIME.max(10 * overload.timeout_max));
         let (Some(overload), Some(_)) = (&mut self.overload, &self.backlog) else { return false };
-        if timeout > 2 * overload.timeout_max {
-            return false;
-        }
-        if waited >= self.queue.long_wait(timeout) {
+        if overload.endangers(timeout) && waited >= self.queue.long_wait(timeout) {
             overload.round_began = now;
         }
-        now - overload.round_began < ROUND_TIME && waited >= self.queue.short_wait(timeout)
+        overload.is_shedding(now, timeout) && waited >= self.queue.short_wait(timeout)
+    }
+}
+
+impl Overload {
+    fn endangers(&self, timeout: Duration) -> bool {
+        timeout <= 2 * self.timeout_max
+    }
+
+    fn is_shedding(&self, now: Instant, timeout: Duration) -> bool {
+        self.endangers(timeout) && now - self.round_began < ROUND_TIME
     }
 }
 

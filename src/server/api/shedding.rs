@@ -1,6 +1,6 @@
 //! The fast path of load shedding. Under overload, a rejection must cost much less than a get, or the member never catches up.
 //!
-//! So while a thread sheds load, it decides about puts, ranges and transactions as soon as it has read them, without a handler, a
+//! So while the member sheds load, it decides about puts, ranges and transactions as soon as it has read them, without a handler, a
 //! timer or a status. All other calls, and those whose message has not arrived yet, get the same decision later from their handlers.
 
 use std::{
@@ -58,9 +58,7 @@ impl Handler {
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let replica = &self.node.replica;
-        let now = Instant::now();
-        let waited = now - sent_at;
-        if waited < WAIT_MIN || !replica.is_overloaded(&self.caller) {
+        if !replica.is_overloaded(&self.caller) {
             return None;
         }
         let decide = decision_for(request.uri().path())?;
@@ -72,11 +70,15 @@ impl Handler {
         let Poll::Ready(Some(Ok(frame))) = polled else { return None };
         let data = frame.into_data().ok()?;
 
+        let now = Instant::now();
+        let waited = now - sent_at;
         let origin = self.origin_of(request.headers());
         let mut caller = self.caller.clone();
         caller.owner = Some(origin.owner.clone());
         caller.deadline = Some(now + timeout);
-        caller.set_waited(waited);
+        if waited >= WAIT_MIN {
+            caller.set_waited(waited);
+        }
         if let Ok(shed_state) = decide(replica, caller, data.clone()).unwrap_or(Ok(ShedState::Unchecked)) {
             request.extensions_mut().insert(FirstData { data, shed_state });
             return None;

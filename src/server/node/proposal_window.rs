@@ -105,9 +105,7 @@ impl ProposalWindow {
 
     /// Notes a read or a write. Reads count, because linearizable ones wait for earlier writes.
     pub(crate) fn note_request(&self, caller: &Caller) {
-        if !caller.waited().is_zero() {
-            self.note_backlog();
-        }
+        self.note_wait(caller);
         if let Some(owner) = caller.limited_owner().map(|owner| owner.id())
             && self.last_owner.load(Relaxed) != owner
         {
@@ -116,9 +114,11 @@ impl ProposalWindow {
         }
     }
 
-    /// Notes that a request has waited long before its start.
-    pub(super) fn note_backlog(&self) {
-        self.has_backlog.store(true, Relaxed);
+    /// Notes whether a request has waited long before its start.
+    pub(super) fn note_wait(&self, caller: &Caller) {
+        if !caller.waited().is_zero() {
+            self.has_backlog.store(true, Relaxed);
+        }
     }
 
     /// Notes that a proposal was answered this long after its admission.

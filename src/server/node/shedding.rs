@@ -20,9 +20,10 @@ use actd_kit::actor::{
     shedding::{Queue, QueuedCall, Shares, Shedder},
     tuning::UNLIMITED,
 };
+use actd_store::mvcc::txn;
 
 use super::{
-    Caller, Error, Replica,
+    Caller, Error, Limits, Replica,
     key_request::{KeyRequest, Permission},
 };
 
@@ -108,19 +109,30 @@ impl Shedding {
 }
 
 impl Replica {
-    /// Returns whether calls in the sockets of this caller's thread have lately missed their deadlines.
+    /// Returns whether calls have lately missed their deadlines in the sockets of this caller's thread, or at the gate for writes.
     pub(crate) fn is_overloaded(&self, caller: &Caller) -> bool {
-        self.limits.shedding.sockets(caller).shedder.has_evidence()
+        self.limits.proposals.is_overloaded() || self.limits.shedding.sockets(caller).shedder.has_evidence()
     }
 
-    /// Makes the decision of [`Self::begin_key_request`] in advance, unless the request may be a step of a lock.
+    /// Makes the decisions of [`Self::begin_key_request`] and of the gate for writes in advance, unless the request may be a step of
+    /// a lock.
     pub(crate) fn start_early(&self, caller: Caller, request: KeyRequest<'_>) -> Result<ShedState, Error> {
-        if matches!(request, KeyRequest::Range(range) if finds_neighbour(range)) || deletion_of(request).is_some() {
-            return Ok(ShedState::Unchecked);
-        }
-        self.limits.proposal_window.note_backlog();
+        let is_write = match request {
+            KeyRequest::Range(range) if finds_neighbour(range) => return Ok(ShedState::Unchecked),
+            _ if deletion_of(request).is_some() => return Ok(ShedState::Unchecked),
+            KeyRequest::Range(_) => false,
+            KeyRequest::Txn(txn) => !txn::is_read_only(txn),
+            KeyRequest::Put(_) | KeyRequest::Delete(_) => true,
+        };
+        let Limits { shedding, proposals, proposal_window, .. } = self.limits();
         let caller = self.caller_for_key(Cow::Owned(caller), request.first_key());
-        self.limits.shedding.check_start(&caller).map(|()| ShedState::Started)
+        proposal_window.note_wait(&caller);
+        shedding.check_start(&caller)?;
+        let deadline = caller.deadline.filter(|_| is_write && shedding.may_shed(&caller));
+        if deadline.is_some_and(|deadline| proposals.sheds_at_once(caller.source(), deadline - caller.waited())) {
+            return Err(Error::Shed);
+        }
+        Ok(if caller.waited().is_zero() { ShedState::Unchecked } else { ShedState::Started })
     }
 
     /// Returns the caller for all further steps of a read or write, unless its call is shed at once.

@@ -119,3 +119,19 @@ fn a_quiet_owner_prefix_or_connection_is_found_beside_a_flood() {
     assert_eq!(are_quiet([flood]), [false]);
     assert_eq!(are_quiet([flood, (source(2, 1, 2), 15)]), [false, false]);
 }
+
+#[test]
+fn a_new_call_is_rejected_behind_an_old_one_only_while_a_round_lasts_and_the_queue_moves() {
+    let is_rejected = |scene: &Scene, waited_millis| {
+        let call = QueuedCall { waited: Duration::from_millis(waited_millis), timeout: TIMEOUT };
+        scene.shedder.must_reject_new(scene.now, call)
+    };
+    assert!(!is_rejected(&Scene::new(), 900));
+    let mut scene = Scene::overloaded();
+    assert_eq!([is_rejected(&scene, 240), is_rejected(&scene, 250)], [false, true]);
+    scene.run(5_100, 300);
+    assert!(!is_rejected(&scene, 300), "the round is over");
+    let mut scene = Scene::overloaded();
+    scene.stall(600);
+    assert!(!is_rejected(&scene, 300));
+}
