@@ -42,7 +42,7 @@ fn is_rejection<T>(result: &Result<T, Status>) -> bool {
     result.as_ref().is_err_and(|status| status.message() == REJECTION)
 }
 
-/// Puts the keys `/flood/0`, `/flood/1` and so on at a fixed rate, whether or not earlier puts are answered.
+/// Puts the keys `/registry/events/0`, `/registry/events/1` and so on at a fixed rate, whether or not earlier puts are answered.
 struct Flood {
     client: Client,
     per_second: u32,
@@ -61,7 +61,7 @@ impl Flood {
         let send = async {
             loop {
                 ticks.tick().await;
-                let mut request = Request::new(put(format!("/flood/{}", self.calls.len()), ""));
+                let mut request = Request::new(put(format!("/registry/events/{}", self.calls.len()), ""));
                 self.deadline.into_iter().for_each(|deadline| request.set_timeout(deadline));
                 let mut client = self.client.clone();
                 self.calls.push(tokio::spawn(async move { client.kv.put(request).await.map(drop) }));
@@ -79,7 +79,8 @@ impl Flood {
 
     async fn until_shed(&mut self) {
         let mut client = self.client.clone();
-        let is_shed = async move || is_rejection(&client.kv.put(within(DEADLINE, put("/flood/probe", ""))).await);
+        let is_shed =
+            async move || is_rejection(&client.kv.put(within(DEADLINE, put("/registry/events/probe", ""))).await);
         self.beside(eventually_async(is_shed)).await;
     }
 
@@ -100,20 +101,20 @@ fn an_overloaded_member_rejects_the_excess_and_answers_what_it_applies() {
         let mut quiet = client.clone();
         let use_quiet_prefix = async {
             for _ in 0..15 {
-                quiet.kv.put(within(DEADLINE, put("/quiet/key", ""))).await.expect("a quiet prefix is served");
+                quiet.kv.put(within(DEADLINE, put("/registry/pods/key", ""))).await.expect("a quiet prefix is served");
             }
         };
         flood.beside(use_quiet_prefix).await;
         let results = flood.results().await;
-        let applied = keys(&client.range(get_range("/flood/", "/flood0")).await.unwrap());
-        let is_applied = |number: usize| applied.contains(&format!("/flood/{number}"));
+        let applied = keys(&client.range(get_range("/registry/events/", "/registry/events0")).await.unwrap());
+        let is_applied = |number: usize| applied.contains(&format!("/registry/events/{number}"));
         assert!(!results.iter().enumerate().any(|(number, result)| is_rejection(result) && is_applied(number)));
 
         let applied_count = (first..results.len()).filter(|number| is_applied(*number)).count();
         let answered = results[first..].iter().filter(|result| result.is_ok()).count();
         println!("{} sent, {applied_count} applied, {answered} answered", results.len() - first);
         assert!(answered > CAPACITY as usize && 100 * answered >= 95 * applied_count);
-        client.kv.put(within(DEADLINE, put("/flood/after", ""))).await.expect("the overload is over");
+        client.kv.put(within(DEADLINE, put("/registry/events/after", ""))).await.expect("the overload is over");
     });
 }
 
@@ -124,13 +125,13 @@ fn what_releases_a_lock_is_not_shed() {
     block_on(async {
         let mut client = Client::connect(&server).await;
         let id = client.grant(600).await;
-        client.put(PutRequest { lease: id, ..put("/flood/lock", "") }).await.unwrap();
+        client.put(PutRequest { lease: id, ..put("/registry/events/lock", "") }).await.unwrap();
         let mut flood = Flood::new(&client, 4 * CAPACITY, Some(DEADLINE));
         flood.until_shed().await;
         // They wait in the same queue as the flood, in which three of four calls are shed.
         let release = async |_| {
             let mut client = client.clone();
-            let deleted = client.kv.delete_range(within(DEADLINE, delete("/flood/lock"))).await;
+            let deleted = client.kv.delete_range(within(DEADLINE, delete("/registry/events/lock"))).await;
             let revoked = client.lease.lease_revoke(within(DEADLINE, LeaseRevokeRequest { id })).await;
             is_rejection(&deleted) || is_rejection(&revoked)
         };

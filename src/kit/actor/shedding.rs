@@ -52,7 +52,8 @@ impl Queue {
     /// The longest wait during a round of shedding.
     pub fn short_wait(self, timeout: Duration) -> Duration {
         match self {
-            Self::Socket => (timeout / 16).clamp(WAIT_MIN, 10 * WAIT_MIN),
+            // With a shorter queue, each read of a socket has only a few calls, and each of them costs more.
+            Self::Socket => (timeout / 4).clamp(WAIT_MIN, 10 * WAIT_MIN),
             Self::Gate => (timeout / 2).max(WAIT_MIN),
         }
     }
