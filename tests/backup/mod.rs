@@ -6,8 +6,10 @@ mod clocks;
 mod commands;
 mod faults;
 mod histories;
+#[cfg(feature = "all-tests")]
 mod lag;
 mod losses;
+#[cfg(feature = "all-tests")]
 mod seconds;
 mod support;
 mod undo;

@@ -180,6 +180,7 @@ fn members_leave_one_after_the_other_although_the_last_one_applies_slowly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_lost_its_data_joins_again_but_a_removed_one_only_after_it_was_added() {
     run(|| async {
         let (mut servers, all) = start_three().await;

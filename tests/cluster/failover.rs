@@ -92,6 +92,7 @@ fn clients_do_not_notice_a_crash_of_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_do_not_notice_a_pause_of_the_leader() {
     run(|| {
         expect_no_errors(&[], async |cluster, leader| {
@@ -105,6 +106,7 @@ fn clients_do_not_notice_a_pause_of_the_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clients_do_not_notice_a_stop_of_the_leader() {
     run(|| expect_no_errors(&[], async |cluster, leader| cluster.members[leader].terminate().await));
 }
@@ -132,6 +134,7 @@ fn a_leader_with_a_slow_disk_hands_over_and_says_why() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_leader_that_is_cut_off_does_not_renew_a_revoked_lease() {
     // Reference: semantics.md H-41
     run(|| async {

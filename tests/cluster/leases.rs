@@ -49,6 +49,7 @@ async fn grant_and_renew_leases(client: Client, count: usize, renewals: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_leader_knows_all_leases() {
     run(|| async {
         let cluster = Cluster::start(3, &[]).await;

@@ -1,37 +1,51 @@
 //! Tests clusters of real processes under load and with faults. `README.md` in this directory describes longer runs.
 
+#[cfg(feature = "all-tests")]
 mod auth;
+#[cfg(feature = "all-tests")]
 mod auto_join;
+#[cfg(feature = "all-tests")]
 mod backup;
+#[cfg(feature = "all-tests")]
 mod backup_faults;
 mod bootstrap;
+#[cfg(feature = "all-tests")]
 mod bulk;
 mod corruption;
 mod created_alone;
+#[cfg(feature = "all-tests")]
 mod disaster;
 mod disk_errors;
 mod failover;
 mod first_start;
 mod history;
 mod kubernetes;
+#[cfg(feature = "all-tests")]
 mod leases;
+#[cfg(feature = "all-tests")]
 mod links;
 mod load;
 mod locks;
 mod members;
 mod membership;
+#[cfg(feature = "all-tests")]
 mod mixed_clusters;
 mod problems;
 pub(crate) mod relay;
+#[cfg(feature = "all-tests")]
 mod repair;
 mod secure_recovery;
 mod site;
+#[cfg(feature = "all-tests")]
 mod snapshots;
 mod sockets;
 mod stalls;
 mod standbys;
+#[cfg(feature = "all-tests")]
 mod step_aside;
+#[cfg(feature = "all-tests")]
 mod suspended_leader;
+#[cfg(feature = "all-tests")]
 mod wrong_data;
 
 use std::time::{Duration, Instant};
@@ -81,6 +95,7 @@ async fn run_without_fault(cluster: &Cluster, load: &Load, writes: usize) -> usi
 }
 
 #[test]
+#[ignore = "slow"]
 fn killed_leaders_lose_no_writes() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
@@ -373,6 +388,7 @@ fn members_can_be_replaced_under_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_member_gets_a_snapshot() {
     // Reference: semantics.md C-17, D-26
     // Replaces a follower. The leader has already truncated its log, so the new member needs a snapshot.

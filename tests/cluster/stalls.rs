@@ -38,6 +38,7 @@ fn a_client_keeps_its_lease_if_the_server_was_suspended() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_client_keeps_its_lease_while_the_applier_stands_still() {
     // Renewals then fail while committed entries wait for the applier.
     let server = start(&["--feature-gates=FastLeaseKeepAlive=false"]);
@@ -56,6 +57,7 @@ fn a_client_keeps_its_lease_while_the_applier_stands_still() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
     let members = common::start_cluster(&common::server_under_test(), 3);
     let leads = |member: &Server| {
@@ -117,6 +119,7 @@ fn a_member_whose_log_stalls_serves_its_clients_and_says_that_it_is_not_ready() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_change_of_the_members_counts_on_a_stalled_log() {
     let members = common::start_cluster(&common::server_under_test(), 3);
     let id = |n: usize| get_json(&members[n], "/actors")["member"]["id"].as_str().expect("an id").to_owned();

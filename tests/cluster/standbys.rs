@@ -305,6 +305,7 @@ fn an_operator_adds_the_standby_of_a_cluster_of_etcd() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_recovery_uses_the_newest_data_and_the_others_join_again() {
     run(|| async {
         let mut servers = start_voters(&[common::actd(); 3], &[]);

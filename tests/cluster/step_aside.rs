@@ -53,6 +53,7 @@ fn response(mut socket: TcpStream) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_stall_beyond_the_limit_moves_clients_until_the_member_has_caught_up() {
     let (mut members, authority) = prepare();
     common::start_all(&mut members);

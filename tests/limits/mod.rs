@@ -5,6 +5,7 @@ mod causes;
 mod changes;
 pub(crate) mod knobs;
 pub(crate) mod load;
+#[cfg(feature = "all-tests")]
 mod overload;
 mod owners;
 mod writes;

@@ -9,6 +9,7 @@ mod examples;
 mod flags;
 mod links;
 mod metrics;
+#[cfg(feature = "all-tests")]
 mod readme;
 mod runbook;
 

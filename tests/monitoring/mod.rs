@@ -1,5 +1,6 @@
 //! Tests what operators see: metrics, logs, traces, problems, incidents and the web page.
 
+#[cfg(feature = "all-tests")]
 mod bottlenecks;
 mod du;
 mod exam;

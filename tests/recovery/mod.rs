@@ -2,10 +2,14 @@
 
 mod damaged_data;
 mod deleted_data;
+#[cfg(feature = "all-tests")]
 mod deletions;
+#[cfg(feature = "all-tests")]
 mod hanging_store;
 mod imported;
+#[cfg(feature = "all-tests")]
 mod kill;
+#[cfg(feature = "all-tests")]
 mod real_power_loss;
 mod restarts;
 mod salvage;

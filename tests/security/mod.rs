@@ -4,6 +4,7 @@ mod advisories;
 mod audit;
 mod auth;
 mod authorities;
+#[cfg(feature = "all-tests")]
 mod chains;
 mod metrics_port;
 mod peer_port;

@@ -31,6 +31,8 @@ fn main() -> io::Result<()> {
         "`cargo test` leaves out {slow} slow tests, most seeds of the simulation, the examples in the documentation,"
     );
     println!("and {} tests that need: {}.", counts.iter().sum::<usize>(), needs.join(", "));
-    println!("To run them: .ci/test-all. To run one: cargo test --test integration NAME -- --include-ignored");
+    println!(
+        "To run them: .ci/test-all. To run one: cargo test -F all-tests --test integration NAME -- --include-ignored"
+    );
     Ok(())
 }
