@@ -30,6 +30,9 @@ test("requests are fast only if nothing speaks against it", () => {
     "10 % of the requests fail.": (_, b) => { b.failed_per_second = 30; },
     "The bottleneck is wal on b.": (_, b) => { b.parts = [{ name: "wal", bottleneck: {} }]; },
     "No problems. As intended, snapshots wait.": (_a, _b, _c, own) => { own.parts = [{ bottleneck: { intended: true, text: "snapshots wait" } }]; },
+    "No problems. As intended, some requests wait.": (_, b) => {
+      Object.assign(b, { write_p99_seconds: 2, parts: [{ name: "budget", bottleneck: { intended: true, text: "some requests wait" } }] });
+    },
     "Some writes through b are slow: their p99 is 2 s.": (_, b) => { b.write_p99_seconds = 2; },
   };
   for (const [expected, change] of Object.entries(cases)) {

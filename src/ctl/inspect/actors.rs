@@ -86,7 +86,10 @@ fn ranking(members: &[(String, LoadReport)]) -> String {
     parts.sort_by_key(|(_, part)| part.rank());
     let bottlenecks = Vec::from_iter(parts.iter().filter_map(|(_, part)| part.bottleneck.as_ref()));
     let mut text = String::new();
-    if bottlenecks.iter().all(|bottleneck| bottleneck.intended)
+    let has_leader = members.iter().flat_map(|(_, report)| &report.members).any(|member| member.role == "leader");
+    if !has_leader {
+        text += "Writes wait for a leader. `actdctl doctor` says why there is none.\n";
+    } else if bottlenecks.iter().all(|bottleneck| bottleneck.intended)
         && members.iter().any(|(_, report)| !report.parts.is_empty())
     {
         text += "No bottleneck found.\n";

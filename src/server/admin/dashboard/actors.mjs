@@ -21,7 +21,8 @@ export function showActors() {
   showChoice(members, member);
   showDiagram(member);
   showParts(member, members);
-  showStages(member.is_self && own.stages);
+  // Without a leader, the stages are those of earlier writes.
+  showStages(member.is_self && own.members.some(other => other.role === "leader") && own.stages);
   showEffect(member);
 }
 
@@ -45,13 +46,16 @@ function showChoice(members, shown) {
     return el("button", {
       class: "button", "data-member": name, "aria-label": `Show ${name}${hasBottleneck ? ", which has a bottleneck" : ""}`,
       "aria-pressed": String(member === shown), onclick: () => openAddress("actors", { member: name }),
-    }, hasBottleneck && "▲ ", name, member.role === "leader" && el("span", { class: "soft" }, " leader"));
+    }, hasBottleneck && "▲ ", name, member.role === "leader" && el("span", { class: "soft" }, " leader"),
+    member.answers === false && el("span", { class: "soft" }, " no answer"));
   };
   setContent($("member-choice"), members.map(button));
 }
 
 /** Says in words what the frame and the color of a part say. */
-function badge({ bottleneck, is_paused }) {
+function badge({ name, bottleneck, is_paused }) {
+  const isUnreachable = state.members?.some(member => `peer-${member.name}` === name && !member.answers);
+  if (isUnreachable) return el("span", { class: "pill warning" }, "no answer");
   if (is_paused) return el("span", { class: "pill warning" }, "paused");
   return bottleneck && (bottleneck.intended ? el("span", { class: "pill" }, "intended") : el("span", { class: "pill warning" }, "▲ bottleneck"));
 }
@@ -96,7 +100,7 @@ function showParts(member, members) {
   $("parts-card").hidden = !parts.length;
   setContent($("parts"), shown.map(part => row(part, member, members)), (showsAll || folded > 0) && el("p", { class: "note" },
     el("button", { class: "button", id: "all-parts", "aria-label": "Show or fold the healthy parts", "aria-expanded": String(showsAll), onclick: toggle },
-      showsAll ? "Fold the healthy parts" : `Show ${plural(folded, "healthy part")}`)));
+      showsAll ? "Show fewer parts" : `Show ${plural(folded, "more part")}`)));
 }
 
 function row(part, member, members) {

@@ -78,7 +78,7 @@ export function limitButtons({ kind, name, setting, value, help }, member) {
 
 /** Asks whether to try a value that the server has suggested. */
 export function tryLimit({ kind, name, setting, value, member }) {
-  ask(`Try ${value} for 10 minutes?`, [`${kind} ${name} ${setting}, for ${member ?? "all members"}`, "Afterwards, the present value applies again."], [], "Try",
+  ask(`Try ${setting}=${value} for 10 minutes?`, [`For the ${kind} ${name}, on ${member ?? "all members"}.`, "Afterwards, the present value applies again."], [], "Try",
     () => send({ kind, name, member, values: { [setting]: value }, for: TRIAL }));
 }
 

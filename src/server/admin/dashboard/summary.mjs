@@ -35,9 +35,11 @@ export function headline(own, members) {
   }
   const { share } = failures(members);
   if (share >= .01) return warning(`${percent(share)} of the requests fail.`);
-  const [bottleneck] = bottlenecks(withOwnParts(own, members.length ? members : null));
+  const found = bottlenecks(withOwnParts(own, members.length ? members : null)), [bottleneck] = found;
   if (bottleneck && !bottleneck.intended) return warning(`The bottleneck is ${bottleneck.part.name} on ${nameOf(bottleneck.member)}.`);
-  for (const kind of ["write", "read"]) {
+  // The latencies include the requests that a rate limit delays.
+  const isThrottled = found.some(({ part }) => part.name === "budget");
+  for (const kind of isThrottled ? [] : ["write", "read"]) {
     const slowest = withHighest(members, `${kind}_p99_seconds`), time = slowest?.[`${kind}_p99_seconds`];
     if (time > SLOW) return warning(`Some ${kind}s through ${nameOf(slowest)} are slow: their p99 is ${seconds(time)}.`);
   }
