@@ -18,7 +18,10 @@ use futures_util::future::join_all;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::{Request, Status};
 
-use crate::support::{doctor, run_successfully, start};
+use crate::{
+    monitoring::exam::machine::Throttle,
+    support::{doctor, run_successfully, start},
+};
 
 const CAPACITY: u32 = 200;
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -30,6 +33,16 @@ fn start_with_small_capacity() -> Server {
     run_successfully(&server, &format!("limit gate proposals slots={}", CAPACITY / 10));
     run_successfully(&server, "limit actor wal syncs_per_second=10");
     server
+}
+
+/// Fills the socket of a connection with calls without deadlines, while the member has a fiftieth of a core. The limit of streams
+/// lasts for a few seconds after that.
+async fn flood_until_limited(server: &Server, client: &Client) -> Flood {
+    let (mut flood, throttle) = (Flood::new(client, 2_000, None), Throttle::start(server, 2_000));
+    flood.for_seconds(3).await;
+    drop(throttle);
+    eventually_async(async || server.metric(LIMITED_CONNECTIONS) == Some(1.0)).await;
+    flood
 }
 
 fn within<T>(deadline: Duration, message: T) -> Request<T> {
@@ -195,12 +208,12 @@ fn a_crowd_that_waits_for_its_answers_gets_no_error() {
 }
 
 #[test]
-#[ignore = "needs an idle machine"]
+#[ignore = "needs root and cgroup v1"]
 fn a_connection_without_deadlines_is_slowed_down_and_keeps_its_lease() {
-    let server = start_with_small_capacity();
+    let server = start(&["--unsafe-no-fsync"]);
     block_on(async {
         let mut client = Client::connect(&server).await;
-        let id = client.grant(2).await;
+        let id = client.grant(5).await;
         let (renewals, requests) = tokio::sync::mpsc::channel(1);
         renewals.send(LeaseKeepAliveRequest { id }).await.unwrap();
         let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
@@ -212,10 +225,7 @@ fn a_connection_without_deadlines_is_slowed_down_and_keeps_its_lease() {
             }
         };
         let overload = async {
-            // This is the work of 12 s. At the gate, the last puts would wait longer than the member's own timeout of 7 s.
-            let mut flood = Flood::new(&client, 4 * CAPACITY, None);
-            flood.for_seconds(3).await;
-            assert_eq!(server.metric(LIMITED_CONNECTIONS), Some(1.0));
+            let flood = flood_until_limited(&server, &client).await;
             flood.results().await.into_iter().for_each(|result| result.expect("no put fails"));
         };
         tokio::select! {
@@ -228,14 +238,25 @@ fn a_connection_without_deadlines_is_slowed_down_and_keeps_its_lease() {
 
 #[test]
 #[ignore = "needs an idle machine"]
-fn ten_thousand_waiters_on_a_limited_connection_get_their_turns() {
+fn a_full_gate_does_not_hold_back_the_reads_of_a_connection_without_deadlines() {
     let server = start_with_small_capacity();
+    block_on(async {
+        let mut client = Client::connect(&server).await;
+        Flood::new(&client, 2 * CAPACITY, None).for_seconds(3).await;
+        assert_eq!(server.metric(LIMITED_CONNECTIONS), Some(0.0));
+        client.kv.range(within(DEADLINE, get_range("/a", "/b"))).await.expect("a read passes the writes");
+    });
+}
+
+#[test]
+#[ignore = "needs root and cgroup v1"]
+fn ten_thousand_waiters_on_a_limited_connection_get_their_turns() {
+    let server = start(&["--unsafe-no-fsync"]);
     block_on(async {
         let channel = common::raw::channel(&server).await;
         let client = Client::from_channel(channel.clone());
         let leases = join_all((0..100).map(|_| async { client.clone().grant(600).await })).await;
-        let mut flood = Flood::new(&client, 4 * CAPACITY, None);
-        flood.beside(eventually_async(async || server.metric(LIMITED_CONNECTIONS) == Some(1.0))).await;
+        flood_until_limited(&server, &client).await;
         let take_turn = |number: usize| {
             let (mut locks, lease) = (LockClient::new(channel.clone()), leases[number / 100]);
             tokio::spawn(async move {
@@ -244,8 +265,6 @@ fn ten_thousand_waiters_on_a_limited_connection_get_their_turns() {
             })
         };
         let turns = join_all((0..10_000).map(take_turn));
-        run_successfully(&server, "limit gate proposals slots=10000");
-        run_successfully(&server, "limit actor wal syncs_per_second=unlimited");
         let turns = tokio::time::timeout(Duration::from_secs(60), turns).await.expect("all get their turns in time");
         turns.into_iter().for_each(|turn| _ = turn.unwrap().expect("a turn with the lock"));
     });

@@ -3,7 +3,7 @@
 #[cfg(feature = "all-tests")]
 mod bottlenecks;
 mod du;
-mod exam;
+pub(crate) mod exam;
 mod incidents;
 mod logs;
 pub(crate) mod metrics_table;

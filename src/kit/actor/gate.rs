@@ -145,6 +145,7 @@ pub struct Permit {
 #[derive(Debug)]
 struct Deadline {
     gate: Gate,
+    began: Instant,
     missed_at: Instant,
     timeout: Duration,
 }
@@ -153,7 +154,7 @@ impl Drop for Deadline {
     fn drop(&mut self) {
         let now = Instant::now();
         if now >= self.missed_at {
-            self.gate.shedder().note_miss(now, self.timeout);
+            self.gate.shedder().note_miss(now, QueuedCall { waited: now - self.began, timeout: self.timeout });
         }
     }
 }
@@ -383,7 +384,7 @@ impl Gate {
 
     /// Returns whether callers wait here, and have lately missed their deadlines.
     pub fn is_overloaded(&self) -> bool {
-        self.waiting() > 0 && self.shedder().has_evidence()
+        self.waiting() > 0 && self.shedder().has_evidence(Instant::now)
     }
 
     /// Returns whether [`Self::enter_or_shed`] would reject a call without letting it wait.
@@ -410,7 +411,7 @@ impl Gate {
         let began = Instant::now();
         let timeout = deadline.saturating_duration_since(began);
         // A client cancels its call a little before our deadline.
-        let mut watched = Deadline { gate: self.clone(), missed_at: deadline - timeout / 16, timeout };
+        let mut watched = Deadline { gate: self.clone(), began, missed_at: deadline - timeout / 16, timeout };
         let mut entering = pin!(self.enter_from(source, bytes));
         let entered = 'wait: {
             for waited in [Queue::Gate.short_wait(timeout), Queue::Gate.long_wait(timeout)] {

@@ -6,9 +6,9 @@
 //!
 //! | state | rejects a call that has waited for | ends |
 //! |---|---|---|
-//! | normal | never | when calls miss their deadlines, although the queue has kept moving for a second |
+//! | normal | never | when calls miss their deadlines, although the queue was moving before they came, and has kept moving |
 //! | shedding | [`Queue::short_wait`] | after [`ROUND_TIME`] |
-//! | watching | [`Queue::long_wait`]; this starts another round of shedding | [`EVIDENCE_TIME`] after the last missed deadline |
+//! | watching | [`Queue::long_wait`]; this starts another round of shedding | if no round begins for [`WATCH_TIME`], or [`EVIDENCE_TIME`] after the last missed deadline |
 //!
 //! A burst or a closed loop that fits misses no deadline, and during an election or a stall the queue does not move. So none of them
 //! gives evidence. Watching shows whether the load fits again. Rejections cannot show that: a client that waits for each answer sends
@@ -35,8 +35,9 @@ const STALL_TIME_MIN: Duration = Duration::from_millis(500);
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
 const ROUND_TIME: Duration = Duration::from_secs(5);
-/// For calls with long timeouts, it is ten times their timeout.
-const EVIDENCE_TIME: Duration = Duration::from_secs(60);
+/// For calls with long timeouts, these two are at least twice and four times their timeout.
+const WATCH_TIME: Duration = Duration::from_secs(5);
+const EVIDENCE_TIME: Duration = Duration::from_secs(20);
 /// [`Shares`] halves its counts at this interval.
 const SHARES_HALF_LIFE: Duration = Duration::from_millis(500);
 
@@ -134,16 +135,18 @@ impl Shedder {
     }
 
     /// Notes a call that has missed its deadline, and has waited in this queue.
-    pub fn note_miss(&mut self, now: Instant, timeout: Duration) {
-        // The calls that a stall has delayed come right after it.
-        if let Some(backlog) = self.backlog.as_mut().filter(|backlog| now - backlog.began >= 2 * stall_time(timeout)) {
+    pub fn note_miss(&mut self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) {
+        // What has piled up during a stall is late, however long it takes to work it off.
+        let came_later = |backlog: &&mut Backlog| now - backlog.began >= waited + stall_time(timeout);
+        if let Some(backlog) = self.backlog.as_mut().filter(came_later) {
             backlog.misses += 1;
             backlog.missed_timeout_max = backlog.missed_timeout_max.max(timeout);
         }
     }
 
     /// Returns false if [`Self::must_reject`] would reject no call.
-    pub fn has_evidence(&self) -> bool {
+    pub fn has_evidence(&mut self, now: impl FnOnce() -> Instant) -> bool {
+        self.overload.take_if(|overload| overload.is_over(now()));
         self.overload.is_some()
     }
 
@@ -156,7 +159,7 @@ impl Shedder {
 
     /// Call [`Self::note_wait`] first.
     pub fn must_reject(&mut self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) -> bool {
-        self.overload.take_if(|overload| now - overload.last_evidence > EVIDENCE_TIME.max(10 * overload.timeout_max));
+        self.overload.take_if(|overload| overload.is_over(now));
         let (Some(overload), Some(_)) = (&mut self.overload, &self.backlog) else { return false };
         if overload.endangers(timeout) && waited >= self.queue.long_wait(timeout) {
             overload.round_began = now;
@@ -166,6 +169,11 @@ impl Shedder {
 }
 
 impl Overload {
+    fn is_over(&self, now: Instant) -> bool {
+        now - self.round_began > ROUND_TIME + WATCH_TIME.max(2 * self.timeout_max)
+            || now - self.last_evidence > EVIDENCE_TIME.max(4 * self.timeout_max)
+    }
+
     fn endangers(&self, timeout: Duration) -> bool {
         timeout <= 2 * self.timeout_max
     }

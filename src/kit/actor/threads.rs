@@ -126,7 +126,14 @@ impl ThreadStats {
         let is_sleeping = self.runtime.metrics().worker_park_unpark_count(0) % 2 == 1;
         if is_sleeping {
             self.delays.record(Duration::ZERO);
-        } else if !self.is_measuring() {
+        } else {
+            self.wake_and_measure();
+        }
+    }
+
+    /// Like [`Self::measure_delay`], but also finds a thread that does not wake up.
+    pub fn wake_and_measure(&self) {
+        if !self.is_measuring() {
             let delays = self.delays.clone();
             let since_nanos = self.measuring_since_nanos.clone();
             let began = Instant::now();

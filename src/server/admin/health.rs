@@ -210,7 +210,8 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
 
 fn find_hanging_thread(node: &Node) -> Option<String> {
     let threads = node.registry.threads();
-    let hanging =
-        threads.iter().find(|thread| thread.name.starts_with("rpc") && thread.unresponsive_time() > HANG_TIME)?;
+    let rpc_threads = || threads.iter().filter(|thread| thread.name.starts_with("rpc"));
+    rpc_threads().for_each(|thread| thread.wake_and_measure());
+    let hanging = rpc_threads().find(|thread| thread.unresponsive_time() > HANG_TIME)?;
     Some(format!("the thread {} has made no progress for {} s", hanging.name, hanging.unresponsive_time().as_secs()))
 }

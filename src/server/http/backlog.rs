@@ -7,13 +7,16 @@
 //! **Turns.** A connection reads only so much before it writes, and before the others get their turn. While its calls wait, a turn has
 //! only a few calls, so that a quiet connection does not wait long for the busy ones.
 //!
-//! **Backpressure.** Calls without a deadline are never shed. If they wait long, the server lowers SETTINGS_MAX_CONCURRENT_STREAMS. The
-//! queue then stands in the client, and renewals, cancellations and WINDOW_UPDATE frames pass it. The limit is halved and doubled by the
-//! wait, and is removed when the client no longer uses it. The server does not enforce it, so calls that are already on their way do not
-//! fail.
+//! **Backpressure.** Calls without a deadline are never shed. If they wait long in the socket, the server lowers
+//! SETTINGS_MAX_CONCURRENT_STREAMS. The queue then stands in the client, and renewals, cancellations and WINDOW_UPDATE frames pass it. The
+//! limit is halved and doubled by the wait, which includes that at the gates, and is removed when the client no longer uses it. The server
+//! does not enforce it, so calls that are already on their way do not fail.
 //!
-//! Calls with a deadline must not expire in the client. So a connection with short timeouts gets no limit. With long ones, the limit lasts
-//! for at most half of the shortest timeout, and returns only after the backlog has gone.
+//! A new watch or read waits behind the client's queue, as it would in the socket. At a gate it would not wait, so a full gate alone
+//! starts no limit.
+//!
+//! Calls with a deadline must not expire in the client. So a connection that has lately used short timeouts gets no limit. With long ones,
+//! the limit lasts for at most half of the shortest timeout, and returns only after the backlog has gone.
 
 use std::{
     collections::VecDeque,
@@ -35,8 +38,9 @@ pub(super) const PERIOD: Duration = Duration::from_millis(500);
 const LONG_WAIT: Duration = Duration::from_millis(500);
 const SHORT_WAIT: Duration = Duration::from_millis(125);
 const STREAMS_MIN: u32 = 100;
-/// A shorter timeout prevents the limit.
-const LONG_TIMEOUT: Duration = Duration::from_secs(20);
+/// A shorter timeout prevents the limit for the following time.
+const LONG_TIMEOUT: Duration = Duration::from_secs(8);
+const SHORT_TIMEOUT_MEMORY: Duration = Duration::from_secs(300);
 /// The limit is removed when it is so many times the calls of a period.
 const UNUSED_FACTOR: u32 = 8;
 /// Stands for no limit. Some clients read the value as a signed number.
@@ -59,6 +63,7 @@ pub(super) struct Backlog {
     limit: Option<u32>,
     /// The last time without a limit and without long waits. No call has waited in the client for longer.
     last_calm: Instant,
+    last_short_timeout: Option<Instant>,
     /// The limit of `--max-concurrent-streams`, and the one that the client knows or gets with the next frame.
     configured_streams: u32,
     announced_streams: u32,
@@ -85,6 +90,7 @@ impl Backlog {
             had_waits: false,
             limit: None,
             last_calm: now,
+            last_short_timeout: None,
             configured_streams,
             announced_streams: configured_streams,
             must_announce: false,
@@ -159,14 +165,19 @@ impl Backlog {
         }
         let calls = std::mem::take(&mut self.period_calls);
         let is_unused = |limit| limit / UNUSED_FACTOR > calls.max(STREAMS_MIN);
-        let may_expire = |timeout| timeout < LONG_TIMEOUT || now - self.last_calm > timeout / 2;
+        if load.shortest_timeout.is_some_and(|timeout| timeout < LONG_TIMEOUT) {
+            self.last_short_timeout = Some(now);
+        }
+        let may_expire = self.last_short_timeout.is_some_and(|last| now - last < SHORT_TIMEOUT_MEMORY)
+            || load.shortest_timeout.is_some_and(|timeout| now - self.last_calm > timeout / 2);
+        let wait = if self.is_limited() { load.longest_wait.max(load.longest_gate_wait) } else { load.longest_wait };
         self.limit = match self.limit {
-            _ if load.shortest_timeout.is_some_and(may_expire) => None,
-            limit if load.longest_wait >= LONG_WAIT => {
+            _ if may_expire => None,
+            limit if wait >= LONG_WAIT => {
                 let in_progress = limit.unwrap_or(open_calls.saturating_sub(load.long_calls));
                 Some(STREAMS_MIN.max(in_progress / 2))
             }
-            Some(limit) if load.longest_wait < SHORT_WAIT => (!is_unused(limit)).then(|| limit.saturating_mul(2)),
+            Some(limit) if wait < SHORT_WAIT => (!is_unused(limit)).then(|| limit.saturating_mul(2)),
             limit => limit,
         };
         let streams = self.limit.map_or(STREAMS_MAX, |limit| limit.saturating_add(load.long_calls));
@@ -233,13 +244,25 @@ mod tests {
         assert_eq!(announced(&mut backlog, waiting), Some(500));
         let shortest_timeout = Some(Duration::from_secs(5));
         assert_eq!(announced(&mut backlog, LoadSample { shortest_timeout, ..waiting }), Some(2_000));
+        assert_eq!(announced(&mut backlog, waiting), None, "the next such call would wait in the client");
+    }
+
+    #[test]
+    fn waits_at_a_gate_keep_a_limit_but_start_none() {
+        let mut backlog = Backlog::new(Instant::now(), u32::MAX);
+        let at_gate = LoadSample { longest_gate_wait: LONG_WAIT, ..LoadSample::default() };
+        let in_socket = LoadSample { longest_wait: LONG_WAIT, ..LoadSample::default() };
+        assert_eq!(
+            [at_gate, in_socket, at_gate].map(|load| announced(&mut backlog, load)),
+            [None, Some(500), Some(250)]
+        );
     }
 
     #[test]
     fn calls_with_long_timeouts_are_limited_for_half_of_their_time() {
         let mut backlog = Backlog::new(Instant::now(), u32::MAX);
         let shortest_timeout = Some(Duration::from_secs(60));
-        let waiting = LoadSample { longest_wait: LONG_WAIT, shortest_timeout, long_calls: 0 };
+        let waiting = LoadSample { longest_wait: LONG_WAIT, shortest_timeout, ..LoadSample::default() };
         let mut is_limited_after = |load| {
             announced(&mut backlog, load);
             backlog.is_limited()

@@ -80,7 +80,7 @@ impl Shedding {
         sockets.begun_calls += 1;
         sockets.shedder.note_wait(now, timeout, sockets.begun_calls);
         if waited >= timeout {
-            sockets.shedder.note_miss(now, timeout);
+            sockets.shedder.note_miss(now, QueuedCall { waited, timeout });
         }
         match !is_quiet && self.may_shed(caller) && sockets.shedder.must_reject(now, QueuedCall { waited, timeout }) {
             true => Err(Error::Shed),
@@ -103,7 +103,7 @@ impl Shedding {
             Some(deadline) => gate.enter_or_shed(source, bytes, deadline, progress).await.map_err(Error::from),
             None => gate.enter_from(source, bytes).await.map_err(Error::from),
         };
-        caller.memory().note_wait(caller.waited() + began.elapsed());
+        caller.memory().note_gate_wait(caller.waited() + began.elapsed());
         entered
     }
 }
@@ -111,7 +111,7 @@ impl Shedding {
 impl Replica {
     /// Returns whether calls have lately missed their deadlines in the sockets of this caller's thread, or at the gate for writes.
     pub(crate) fn is_overloaded(&self, caller: &Caller) -> bool {
-        self.limits.proposals.is_overloaded() || self.limits.shedding.sockets(caller).shedder.has_evidence()
+        self.limits.proposals.is_overloaded() || self.limits.shedding.sockets(caller).shedder.has_evidence(Instant::now)
     }
 
     /// Makes the decisions of [`Self::begin_key_request`] and of the gate for writes in advance, unless the request may be a step of

@@ -8,7 +8,7 @@
 mod faults;
 mod healthy;
 pub(super) mod load;
-pub(super) mod machine;
+pub(crate) mod machine;
 
 use std::{
     any::Any,

@@ -17,7 +17,7 @@ impl Scene {
 
     fn overloaded() -> Self {
         let mut scene = Self::new();
-        assert!(scene.run(1_200, 1_000) > 0);
+        assert!(scene.run(1_700, 1_000) > 0);
         scene
     }
 
@@ -40,7 +40,7 @@ impl Scene {
         self.now += STEP;
         self.shedder.note_wait(self.now, timeout, self.progress);
         if waited >= timeout {
-            self.shedder.note_miss(self.now, timeout);
+            self.shedder.note_miss(self.now, QueuedCall { waited, timeout });
         }
         self.shedder.must_reject(self.now, QueuedCall { waited, timeout })
     }
@@ -63,7 +63,7 @@ fn a_few_missed_deadlines_are_no_overload() {
 fn a_stall_and_the_late_calls_after_it_get_no_rejection() {
     for millis in [600, 1_500, 30_000] {
         let mut scene = Scene::new();
-        let rejections = [scene.run(5_000, 100), scene.stall(millis), scene.run(900, 1_000), scene.run(5_000, 900)];
+        let rejections = [scene.run(5_000, 100), scene.stall(millis), scene.run(1_400, 1_000), scene.run(5_000, 900)];
         assert_eq!(rejections, [0; 4], "{millis} ms");
     }
 }
@@ -83,15 +83,31 @@ fn a_call_with_much_more_time_is_not_shed() {
 fn shedding_ends_when_the_load_fits_and_returns_before_deadlines_are_missed() {
     let mut scene = Scene::overloaded();
     scene.run(5_000, 600);
-    assert_eq!(scene.run(10_000, 600), 0);
+    assert_eq!(scene.run(4_000, 600), 0);
     assert_eq!([scene.run(10, 700), scene.run(10, 500)], [1, 1]);
 }
 
 #[test]
-fn old_evidence_is_forgotten() {
+fn what_has_piled_up_during_a_long_stall_is_no_evidence() {
+    let mut scene = Scene::new();
+    scene.stall(5_000);
+    let rejections = (1..400).map(|step| scene.run(10, 10 * step));
+    assert_eq!(rejections.sum::<usize>(), 0);
+}
+
+#[test]
+fn an_overload_is_forgotten_soon_after_the_queue_has_become_short() {
     let mut scene = Scene::overloaded();
-    scene.run(61_000, 100);
+    scene.run(10_100, 100);
+    assert!(!scene.shedder.has_evidence(|| scene.now));
     assert_eq!(scene.run(1_000, 990), 0);
+}
+
+#[test]
+fn a_load_that_only_just_fits_is_not_shed_for_long_after_an_overload() {
+    let mut scene = Scene::overloaded();
+    scene.run(20_000, 900);
+    assert_eq!(scene.run(60_000, 900), 0);
 }
 
 fn source(owner: u64, prefix: u64, connection: u64) -> Source {
