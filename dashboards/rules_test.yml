@@ -98,7 +98,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#actddifferentdata
               summary: Members of actd have different data at the same revision
-              description: The log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
+              description: The server log names the members. Compare their hashes with etcdctl endpoint hashkv --cluster, and replace the wrong ones. The majority can be wrong, too.
   - name: budgets raise no critical alert, but failed and slow calls beside them do
     interval: 30s
     input_series:
