@@ -216,7 +216,7 @@ mod tests {
                 { "name": "lists", "kind": "gate", "waited": 0.2, "queued": 1, "capacity": 4 },
                 { "name": "apply", "waited": 0.01 },
             ] }],
-            ["c", {}],
+            ["c", { "members": [{ "name": "c", "role": "leader" }] }],
         ]);
         let members: Vec<_> = serde_json::from_value(members).unwrap();
         let expected = "\
@@ -235,5 +235,6 @@ Intended: on a, some requests wait for budget.
         let rest = "No work waits long for 2 parts of a, b. The release of c does not look for bottlenecks. ";
         assert!(describe_rest(&members).starts_with(rest));
         assert_eq!(ranking(&members[2..]), "");
+        assert!(ranking(&members[..2]).starts_with("Writes wait for a leader."));
     }
 }
