@@ -231,7 +231,7 @@ impl<T> Owner<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Returns the oldest request of a client with this owner, prefix and connection.
+    /// Returns the oldest queued request that has the same owner, prefix and connection as `source`.
     pub(crate) fn oldest(&self, source: Source) -> Option<&T> {
         let prefix = self.owners.get(&source.owner)?.by_prefix.queues.get(&source.prefix)?;
         Some(&prefix.by_connection.queues.get(&source.connection)?.front()?.request)

@@ -35,8 +35,9 @@ const STALL_TIME_MIN: Duration = Duration::from_millis(500);
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
 const ROUND_TIME: Duration = Duration::from_secs(5);
-/// For calls with long timeouts, these two are at least twice and four times their timeout.
+/// An overload ends this long after its last round of shedding. Twice the missed timeout applies if that is longer.
 const WATCH_TIME: Duration = Duration::from_secs(5);
+/// An overload also ends this long after calls last missed their deadlines. Four times their timeout applies if that is longer.
 const EVIDENCE_TIME: Duration = Duration::from_secs(20);
 /// [`Shares`] halves its counts at this interval.
 const SHARES_HALF_LIFE: Duration = Duration::from_millis(500);
@@ -136,7 +137,7 @@ impl Shedder {
 
     /// Notes a call that has missed its deadline, and has waited in this queue.
     pub fn note_miss(&mut self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) {
-        // What has piled up during a stall is late, however long it takes to work it off.
+        // Calls that were queued during a stall miss their deadlines even if the load fits, so they do not count.
         let came_later = |backlog: &&mut Backlog| now - backlog.began >= waited + stall_time(timeout);
         if let Some(backlog) = self.backlog.as_mut().filter(came_later) {
             backlog.misses += 1;
@@ -150,7 +151,7 @@ impl Shedder {
         self.overload.is_some()
     }
 
-    /// Decides about a call that would queue behind one that has `waited`.
+    /// Returns whether to reject a new call without queueing it. `waited` is the wait of the oldest call ahead of it.
     pub fn must_reject_new(&self, now: Instant, QueuedCall { waited, timeout }: QueuedCall) -> bool {
         let (Some(overload), Some(backlog)) = (&self.overload, &self.backlog) else { return false };
         let is_moving = now - backlog.last_progress <= stall_time(timeout);

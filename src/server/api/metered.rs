@@ -302,7 +302,7 @@ impl<B> RequestBody<B> {
         }
     }
 
-    pub(crate) fn after(mut self, first_data: Option<Bytes>) -> Self {
+    pub(crate) fn with_first_data(mut self, first_data: Option<Bytes>) -> Self {
         self.first_data = first_data;
         self
     }

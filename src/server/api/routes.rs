@@ -118,12 +118,12 @@ impl Routes {
         let client = &self.handler.client;
         let may_wait = call.as_ref().is_some_and(|call| call.method().may_wait);
         self.handler.note_start(waited, timeout.filter(|_| !may_wait));
-        let first_data = shedding::note_wait(&mut request, waited);
+        let first_data = shedding::attach_wait(&mut request, waited);
         let progress = Arc::new(RequestProgress::new(client));
         let budget_wait = self.handler.node.replica.budget_wait_max(&origin.owner);
         let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
-        let request =
-            request.map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT).after(first_data));
+        let request = request
+            .map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT).with_first_data(first_data));
         let is_compressed = request.headers().contains_key(headers::ENCODING);
         let response = match (service, method) {
             ("etcdserverpb.KV", "Put") if !is_compressed => self.call_unary(method, request, Handler::put),

@@ -1,7 +1,7 @@
 //! The fast path of load shedding. Under overload, a rejection must cost much less than a get, or the member never catches up.
 //!
-//! So while the member sheds load, it decides about puts, ranges and transactions as soon as it has read them, without a handler, a
-//! timer or a status. All other calls, and those whose message has not arrived yet, get the same decision later from their handlers.
+//! So an overloaded member checks puts, ranges and transactions as soon as it has read them, before it creates a handler or a timer.
+//! The handlers make the same check for all other calls, and for calls whose message has not arrived yet.
 
 use std::{
     pin::Pin,
@@ -35,7 +35,7 @@ struct FirstData {
     shed_state: ShedState,
 }
 
-/// Decodes a message, and decides about its call. Returns `None` if the message is invalid.
+/// Decodes a message, and checks whether its call is shed. Returns `None` if the message is invalid.
 type Decide = fn(&Replica, Caller, Bytes) -> Option<Result<ShedState, node::Error>>;
 
 fn decision_for(path: &str) -> Option<Decide> {
@@ -91,7 +91,7 @@ impl Handler {
         Some(status::shed_response())
     }
 
-    /// Tells the metrics and the connection's backpressure that a call starts.
+    /// Records the wait and the timeout of a starting call, for the metrics and for the connection's backpressure.
     pub(super) fn note_start(&self, waited: Duration, timeout: Option<Duration>) {
         self.node.replica.metrics().call_waits.record(waited);
         self.client.note_wait(waited);
@@ -101,8 +101,9 @@ impl Handler {
     }
 }
 
-/// Notes in a request what its [`Caller`] must know about its wait. Returns its data, if that was already read.
-pub(super) fn note_wait<B>(request: &mut Request<B>, waited: Duration) -> Option<Bytes> {
+/// Attaches the wait of a call to its request, as the extension [`Waited`].
+/// Returns the first frame of the body if [`Handler::shed_early`] has already read it.
+pub(super) fn attach_wait<B>(request: &mut Request<B>, waited: Duration) -> Option<Bytes> {
     let first = request.extensions_mut().remove::<FirstData>();
     if waited >= WAIT_MIN {
         let shed_state = first.as_ref().map_or(ShedState::Unchecked, |first| first.shed_state);

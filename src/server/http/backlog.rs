@@ -8,12 +8,12 @@
 //! only a few calls, so that a quiet connection does not wait long for the busy ones.
 //!
 //! **Backpressure.** Calls without a deadline are never shed. If they wait long in the socket, the server lowers
-//! SETTINGS_MAX_CONCURRENT_STREAMS. The queue then stands in the client, and renewals, cancellations and WINDOW_UPDATE frames pass it. The
-//! limit is halved and doubled by the wait, which includes that at the gates, and is removed when the client no longer uses it. The server
-//! does not enforce it, so calls that are already on their way do not fail.
+//! SETTINGS_MAX_CONCURRENT_STREAMS. Calls then queue in the client, and renewals, cancellations and WINDOW_UPDATE frames overtake them.
+//! The server halves the limit while calls wait long, in the socket or at a gate, and doubles it while they do not. It removes the limit
+//! when the client stays far below it. The server does not enforce the limit, so calls that are already in flight do not fail.
 //!
-//! A new watch or read waits behind the client's queue, as it would in the socket. At a gate it would not wait, so a full gate alone
-//! starts no limit.
+//! The limit also delays the client's new watches and reads. A backlog in the socket delays them anyway, but a full gate for writes does
+//! not. So only waits in the socket start a limit.
 //!
 //! Calls with a deadline must not expire in the client. So a connection that has lately used short timeouts gets no limit. With long ones,
 //! the limit lasts for at most half of the shortest timeout, and returns only after the backlog has gone.
@@ -34,14 +34,15 @@ const UNACKNOWLEDGED_MAX: usize = 200;
 
 /// The limit of streams is adapted at this interval.
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
-/// After a longer wait the limit is halved, and after a shorter one than the second it is doubled.
+/// The limit is halved if a call has waited at least this long.
 const LONG_WAIT: Duration = Duration::from_millis(500);
+/// The limit is doubled if all calls have waited less than this.
 const SHORT_WAIT: Duration = Duration::from_millis(125);
 const STREAMS_MIN: u32 = 100;
-/// A shorter timeout prevents the limit for the following time.
+/// After a call with a timeout below this, its connection gets no limit for [`SHORT_TIMEOUT_MEMORY`].
 const LONG_TIMEOUT: Duration = Duration::from_secs(8);
 const SHORT_TIMEOUT_MEMORY: Duration = Duration::from_secs(300);
-/// The limit is removed when it is so many times the calls of a period.
+/// The limit is removed when it exceeds the number of calls in a period by this factor.
 const UNUSED_FACTOR: u32 = 8;
 /// Stands for no limit. Some clients read the value as a signed number.
 const STREAMS_MAX: u32 = i32::MAX as u32;

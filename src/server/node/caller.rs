@@ -186,7 +186,7 @@ impl Caller {
 
     /// Returns false for calls that are never shed, even if they have a deadline.
     pub(super) fn may_be_shed(&self) -> bool {
-        self.limited_owner().is_some() && !self.is_member && !self.is_recipe && self.shed_state != ShedState::OfLock
+        self.limited_owner().is_some() && !self.is_member && !self.is_recipe && self.shed_state != ShedState::LockStep
     }
 
     /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.

@@ -2,7 +2,7 @@
 //! start of a call, to its wait in the socket, and at the gates for writes and for the reader. A rejected call has had no effect.
 //!
 //! Only reads and writes of keys and grants of leases are shed, and only if they have a deadline. Nothing is shed that could orphan a
-//! lock: the steps of our own locks and elections, and the requests of [`Replica::is_of_lock`].
+//! lock: the steps of our own locks and elections, and the requests of [`Replica::is_lock_step`].
 //!
 //! With `gate_timeout=unlimited`, nothing is shed.
 
@@ -36,18 +36,18 @@ pub(super) struct Shedding {
 struct Sockets {
     shedder: Shedder,
     shares: Shares,
-    /// A thread that begins calls makes progress.
+    /// The measure of progress for `shedder`.
     begun_calls: u64,
 }
 
-/// What load shedding knows about a call.
+/// The result of the checks that a call has passed so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShedState {
     Unchecked,
     /// [`Replica::start_early`] has counted the call, and has let it start. A gate can still shed it.
     Started,
     /// A lock could be orphaned if the call were shed.
-    OfLock,
+    LockStep,
 }
 
 impl Shedding {
@@ -114,8 +114,7 @@ impl Replica {
         self.limits.proposals.is_overloaded() || self.limits.shedding.sockets(caller).shedder.has_evidence(Instant::now)
     }
 
-    /// Makes the decisions of [`Self::begin_key_request`] and of the gate for writes in advance, unless the request may be a step of
-    /// a lock.
+    /// Fails if [`Self::begin_key_request`] or the gate for writes would shed this request. Never fails for a possible step of a lock.
     pub(crate) fn start_early(&self, caller: Caller, request: KeyRequest<'_>) -> Result<ShedState, Error> {
         let is_write = match request {
             KeyRequest::Range(range) if finds_neighbour(range) => return Ok(ShedState::Unchecked),
@@ -142,15 +141,15 @@ impl Replica {
         permission: &mut Permission<'_>,
     ) -> Result<Cow<'a, Caller>, Error> {
         let mut caller = self.caller_for_key(caller, permission.request.first_key());
-        if caller.deadline.is_some() && self.is_of_lock(permission).await {
-            caller.to_mut().shed_state = ShedState::OfLock;
+        if caller.deadline.is_some() && self.is_lock_step(permission).await {
+            caller.to_mut().shed_state = ShedState::LockStep;
         }
         self.limits.shedding.check_start(&caller)?;
         Ok(caller)
     }
 
     /// Returns whether a request may be a step of a lock or an election that a client runs, and would leave its key behind if it failed.
-    async fn is_of_lock(&self, permission: &mut Permission<'_>) -> bool {
+    async fn is_lock_step(&self, permission: &mut Permission<'_>) -> bool {
         if let KeyRequest::Range(range) = permission.request {
             return finds_neighbour(range);
         }

@@ -205,7 +205,7 @@ impl Period<'_> {
         let held = self.limit_wait("wal", "syncs_per_second");
         let limit = self.now.counters.limits.iter().find(|limit| limit.setting.key == "syncs_per_second");
         let batches = match limit {
-            // With `--unsafe-no-fsync`, the limit applies to writes, and no sync is ever counted.
+            // With `--unsafe-no-fsync` there are no syncs to count. The limit still holds the batches, so it is their rate.
             Some(limit) if new.count == 0 && held > writing => limit.value as f64,
             _ => (new.count - old.count) as f64 / self.seconds,
         };

@@ -88,7 +88,7 @@ fn shedding_ends_when_the_load_fits_and_returns_before_deadlines_are_missed() {
 }
 
 #[test]
-fn what_has_piled_up_during_a_long_stall_is_no_evidence() {
+fn calls_queued_during_a_long_stall_start_no_shedding() {
     let mut scene = Scene::new();
     scene.stall(5_000);
     let rejections = (1..400).map(|step| scene.run(10, 10 * step));
