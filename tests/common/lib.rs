@@ -5,6 +5,7 @@
 pub mod browser;
 pub mod calls;
 pub mod clock;
+mod cpu_quota;
 pub mod disk;
 mod environment;
 pub mod frames;
@@ -38,6 +39,7 @@ use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::{
+    cpu_quota::CpuQuota,
     environment::named_tool,
     wait::{Outcome, eventually, eventually_async, long_pause, pause, repeat_while_refused},
 };

@@ -19,7 +19,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::{Request, Status};
 
 use crate::{
-    monitoring::exam::machine::Throttle,
+    monitoring::exam::machine::throttle,
     support::{doctor, run_successfully, start},
 };
 
@@ -38,9 +38,9 @@ fn start_with_small_capacity() -> Server {
 /// Fills the socket of a connection with calls without deadlines, while the member has a fiftieth of a core. The limit of streams
 /// lasts for a few seconds after that.
 async fn flood_until_limited(server: &Server, client: &Client) -> Flood {
-    let (mut flood, throttle) = (Flood::new(client, 2_000, None), Throttle::start(server, 2_000));
+    let (mut flood, quota) = (Flood::new(client, 2_000, None), throttle(server, 0.02));
     flood.for_seconds(3).await;
-    drop(throttle);
+    drop(quota);
     eventually_async(async || server.metric(LIMITED_CONNECTIONS) == Some(1.0)).await;
     flood
 }

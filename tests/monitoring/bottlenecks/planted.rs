@@ -18,7 +18,7 @@ use crate::{
     limits::knobs,
     monitoring::exam::{
         load::{enable_logins, fill, sorted_list},
-        machine::Throttle,
+        machine::throttle,
     },
 };
 
@@ -33,7 +33,7 @@ fn on_all_members(part: &str) -> [(usize, &str); 3] {
 fn a_cpu_limit() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 50, 100);
-    let _throttle = Throttle::start(scene.server(LEADER), 5_000);
+    let _quota = throttle(scene.server(LEADER), 0.05);
     scene.expect(&[(LEADER, "cpu quota")], &["wait for cpu, because the member is throttled"]);
 }
 

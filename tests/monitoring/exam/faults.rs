@@ -23,7 +23,7 @@ use tonic::transport::Endpoint;
 use super::{
     Draw,
     load::{greedy_load, sorted_list},
-    machine::Throttle,
+    machine::throttle,
 };
 use crate::cluster::relay::Link;
 
@@ -188,7 +188,7 @@ impl Draw {
                 ("a round trip between", name)
             }
             Fault::ThrottledCpu => {
-                held.push(Box::new(Throttle::start(victim, rng.random_range(1_000..2_000))));
+                held.push(Box::new(throttle(victim, rng.random_range(0.01..0.02))));
                 ("is throttled", name)
             }
             Fault::GreedyWriter | Fault::ManyTransactions => {

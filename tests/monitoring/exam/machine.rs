@@ -1,13 +1,12 @@
 //! What the exam does to the network and to the cores.
 
 use std::{
-    fs,
     net::TcpListener,
-    path::PathBuf,
     process::{Child, Command},
+    time::Duration,
 };
 
-use common::{Server, tls::Authority};
+use common::{CpuQuota, Server, tls::Authority};
 
 use crate::cluster::relay::Network;
 
@@ -82,22 +81,7 @@ impl Drop for BusyLoop {
     }
 }
 
-/// Gives a member only `micros` of CPU time in each 100 ms.
-pub(crate) struct Throttle(PathBuf, u32);
-
-impl Throttle {
-    pub(crate) fn start(member: &Server, micros: u64) -> Self {
-        let group = PathBuf::from(format!("/sys/fs/cgroup/cpu/actd-exam-{}", member.pid()));
-        fs::create_dir(&group).expect("needs root and cgroup v1");
-        fs::write(group.join("cpu.cfs_quota_us"), micros.to_string()).unwrap();
-        fs::write(group.join("cgroup.procs"), member.pid().to_string()).unwrap();
-        Self(group, member.pid())
-    }
-}
-
-impl Drop for Throttle {
-    fn drop(&mut self) {
-        let _ = fs::write(self.0.with_file_name("cgroup.procs"), self.1.to_string());
-        let _ = fs::remove_dir(&self.0);
-    }
+/// Gives a member only a part of a core, until the result is dropped.
+pub(crate) fn throttle(member: &Server, cores: f64) -> CpuQuota {
+    CpuQuota::start(member, cores, Duration::from_millis(100)).expect("needs root and a cgroup that limits the CPU")
 }
