@@ -29,7 +29,7 @@ use actd_store::{
 
 use super::{Caller, Error, Replica};
 
-/// At the gate `long_writes`, a visited key and a row that is read or deleted count as this many bytes. The applier then needs
+/// Work is measured in bytes. A visited key, and a row that is read, written or deleted, count as so many. The applier then needs
 /// a few milliseconds for each MiB.
 const KEY_COST: u64 = 32;
 const ROW_COST: u64 = 640;
@@ -47,11 +47,18 @@ pub(super) struct Admission {
     permits: Vec<Permit>,
     /// The result of its compares, if a transaction was admitted for only one of its branches.
     pub predicted_success: Option<bool>,
+    /// The size of the entry, and the work of the applier.
+    pub work_bytes: u64,
+}
+
+/// Returns the work for the keys that a write visits, reads and deletes.
+fn search_bytes(cost: &Cost) -> u64 {
+    cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST
 }
 
 /// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
 pub(super) fn long_write_bytes(cost: &Cost) -> Option<usize> {
-    let bytes = cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST;
+    let bytes = search_bytes(cost);
     let is_long = bytes > SHORT_COST_MAX || cost.read_bytes > SHORT_READ_BYTES_MAX;
     is_long.then_some((bytes + cost.read_bytes) as usize)
 }
@@ -77,7 +84,9 @@ impl Replica {
     ) -> Result<Permit, Error> {
         self.limits.proposal_window.note_request(caller);
         let kind = logged.map_or(RequestKind::MemberChange, |logged| logged.request.kind());
-        let Some((logged, cost)) = logged.and_then(|logged| Some((logged, self.cost_of(logged)?))) else {
+        let cost = logged.map_or_else(Cost::default, |logged| self.cost_of(&logged.request));
+        admission.work_bytes = entry_bytes as u64 + search_bytes(&cost) + cost.read_bytes + cost.puts * ROW_COST;
+        let Some(logged) = logged.filter(|logged| self.must_admit_by_cost(logged, &cost)) else {
             if let Some(delay) = self.take_budget(caller, entry_bytes)? {
                 delay.await;
             }
@@ -111,22 +120,28 @@ impl Replica {
         Box::pin(self.limits.proposal_window.wait(entering, may_refuse, deadline)).await
     }
 
-    /// Returns `None` if the size of its entry is all that matters about a request.
-    fn cost_of(&self, logged: &LoggedRequest) -> Option<Cost> {
+    fn cost_of(&self, request: &Request) -> Cost {
         let view = self.view.load();
-        let cost = match &logged.request {
+        match request {
             Request::Put(put) => Cost::of_put(&view.kv, put),
             Request::DeleteRange(delete) => Cost::of_delete(&view.kv, delete),
             Request::Txn(txn) => Cost::of_txn(&view.kv, txn),
-            _ => return None,
-        };
+            _ => Cost::default(),
+        }
+    }
+
+    /// Returns false if the size of its entry is all that the gates need to know about a request.
+    fn must_admit_by_cost(&self, logged: &LoggedRequest, cost: &Cost) -> bool {
+        if !matches!(logged.request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)) {
+            return false;
+        }
         let is_small = cost.response_bytes.max(cost.tombstone_bytes) < LARGE_BYTES as u64;
-        let is_plain = is_small && cost.copied_values == 0 && long_write_bytes(&cost).is_none();
+        let is_plain = is_small && cost.copied_values == 0 && long_write_bytes(cost).is_none();
         if is_plain && !self.accounts.budgets.current().limits_sizes() {
-            return None;
+            return false;
         }
         // The applier refuses a request without permission at once. Its caller must learn nothing about the keys.
-        view.is_permitted(logged).then_some(cost)
+        self.view.load().is_permitted(logged)
     }
 
     async fn admit_by_cost(

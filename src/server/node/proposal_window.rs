@@ -3,7 +3,8 @@
 //! At the gate `proposals`, owners take turns. After the gate, raft, the log and the applier work in arrival order, so
 //! each admitted proposal delays all later ones. The window is therefore small, and grows only while that adds little
 //! latency, for example if proposals wait for a slow disk or for distant members. While only one owner sends requests,
-//! the window starts larger, because large batches need less CPU time.
+//! the window starts larger, because large batches need less CPU time. So it does while the writes that fill it are cheap: with 16 of
+//! them in flight, a member spends most of its time on fsyncs and wake-ups, and serves a quarter of what it can.
 //!
 //! The knob `queue_delay` of raft says how much latency the window may add. The knob `gate_timeout` limits the wait at the gate.
 //!
@@ -26,6 +27,8 @@ use super::{Caller, Error, limits::PROPOSALS_MAX};
 /// The smallest window while only one owner sends requests, and while several do or `queue_delay` is set.
 const ALONE_SLOTS_MIN: usize = 256;
 const SHARED_SLOTS_MIN: usize = 16;
+/// While several owners send requests, a full window has room for at least this much work, or for [`ALONE_SLOTS_MIN`] writes.
+const SHARED_WORK_BYTES: u64 = 512 << 10;
 /// Size of the admitted proposals for each slot of the window, while only one owner sends requests.
 const ALONE_BYTES_PER_SLOT: usize = 8 << 10;
 /// Size of the admitted proposals while several owners send requests. Beside a value of 1 MiB there is room for small
@@ -54,9 +57,10 @@ pub struct ProposalWindow {
     owner_changes: AtomicU64,
     /// Whether a request has waited before its start since the last sample.
     has_backlog: AtomicBool,
-    /// Number of proposals that were answered since the last sample, and the sum of their times since admission.
+    /// Number of proposals that were answered since the last sample, and the sums of their times since admission and of their work.
     answered: AtomicU64,
     answered_nanos: AtomicU64,
+    answered_work_bytes: AtomicU64,
     window: Mutex<Window>,
 }
 
@@ -75,6 +79,7 @@ impl ProposalWindow {
             has_backlog: false.into(),
             answered: 0.into(),
             answered_nanos: 0.into(),
+            answered_work_bytes: 0.into(),
             window: window.into(),
         }
     }
@@ -122,9 +127,10 @@ impl ProposalWindow {
     }
 
     /// Notes that a proposal was answered this long after its admission.
-    pub(crate) fn note_answer(&self, time: Duration) {
+    pub(crate) fn note_answer(&self, time: Duration, work_bytes: u64) {
         self.answered.fetch_add(1, Relaxed);
         self.answered_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
+        self.answered_work_bytes.fetch_add(work_bytes, Relaxed);
     }
 
     /// Adapts the window to the load. Must run about ten times a second while the member is busy. `uncommitted` is the number
@@ -142,6 +148,7 @@ impl ProposalWindow {
             uncommitted,
             delay_max: Some(self.queue_delay.value()).filter(|value| *value != AUTO).map(Duration::from_micros),
             average_time: nanos.checked_div(answered).map(Duration::from_nanos),
+            average_work_bytes: self.answered_work_bytes.swap(0, Relaxed).checked_div(answered),
         };
         let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
         window.update(sample);
@@ -184,6 +191,8 @@ struct Sample {
     uncommitted: usize,
     /// The average time from admission to answer. `None` if no proposal was answered.
     average_time: Option<Duration>,
+    /// The average work of the answered proposals, as `admission.rs` counts it.
+    average_work_bytes: Option<u64>,
     /// The value of `queue_delay`, unless it is `auto`.
     delay_max: Option<Duration>,
 }
@@ -249,13 +258,26 @@ impl Window {
         }
     }
 
+    fn slots_min(&self, sample: Sample) -> usize {
+        if self.delay_max.is_some() {
+            return SHARED_SLOTS_MIN;
+        }
+        if !self.is_shared() {
+            return ALONE_SLOTS_MIN;
+        }
+        // Cheap writes that do not fill the window say nothing about those that may come next.
+        let work_bytes = sample.average_work_bytes.filter(|_| sample.is_full);
+        let slots = work_bytes.map_or(0, |bytes| SHARED_WORK_BYTES / bytes.max(1));
+        (slots as usize).clamp(SHARED_SLOTS_MIN, ALONE_SLOTS_MIN)
+    }
+
     fn update(&mut self, sample: Sample) {
         self.update_overdue(sample);
         let was_shared = self.is_shared();
         let old_delay_max = std::mem::replace(&mut self.delay_max, sample.delay_max);
         self.shared_samples =
             if sample.has_several_owners { SHARED_SAMPLES } else { self.shared_samples.saturating_sub(1) };
-        let slots_min = if self.is_shared() || self.delay_max.is_some() { SHARED_SLOTS_MIN } else { ALONE_SLOTS_MIN };
+        let slots_min = self.slots_min(sample);
         let has_become_shared = self.is_shared() && !was_shared;
         if has_become_shared || self.delay_max != old_delay_max {
             // The proposals in flight were admitted by the old window, so their times say nothing about the new one.
@@ -295,6 +317,7 @@ mod tests {
                 used: Room::default(),
                 uncommitted: 0,
                 average_time: Some(time),
+                average_work_bytes: Some(500 * micros_each as u64),
                 delay_max,
             });
             window.slots
@@ -325,6 +348,13 @@ mod tests {
         let (_, max) = storm(&mut window, true, 500, 100);
         assert!(max <= 40 && window.bytes() == SHARED_BYTES, "{max}");
         assert!(storm(&mut window, false, 500, 100).0 >= ALONE_SLOTS_MIN, "the other owners are gone");
+    }
+
+    #[test]
+    fn cheap_writes_of_several_owners_share_large_batches_until_expensive_ones_come() {
+        let mut window = Window::default();
+        assert!(storm(&mut window, true, 100, 2).0 >= ALONE_SLOTS_MIN);
+        assert!(storm(&mut window, true, 100, 100).1 <= 40);
     }
 
     #[test]
@@ -411,6 +441,7 @@ mod tests {
                 used,
                 uncommitted: used.slots,
                 average_time: None,
+                average_work_bytes: None,
                 delay_max: None,
             });
         }

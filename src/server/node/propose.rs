@@ -227,7 +227,7 @@ impl Replica {
         }
         let outcome = write.wait(answer).await;
         if !matches!(outcome, Err(request::Error::Timeout)) {
-            self.limits.proposal_window.note_answer(admitted_at.elapsed());
+            self.limits.proposal_window.note_answer(admitted_at.elapsed(), write.admission.work_bytes);
         }
         if let Ok(Response::Txn(response)) = &outcome
             && write.admission.predicted_success.is_some_and(|predicted| predicted != response.succeeded)

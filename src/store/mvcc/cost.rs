@@ -26,6 +26,7 @@ pub struct Cost {
     pub read_bytes: u64,
     /// The size of the rows in the response.
     pub response_bytes: u64,
+    pub puts: u64,
     /// Puts with `ignore_value`, and the size of the rows that they store again.
     pub copied_values: u64,
     pub copied_bytes: u64,
@@ -60,6 +61,7 @@ impl Cost {
             read_rows: combine(self.read_rows, other.read_rows),
             read_bytes: combine(self.read_bytes, other.read_bytes),
             response_bytes: combine(self.response_bytes, other.response_bytes),
+            puts: combine(self.puts, other.puts),
             copied_values: combine(self.copied_values, other.copied_values),
             copied_bytes: combine(self.copied_bytes, other.copied_bytes),
             deleted_keys: combine(self.deleted_keys, other.deleted_keys),
@@ -172,6 +174,7 @@ impl<'a> Estimator<'a> {
         self.written.add((put.key.len() + put.value.len()) as u64);
         Cost {
             response_bytes: if put.prev_kv { old.bytes } else { 0 },
+            puts: 1,
             copied_values: put.ignore_value.into(),
             copied_bytes: if put.ignore_value { old.bytes } else { 0 },
             ..old.read_cost()
