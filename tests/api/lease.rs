@@ -12,7 +12,11 @@ use common::{
     Client, Server,
     calls::{TIMEOUT, WatchStream, block_on, delete, etcd_error, get_all, keys, put, refusal, text},
     eventually_async,
+    frames::{
+        ACK, Connection, DATA, END_HEADERS, END_STREAM, HEADERS, SETTINGS, WINDOW_UPDATE, encode_call, encode_frame,
+    },
 };
+use prost::Message;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -187,6 +191,40 @@ fn a_revocation_deletes_all_keys_of_the_lease_in_one_revision() {
         assert_eq!(revoke(&mut c, id).await.expect("the revocation succeeds"), 8);
         assert_eq!(c.revision().await, 8);
     });
+}
+
+#[test]
+fn two_streams_of_one_connection_can_renew_very_many_leases_at_once() {
+    const RENEWALS: usize = 20_000;
+    let server = start(&[]);
+    let id = block_on(async { Client::connect(&server).await.grant(600).await });
+    let request = LeaseKeepAliveRequest { id }.encode_to_vec();
+    let message = [&[0, 0, 0, 0, request.len() as u8], &request[..]].concat();
+    let of_streams = |kind, flags, payload: &[u8]| [1, 3].map(|n| encode_frame(kind, flags, n, payload)).concat();
+    let mut connection = Connection::open(server.client_port);
+    // The server's large windows apply from the acknowledgement on.
+    assert_eq!(connection.next(0).unwrap().kind, SETTINGS);
+    connection.send(&encode_frame(SETTINGS, ACK, 0, b"")).unwrap();
+    connection.send(&of_streams(HEADERS, END_HEADERS, &encode_call("/etcdserverpb.Lease/LeaseKeepAlive"))).unwrap();
+    // The responses have no window yet, so the requests pile up in the server.
+    connection.send(&of_streams(DATA, 0, &message).repeat(RENEWALS)).unwrap();
+    let window = (1u32 << 30).to_be_bytes();
+    let updates = [encode_frame(WINDOW_UPDATE, 0, 0, &window), of_streams(WINDOW_UPDATE, 0, &window)];
+    connection.send(&[updates.concat(), of_streams(DATA, END_STREAM, b"")].concat()).unwrap();
+
+    let mut responses = Vec::new();
+    loop {
+        let frame = connection.next(3).unwrap();
+        match frame.kind {
+            DATA => responses.extend(frame.payload),
+            HEADERS if frame.flags & END_STREAM != 0 => break,
+            HEADERS | WINDOW_UPDATE => {}
+            kind => panic!("a frame of the kind {kind}: {:?}", text(&frame.payload)),
+        }
+    }
+    let first = &responses[..5 + usize::from(responses[4])];
+    assert_eq!(LeaseKeepAliveResponse::decode(&first[5..]).unwrap().ttl, 600);
+    assert!(responses == first.repeat(RENEWALS), "each renewal has its response");
 }
 
 #[test]

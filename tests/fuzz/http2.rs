@@ -51,7 +51,9 @@ impl Frame {
 
     /// Removes a complete frame from the start of `bytes`.
     fn take(bytes: &mut &[u8]) -> Option<Self> {
-        let (&[a, b, c, kind, flags, stream @ ..], rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+        let (&[a, b, c, kind, flags, mut stream @ ..], rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+        // Receivers ignore the reserved bit.
+        stream[0] &= 0x7f;
         let (payload, rest) = rest.split_at_checked(u32::from_be_bytes([0, a, b, c]) as usize)?;
         *bytes = rest;
         Some(Self { kind, flags, stream, payload: payload.to_vec() })
@@ -62,16 +64,20 @@ impl Frame {
     }
 }
 
-/// Returns the frames of a connection, with all neighbours joined that can be, and the remaining bytes.
+/// Returns the frames of a connection, and the remaining bytes. Plain DATA frames in a row are sorted by stream, and joined.
 fn parse(bytes: &[u8]) -> (Vec<Frame>, &[u8]) {
-    let mut frames: Vec<Frame> = Vec::new();
-    let Some(mut rest) = bytes.strip_prefix(PREFACE) else { return (frames, bytes) };
-    while let Some(frame) = Frame::take(&mut rest) {
-        match frames.last_mut().filter(|last| last.is_plain_data() && last.stream == frame.stream) {
-            Some(last) if frame.is_plain_data() => last.payload.extend(frame.payload),
-            _ => frames.push(frame),
-        }
+    let Some(mut rest) = bytes.strip_prefix(PREFACE) else { return (Vec::new(), bytes) };
+    let mut frames = Vec::from_iter(std::iter::from_fn(|| Frame::take(&mut rest)));
+    for data in frames.chunk_by_mut(|first, second| first.is_plain_data() && second.is_plain_data()) {
+        data.sort_by_key(|frame| frame.stream);
     }
+    frames.dedup_by(|frame, previous| {
+        let is_joined = previous.is_plain_data() && frame.is_plain_data() && previous.stream == frame.stream;
+        if is_joined {
+            previous.payload.append(&mut frame.payload);
+        }
+        is_joined
+    });
     (frames, rest)
 }
 

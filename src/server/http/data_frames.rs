@@ -4,9 +4,9 @@
 //! more memory than it counts for flow control. But a Go client sends each message in a frame of its own, and renews all
 //! its leases at once. So a client with 10,000 leases would lose its connection, and then its leases.
 //!
-//! Frame boundaries within a stream have no meaning for gRPC or HTTP. Only neighbours that have arrived in one read are
-//! joined, so nothing waits here, and the library's limit still protects the server from all other small frames. Two
-//! streams whose frames alternate can still reach that limit.
+//! Frame boundaries within a stream have no meaning for gRPC or HTTP, and neither has the order of the data of different
+//! streams. Only frames that have arrived in one read, with no other kind of frame between them, are joined. So nothing waits
+//! here, and the library's limit still protects the server from all other small frames.
 
 use super::{
     authority::FRAME_BYTES_MAX,
@@ -16,9 +16,35 @@ use super::{
 /// Size of the field with the payload's length, at the start of a frame.
 const LENGTH_BYTES: usize = 3;
 
-/// Joins consecutive DATA frames of the same stream. `bytes` must start with a frame, and may end with an incomplete one.
-/// Returns the new length of `bytes`.
+/// Joins the DATA frames of each stream. `bytes` must start with a frame, and may end with an incomplete one. Returns the new
+/// length of `bytes`.
 pub(super) fn join(bytes: &mut [u8]) -> usize {
+    let mut start = 0;
+    while let Some(length) = complete_frame_length(&bytes[start..]) {
+        let data_bytes = leading_data_frames(&bytes[start..]).map(<[u8]>::len).sum::<usize>();
+        sort_by_stream(&mut bytes[start..start + data_bytes]);
+        start += data_bytes.max(length);
+    }
+    join_neighbours(bytes)
+}
+
+/// Returns the complete DATA frames without flags at the start of `bytes`.
+fn leading_data_frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let frames = std::iter::from_fn(move || bytes.split_off(..complete_frame_length(bytes)?));
+    frames.take_while(|frame| is_data_without_flags(frame))
+}
+
+/// Makes neighbours of the frames of each stream, and keeps their order. `bytes` has only DATA frames without flags.
+fn sort_by_stream(bytes: &mut [u8]) {
+    if !leading_data_frames(bytes).is_sorted_by_key(stream_of) {
+        let mut frames = Vec::from_iter(leading_data_frames(bytes));
+        frames.sort_by_key(|frame| stream_of(frame));
+        let sorted = frames.concat();
+        bytes.copy_from_slice(&sorted);
+    }
+}
+
+fn join_neighbours(bytes: &mut [u8]) -> usize {
     let (mut read, mut written) = (0, 0);
     // Start of the last frame that was written.
     let mut previous = None;
@@ -50,15 +76,22 @@ fn complete_frame_length(bytes: &[u8]) -> Option<usize> {
     Some(FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize).filter(|length| *length <= bytes.len())
 }
 
-/// Frames with flags have padding or end their stream, so they stay as they are. So do empty frames, because the library
-/// has a limit for them.
+/// Frames with flags have padding or end their stream, so they stay as they are.
+fn is_data_without_flags(frame: &[u8]) -> bool {
+    frame[LENGTH_BYTES..].starts_with(&[DATA, 0])
+}
+
+/// The highest bit of the field is reserved, and receivers ignore it.
+fn stream_of(frame: &[u8]) -> u32 {
+    u32::from_be_bytes([frame[5] & 0x7f, frame[6], frame[7], frame[8]])
+}
+
+/// Empty frames are not joined, because the library has a limit for them.
 fn can_join(first: &[u8], second: &[u8]) -> bool {
-    let kind_flags_and_stream = LENGTH_BYTES..FRAME_HEAD_BYTES;
-    let is_data_without_flags = first[LENGTH_BYTES..].starts_with(&[DATA, 0]);
-    let is_same_kind_and_stream = || first[kind_flags_and_stream.clone()] == second[kind_flags_and_stream.clone()];
+    let are_data = is_data_without_flags(first) && is_data_without_flags(second);
     let have_payloads = first.len().min(second.len()) > FRAME_HEAD_BYTES;
     let fit_into_one_frame = first.len() + second.len() <= FRAME_BYTES_MAX + 2 * FRAME_HEAD_BYTES;
-    is_data_without_flags && is_same_kind_and_stream() && have_payloads && fit_into_one_frame
+    are_data && stream_of(first) == stream_of(second) && have_payloads && fit_into_one_frame
 }
 
 #[cfg(test)]
@@ -89,6 +122,18 @@ mod tests {
             let incomplete = &next[..received];
             assert_eq!(joined(&[frames.concat(), incomplete.to_vec()]), [&expected, incomplete].concat());
         }
+    }
+
+    #[test]
+    fn alternating_streams_are_joined_up_to_another_kind_of_frame() {
+        let last = frame(DATA, 1, 3, b"e");
+        let frames = [data(3, b"a"), data(1, b"b"), data(3, b"c"), data(1, b"d"), last.clone(), data(1, b"f")];
+        assert_eq!(joined(&frames), [data(1, b"bd"), data(3, b"ac"), last, data(1, b"f")].concat());
+    }
+
+    #[test]
+    fn a_reserved_bit_does_not_change_the_order_within_a_stream() {
+        assert_eq!(joined(&[data(1 << 31 | 1, b"a"), data(1, b"b")]), data(1 << 31 | 1, b"ab"));
     }
 
     #[test]
