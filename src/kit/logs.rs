@@ -74,7 +74,7 @@ pub fn init(settings: &Settings) -> Result<ProcessLog, Error> {
 static PROCESS_LOGS: OnceLock<Logs> = OnceLock::new();
 
 /// The last lines say why the process ends, so the exit waits for them.
-extern "C" fn finish_at_exit() {
+pub(crate) extern "C" fn finish_at_exit() {
     if let Some(logs) = PROCESS_LOGS.get() {
         logs.finish();
     }

@@ -136,7 +136,8 @@ fn a_panic_in_each_actor_ends_the_process_or_restarts_the_actor() {
         }
         server.env.extend([("SIM_PANIC_IN_ACTOR", row.kind), ("RUST_BACKTRACE", "0")]);
         if row.is_vital {
-            assert_eq!(server.run_to_end().code(), Some(2), "{}: {}", row.kind, server.stderr_tail());
+            let status = server.run_to_end();
+            assert_eq!(status.code(), Some(2), "{}, {status}: {}", row.kind, server.stderr_tail());
         } else {
             server.restart();
             if row.kind == "reader" {

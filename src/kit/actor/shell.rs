@@ -413,11 +413,19 @@ impl Drop for PanicGuard {
 /// Returns only in the simulation.
 fn exit_after_panic(actor: &str) {
     tracing::error!(actor, "actor panicked; the process exits, so that it acknowledges no further writes");
-    sim::machine().map_or_else(|| std::process::exit(2), |machine| machine.exit(2));
+    sim::machine().map_or_else(|| exit_process(2), |machine| machine.exit(2));
 }
 
 /// Ends the process at once, because the member cannot go on. The caller has logged the reason.
 pub fn exit() -> ! {
-    sim::machine().map_or_else(|| std::process::exit(1), |machine| machine.exit(1));
+    sim::machine().map_or_else(|| exit_process(1), |machine| machine.exit(1));
     panic::resume_unwind(Box::new("the simulated process has ended"))
+}
+
+/// Writes the last log lines, and exits. It skips the exit handlers of libraries, because they free state that the other
+/// threads still use.
+fn exit_process(code: i32) {
+    crate::logs::finish_at_exit();
+    // SAFETY: The call accesses no memory, and does not return.
+    unsafe { libc::_exit(code) }
 }
