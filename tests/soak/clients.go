@@ -45,13 +45,11 @@ func startClients(c *cluster) {
 		repeat(0, 30*time.Second, func(ctx context.Context) error { return useLock(ctx, locker) })
 		repeat(0, 3*time.Minute, func(ctx context.Context) error { return holdLease(ctx, holder) })
 	}
-	// Older releases do not keep their promise to such clients.
-	if *older == "" {
-		for range 4 {
-			locker := connect()
-			repeat(0, 30*time.Second, func(ctx context.Context) error { return useLockService(ctx, locker) })
-		}
+	for range 4 {
+		locker := connect()
+		repeat(0, 30*time.Second, func(ctx context.Context) error { return useLockService(ctx, locker) })
 	}
+	startSlowLists(c)
 	repeat(20*time.Millisecond, 2*time.Second, func(ctx context.Context) error { return transfer(ctx, client) })
 	repeat(500*time.Millisecond, 5*time.Second, func(ctx context.Context) error { return list(ctx, client) })
 	object := 0
@@ -142,8 +140,8 @@ func watch(client *etcd.Client) {
 				count(revisionsWatched, 1)
 				next = revision + 1
 			}
-			// Like etcd's proxy, it takes the header for its position. Older releases do not allow this.
-			if len(response.Events) > 0 && *older == "" {
+			// Like etcd's proxy, it takes the header for its position.
+			if len(response.Events) > 0 {
 				next = response.Header.Revision + 1
 			}
 			if rand.Intn(500) == 0 {

@@ -233,14 +233,18 @@ func cutPower(members ...*member) {
 	}
 }
 
-// tryConnect logs in at these members.
-func (c *cluster) tryConnect(user string, members ...*member) (*etcd.Client, error) {
+func (c *cluster) clientConfig(user string, members ...*member) etcd.Config {
 	trusted := x509.NewCertPool()
 	trusted.AddCert(c.authority)
-	return etcd.New(etcd.Config{
+	return etcd.Config{
 		Endpoints: endpoints(members), TLS: &tls.Config{RootCAs: trusted}, Username: user, Password: password, Logger: zap.NewNop(),
 		DialTimeout: 2 * time.Second, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 3 * time.Second,
-	})
+	}
+}
+
+// tryConnect logs in at these members.
+func (c *cluster) tryConnect(user string, members ...*member) (*etcd.Client, error) {
+	return etcd.New(c.clientConfig(user, members...))
 }
 
 func (c *cluster) connect(user string, members ...*member) (client *etcd.Client) {

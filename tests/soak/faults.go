@@ -36,6 +36,7 @@ func (f *faults) until(end time.Time) {
 		{"moves of the leadership", f.moveLeader}, {"defragmentations and downloads", f.maintain},
 		{"frozen disks", f.freezeDisk}, {"slow disks", f.slowDisk}, {"broken links", f.breakLink},
 		{"full disks", f.fillDisk}, {"stalls of all disks", f.freezeAllDisks},
+		{"overloads of the disks", f.overloadDisks}, {"overloads of a core", f.overloadCore},
 	}
 	for {
 		f.random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })

@@ -87,6 +87,10 @@ func (w *window) send(ctx context.Context, client *etcd.Client, id int, r reques
 	switch {
 	case err != nil && operation.IsGet():
 		return "", err
+	case isRejection(err):
+		// It must not have had an effect, so no later read may return its value.
+		count("writes of the history that were rejected", 1)
+		return "", err
 	case err != nil:
 		// It may take effect at any later time, or never.
 		recorded.Return = math.MaxInt64

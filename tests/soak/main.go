@@ -115,15 +115,12 @@ func main() {
 	report.Lock()
 	printCounts()
 	report.Unlock()
-	for _, what := range []string{windowsRight, controlWrong, revisionsWatched, leasesExpired, turnsWithLock, listsChecked} {
+	for _, what := range []string{windowsRight, controlWrong, revisionsWatched, leasesExpired, turnsWithLock, turnsWithService, listsChecked, slowListsChecked} {
 		if counted(what) == 0 {
 			fail("no %s", what)
 		}
 	}
 	if *older == "" {
-		if counted(turnsWithService) == 0 {
-			fail("no %s", turnsWithService)
-		}
 		judgeMeasures(samples)
 	}
 	fmt.Println("passed")

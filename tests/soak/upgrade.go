@@ -7,6 +7,7 @@ import (
 	"log"
 	"math/rand"
 	"os/exec"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -24,17 +25,19 @@ const (
 
 // upgradeAndGoBack begins with a cluster of the older release, and ends with one of this release.
 func (f *faults) upgradeAndGoBack() {
-	f.actdctl("limit", "gate", "proposals", "slots=555")
+	f.setLimits(olderLimits)
 	m1, m2, m3 := f.members[0], f.members[1], f.members[2]
 
 	f.step("upgrade one voter", func() { f.restartWith(*programs, syscall.SIGTERM, m2) })
 	f.workBesideOtherRelease(m2, m3)
 	f.workBesideOtherRelease(m1, m2)
 	f.step("upgrade the others", func() { f.restartWith(*programs, syscall.SIGTERM, m3, f.members[3], m1) })
+	f.step("the older release's limits are in force", f.expectOlderLimitsInForce)
 	f.step("restore with this release", f.restore)
-	f.step("store limits and an incident that the older release does not know", f.storeNewState)
+	f.step("store a value and an incident that the older release does not know", f.storeNewState)
 
 	f.step("go back, each member after a crash", func() { f.restartWith(*older, syscall.SIGKILL, f.members...) })
+	f.step("the older release ignores the value that it refuses", f.expectOlderLimitsInForce)
 	f.step("change a limit with the older release", func() { f.actdctl("limit", "gate", "lists", "slots=3") })
 	f.step("restore with the older release", f.restore)
 
@@ -46,33 +49,54 @@ func (f *faults) upgradeAndGoBack() {
 	f.step("restore what both releases have written", f.restore)
 }
 
-// The limits that the older release does not have.
-var newLimits = []string{
-	"actor peer unacknowledged_bytes=33MiB", "actor peer-m2 unacknowledged_bytes=34MiB", "actor store_writer cache_bytes=35MiB",
-	"actor store_writer cache_bytes=36MiB --member=m1", "actor guard step_aside=false --member=m1",
-}
+// The older release stores these. The last two are its defaults, but not those of this release.
+var olderLimits = []string{"gate proposals slots=555", "actor store_writer cache_bytes=32MiB", "actor raft gate_timeout=unlimited"}
 
-func (f *faults) storeNewState() {
-	for _, limit := range newLimits {
+// The older release refuses this value. One is stored in the cluster, and one on a member.
+var newLimits = []string{"actor raft gate_timeout=auto --for=1h", "actor raft gate_timeout=auto --member=m1"}
+
+func (f *faults) setLimits(limits []string) {
+	for _, limit := range limits {
 		f.actdctl(strings.Fields("limit " + limit)...)
 	}
-	// The member goes on with the key that it has loaded.
-	shell("cp m2.key m1.key")
-	eventually("an incident", func(context.Context) error { return findNewIncident() })
-	f.renewCertificates()
 }
 
-func findNewIncident() error {
-	return exec.Command("grep", "-q", "next_start_fails", "m1/data/member/incidents").Run()
-}
-
-func (f *faults) expectNewState() {
-	shown := strings.ReplaceAll(f.actdctl("limit"), " MiB", "MiB")
-	for _, limit := range newLimits {
-		if _, value, _ := strings.Cut(strings.Fields(limit)[2], "="); !strings.Contains(shown, " "+value+" ") {
+func (f *faults) expectStored(limits []string) {
+	shown := strings.NewReplacer(" MiB", "MiB", "no limit", "unlimited").Replace(f.actdctl("limit"))
+	for _, limit := range limits {
+		key, value, _ := strings.Cut(strings.Fields(limit)[2], "=")
+		if !regexp.MustCompile(key + ` .*\b` + value + ` `).MatchString(shown) {
 			fail("the limit %q is lost: %s", limit, shown)
 		}
 	}
+}
+
+func (f *faults) expectOlderLimitsInForce() {
+	const cacheLimit = `actd_limit{limit="cache_bytes",name="store_writer"} 33554432`
+	m1 := f.members[0]
+	if metrics := run("curl", "-sf", "http://"+m1.ip+":2381/metrics"); !strings.Contains(metrics, cacheLimit) {
+		fail("m1 does not have the metric %s", cacheLimit)
+	}
+	if f.overloadDisksThrough(m1) > 0 {
+		fail("m1 has rejected puts in spite of gate_timeout=unlimited")
+	}
+}
+
+func (f *faults) storeNewState() {
+	f.setLimits(newLimits)
+	if f.overloadDisksThrough(f.members[0]) == 0 {
+		fail("m1 has rejected no put in spite of gate_timeout=auto")
+	}
+	eventually("an incident", func(context.Context) error { return findNewIncident() })
+}
+
+func findNewIncident() error {
+	return exec.Command("grep", "-q", `"overloaded"`, "m1/data/member/incidents").Run()
+}
+
+func (f *faults) expectNewState() {
+	f.expectStored(newLimits)
+	f.expectStored(olderLimits)
 	if findNewIncident() != nil {
 		fail("the incident of m1 is lost")
 	}
