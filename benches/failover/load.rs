@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     io::{BufRead, BufReader},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, ChildStdout, Command, Stdio},
     sync::LazyLock,
     time::UNIX_EPOCH,
@@ -12,9 +12,9 @@ use std::{
 use serde::Deserialize;
 
 use crate::cluster::Cluster;
-use crate::harness::{Latencies, Options};
+use crate::harness::{Latencies, Options, go};
 
-static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| Path::new(env!("CARGO_TARGET_TMPDIR")).join("failover-load"));
+static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| go::build("failover"));
 
 #[derive(Clone, Copy, PartialEq)]
 pub enum Clients {
@@ -47,12 +47,9 @@ pub struct Request {
     pub term: u64,
 }
 
-/// Builds the program with the same version of the client as in the tests.
+/// Builds the program now, so that the compiler does not disturb a measurement.
 pub fn build() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut go = Command::new(common::tool("go"));
-    go.current_dir(root.join("tests/clients/go")).args(["build", "-buildvcs=false", "-o"]).arg(&*PROGRAM);
-    assert!(go.arg(root.join("benches/failover/load.go")).status().expect("run go").success(), "cannot build load.go");
+    LazyLock::force(&PROGRAM);
 }
 
 /// The clock of [`Request`], in seconds.

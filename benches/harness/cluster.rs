@@ -7,7 +7,7 @@ use std::{
 
 use actd_client::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, StatusRequest};
 use common::{
-    Client, Server,
+    Client, CpuQuota, Server,
     calls::{block_on, get},
     eventually_async, prepare_cluster_in, start_all,
     tls::TlsConnector,
@@ -105,6 +105,12 @@ pub fn start_members(options: &Options, program: &Path, count: usize, flags: &[&
     let mut members = prepare_members(options, program, count, flags);
     start_all(&mut members);
     members
+}
+
+/// Limits a server to a part of a core, until the result is dropped. A small server is at its limit long before the clients
+/// on the same machine are. The period is short, so that the server pauses for only a few milliseconds at a time.
+pub fn limit_cpu(server: &Server, cores: f64) -> CpuQuota {
+    CpuQuota::start(server, cores, Duration::from_millis(20)).expect("a CPU quota needs root and cgroups")
 }
 
 #[derive(Clone, Copy, PartialEq)]

@@ -24,6 +24,10 @@ impl Latencies {
         self.0.len()
     }
 
+    pub fn count_above_ms(&self, limit: f64) -> usize {
+        self.0.iter().filter(|seconds| *seconds * 1e3 > limit).count()
+    }
+
     /// Returns a percentile by nearest rank, in milliseconds. It is NaN if there were no requests.
     pub fn percentile_ms(&self, percent: usize) -> f64 {
         let mut sorted = self.0.clone();

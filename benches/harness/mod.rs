@@ -9,6 +9,7 @@
 pub mod client;
 pub mod cluster;
 pub mod disk;
+pub mod go;
 pub mod kubernetes;
 pub mod latencies;
 pub mod load;

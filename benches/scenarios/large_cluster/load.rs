@@ -12,11 +12,12 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::{
-    LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
-    WatchRequest,
+    CompactionRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse,
     compare::{CompareResult::Equal, TargetUnion::ModRevision},
     watch_request::RequestUnion,
 };
+use actd_client::pb::record::Event;
 use common::{
     Client, Server,
     calls::{Op, compare, conditional_txn, delete, get, get_range, put, range_of, records, text, unconditional_txn},
@@ -33,11 +34,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Limit for the requests of each kind that are in flight, as in an API server. Waiting for it counts as latency.
 const IN_FLIGHT_MAX: usize = 2_000;
 const PAGE_KEYS: i64 = 500;
+/// The pause between two lists is the time of so many updates of Leases.
+const UPDATES_PER_LIST: f64 = 1_000.0;
 
 #[derive(Clone, Copy)]
 pub struct Sizes {
     pub objects: usize,
-    pub nodes: usize,
     /// Updates of Leases per second. Pods, events and gets each have a twentieth of this rate.
     pub rate: usize,
     pub watches: usize,
@@ -45,12 +47,35 @@ pub struct Sizes {
     pub lifetime: Duration,
 }
 
+impl Sizes {
+    /// Each node updates its Lease every ten seconds.
+    pub fn nodes(self) -> usize {
+        10 * self.rate
+    }
+
+    /// The number of all writes in a second: Leases, new and deleted pods, and events.
+    pub fn writes_per_second(self) -> usize {
+        self.rate + 3 * self.rate.div_ceil(20)
+    }
+}
+
 /// What has happened since it was last taken.
 #[derive(Default)]
 pub struct Record {
     pub writes: Latencies,
     pub gets: Latencies,
+    /// For each event of a put, the time from when the put was due until the watcher has got it.
+    pub watch_lags: Latencies,
     pub retries: usize,
+}
+
+impl Record {
+    pub fn extend(&mut self, other: Self) {
+        self.writes.extend(other.writes);
+        self.gets.extend(other.gets);
+        self.watch_lags.extend(other.watch_lags);
+        self.retries += other.retries;
+    }
 }
 
 pub struct Load {
@@ -61,8 +86,11 @@ pub struct Load {
     /// The revision of each node's Lease.
     lease_revisions: Vec<AtomicI64>,
     event_lease: AtomicI64,
+    /// The values of puts begin with the time from this to when they were due.
+    epoch: Instant,
+    /// Makes the names of new objects differ from those of an earlier load on the same store.
+    id: u16,
     record: Mutex<Record>,
-    pub events: AtomicU64,
     pub listed: AtomicU64,
 }
 
@@ -76,9 +104,10 @@ impl Load {
             }
             clients.push(by_resource);
         }
-        let lease_revisions = (0..sizes.nodes).map(|_| AtomicI64::new(0)).collect();
-        let (current, event_lease, record, events, listed) = Default::default();
-        Arc::new(Self { sizes, clients, current, lease_revisions, event_lease, record, events, listed })
+        let lease_revisions = (0..sizes.nodes()).map(|_| AtomicI64::new(0)).collect();
+        let (current, event_lease, record, listed) = Default::default();
+        let (epoch, id) = (Instant::now(), rand::random());
+        Arc::new(Self { sizes, clients, current, lease_revisions, event_lease, epoch, id, record, listed })
     }
 
     pub fn take_record(&self) -> Record {
@@ -120,6 +149,16 @@ impl Load {
         .await
     }
 
+    pub async fn revision(&self) -> i64 {
+        self.range(get("/")).await.header.expect("a header").revision
+    }
+
+    /// Returns when the server has removed the old revisions, or has refused the request.
+    pub async fn compact(&self, revision: i64) -> Result<(), Status> {
+        let request = CompactionRequest { revision, physical: true };
+        self.send("/", |mut client| async move { Ok(client.kv.compact(request).await.map(drop)) }).await
+    }
+
     /// Writes all objects. Neighbours are written far apart, as in a cluster that has grown over time.
     pub async fn fill(self: &Arc<Self>) {
         const WRITERS: usize = 16;
@@ -136,6 +175,18 @@ impl Load {
             });
         }
         writers.join_all().await;
+    }
+
+    /// Quickly writes the revisions that the updates of Leases make in `time`, but at least one for each node.
+    pub async fn write_leases_of(&self, time: Duration) {
+        let nodes = Vec::from_iter(0..self.sizes.nodes());
+        for _ in 0..time.as_secs().div_ceil(10).max(1) {
+            for nodes in nodes.chunks(PUTS_PER_TXN) {
+                let puts: Vec<_> = nodes.iter().map(|node| put(keys::node_lease(*node), keys::value()).op()).collect();
+                let revision = self.txn(LEASES, unconditional_txn(puts)).await.header.expect("a header").revision;
+                nodes.iter().for_each(|node| self.lease_revisions[*node].store(revision, Relaxed));
+            }
+        }
     }
 
     /// Starts only the updates of Leases. Dropping the result ends them.
@@ -163,7 +214,7 @@ impl Load {
         self: Arc<Self>,
         rate: usize,
         latencies: fn(&mut Record) -> &mut Latencies,
-        request: fn(Arc<Self>, usize) -> F,
+        request: fn(Arc<Self>, usize, Instant) -> F,
     ) {
         let (start, mut requests) = (Instant::now(), JoinSet::new());
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
@@ -172,7 +223,7 @@ impl Load {
             if scheduled > Instant::now() {
                 tokio::time::sleep_until(scheduled.into()).await;
             }
-            let (load, request) = (self.clone(), request(self.clone(), n));
+            let (load, request) = (self.clone(), request(self.clone(), n, scheduled));
             let permit = in_flight.clone().acquire_owned().await;
             requests.spawn(async move {
                 request.await;
@@ -195,30 +246,44 @@ impl Load {
         }
     }
 
-    async fn update_lease(self: Arc<Self>, n: usize) {
-        let (key, revision) = (keys::node_lease(n % self.sizes.nodes), &self.lease_revisions[n % self.sizes.nodes]);
-        let write = put(key.clone(), keys::value()).op();
+    /// Returns a value from which [`Self::age_of`] can read `due`.
+    fn value(&self, due: Instant) -> Vec<u8> {
+        let mut value = keys::value();
+        value[..8].copy_from_slice(&(due - self.epoch).as_secs_f64().to_le_bytes());
+        value
+    }
+
+    /// Returns `None` for the empty value of a deletion.
+    fn age_of(&self, value: &[u8]) -> Option<Duration> {
+        let due = Duration::from_secs_f64(f64::from_le_bytes(*value.first_chunk()?));
+        Some((self.epoch + due).elapsed())
+    }
+
+    async fn update_lease(self: Arc<Self>, n: usize, due: Instant) {
+        let node = n % self.sizes.nodes();
+        let (key, revision) = (keys::node_lease(node), &self.lease_revisions[node]);
+        let write = put(key.clone(), self.value(due)).op();
         revision.store(self.write_if(key, revision.load(Relaxed), write).await, Relaxed);
     }
 
     /// Returns the key of a new object beside an old one.
     fn new_key(&self, resource: &str, n: usize) -> String {
-        format!("{}-{n}", keys::named(resource, keys::scatter(n) as usize % self.sizes.objects))
+        format!("{}-{:x}-{n}", keys::named(resource, keys::scatter(n) as usize % self.sizes.objects), self.id)
     }
 
     /// Creates a pod, or deletes the one whose time is over.
-    async fn replace_pod(self: Arc<Self>, n: usize) {
+    async fn replace_pod(self: Arc<Self>, n: usize, due: Instant) {
         let pods_alive = self.sizes.rate.div_ceil(20) * self.sizes.lifetime.as_secs() as usize;
         match (n / 2).checked_sub(pods_alive).filter(|_| n % 2 == 1) {
             Some(old) => _ = self.txn(PODS, unconditional_txn([delete(self.new_key(PODS, old)).op()])).await,
             None => {
                 let key = self.new_key(PODS, n / 2);
-                self.write_if(key.clone(), 0, put(key, keys::value()).op()).await;
+                self.write_if(key.clone(), 0, put(key, self.value(due)).op()).await;
             }
         }
     }
 
-    async fn create_event(self: Arc<Self>, n: usize) {
+    async fn create_event(self: Arc<Self>, n: usize, due: Instant) {
         // The events of one second share a lease.
         if n.is_multiple_of(self.sizes.rate.div_ceil(20)) {
             let ttl = self.sizes.lifetime.as_secs().max(60) as i64;
@@ -227,11 +292,11 @@ impl Load {
             self.event_lease.store(lease.into_inner().id, Relaxed);
         }
         let key = self.new_key(EVENTS, n);
-        let write = PutRequest { lease: self.event_lease.load(Relaxed), ..put(key.clone(), keys::value()) };
+        let write = PutRequest { lease: self.event_lease.load(Relaxed), ..put(key.clone(), self.value(due)) };
         self.write_if(key, 0, write.op()).await;
     }
 
-    async fn get_object(self: Arc<Self>, n: usize) {
+    async fn get_object(self: Arc<Self>, n: usize, _due: Instant) {
         let key = keys::object(keys::scatter(n) as usize % self.sizes.objects);
         assert_eq!(self.range(get(key)).await.kvs.len(), 1, "the object exists");
     }
@@ -251,7 +316,7 @@ impl Load {
                 range.key = records(&page.kvs).last().map_or(range.key, |last| [&last.key[..], &[0]].concat().into());
                 has_more = page.more;
             }
-            sleep(Duration::from_millis(200)).await;
+            sleep(Duration::from_secs_f64(UPDATES_PER_LIST / self.sizes.rate as f64)).await;
         }
     }
 
@@ -262,6 +327,12 @@ impl Load {
             keys += part.range_response.map_or(0, |part| part.kvs.len() as u64);
         }
         Ok(keys)
+    }
+
+    fn record_events(&self, response: &WatchResponse) {
+        let mut record = self.record.lock().expect("no client panics");
+        let changes = response.events.iter().filter_map(|raw| Event::of(raw).expect("the event is valid").kv);
+        changes.filter_map(|change| self.age_of(&change.value)).for_each(|age| record.watch_lags.push(age));
     }
 
     /// Continues on another member after the last event, if the stream ends.
@@ -275,7 +346,7 @@ impl Load {
             let requests = tokio_stream::iter([request]).chain(tokio_stream::pending());
             if let Ok(mut stream) = client.watch.watch(requests).await.map(tonic::Response::into_inner) {
                 while let Ok(Some(response)) = stream.message().await {
-                    self.events.fetch_add(response.events.len() as u64, Relaxed);
+                    self.record_events(&response);
                     // After a compaction, an API server lists again and then watches from now on.
                     create.start_revision =
                         response.header.filter(|_| !response.canceled).map_or(0, |h| h.revision + 1);

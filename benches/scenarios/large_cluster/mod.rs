@@ -1,5 +1,7 @@
-//! The store of a very large Kubernetes cluster: ten million keys, and the habits of an API server.
+//! The store of a very large Kubernetes cluster: ten million keys, and the habits of an API server. [`capacity`]
+//! searches for the highest rate of the same load.
 
+pub mod capacity;
 mod keys;
 mod load;
 
@@ -11,16 +13,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::{CompactionRequest, RangeRequest};
-use common::{
-    Client, Server,
-    calls::{get, get_range},
-};
+use actd_client::pb::etcdserverpb::RangeRequest;
+use common::{Client, Server, calls::get_range};
 use load::{Load, Sizes};
 use tokio::time::sleep;
 
 use crate::harness::{
-    Goal::AtMost, Latencies, NO_QUOTA, Options, Pace, Probe, Results, Stop, Threads, add_voter, find_leader,
+    Goal::AtMost, Latencies, NO_QUOTA, Options, Pace, Probe, Results, Stop, Threads, add_voter, find_leader, limit_cpu,
     memory_bytes, start_members, store_bytes,
 };
 
@@ -40,7 +39,6 @@ pub fn run(options: &Options) {
     let interval = Duration::from_secs(options.number("--interval", 1, 300) as u64);
     let sizes = Sizes {
         objects: options.number("--keys", 2_000, 10_000_000),
-        nodes: options.number("--nodes", 100, 50_000),
         rate: options.number("--rate", 100, 5_000),
         watches: options.number("--watches", 5, 500),
         lifetime: interval / 2,
@@ -98,12 +96,15 @@ impl Run<'_> {
 
     /// Like the API server, each compaction keeps the revisions of one interval.
     async fn steady_load(&mut self) {
-        let revision = async |load: &Load| load.range(get("/")).await.header.expect("a header").revision;
-        let (tasks, mut compact_at) = (self.load.start(), revision(&self.load).await);
+        self.load.write_leases_of(Duration::ZERO).await;
+        let cores = self.options.value("--cores");
+        let quotas = cores.map(|cores| Vec::from_iter(self.members.iter().map(|member| limit_cpu(member, cores))));
+        let (tasks, mut compact_at) = (self.load.start(), self.load.revision().await);
         for number in 1..=self.options.number("--intervals", 2, 6) {
-            let revision = std::mem::replace(&mut compact_at, revision(&self.load).await);
+            let revision = std::mem::replace(&mut compact_at, self.load.revision().await);
             self.measure_interval(&format!("interval {number}"), revision).await;
         }
+        drop(quotas);
         // A single member cannot serve the load while it is down.
         let tasks = (self.members.len() > 1).then_some(tasks);
         let mut results = self.restart("kill -9 of the leader, at the end of an interval").await;
@@ -116,9 +117,8 @@ impl Run<'_> {
     async fn measure_interval(&self, title: &str, revision: i64) {
         let (start, threads) = (Instant::now(), Threads::read(&self.members[..1]));
         let disk = DiskProbe::start(&self.options.data);
-        let request = CompactionRequest { revision, physical: true };
         // The first compaction has nothing to remove, and a repeated one is refused.
-        let compaction = self.load.send("/", |mut client| async move { Ok(client.kv.compact(request).await) }).await;
+        let compaction = self.load.compact(revision).await;
         let compaction_time = start.elapsed();
         sleep(self.interval.saturating_sub(start.elapsed())).await;
 
@@ -127,15 +127,16 @@ impl Run<'_> {
         let cpu_times = Threads::read(&self.members[..1]).cpu_times_since(&threads);
         let mut results = Results::begin(title);
         results.add("write rate", writes / start.elapsed().as_secs_f64(), "write/s");
-        results.add("events", self.load.events.swap(0, Relaxed) as f64, "");
+        results.add("events of puts", record.watch_lags.count() as f64, "");
         results.add("listed keys", self.load.listed.swap(0, Relaxed) as f64, "");
         results.add("retries", record.retries as f64, "");
         results.add_with_goal("p99 of writes", record.writes.percentile_ms(99), "ms", AtMost(50.0));
+        results.add_with_goal("p99 of the watchers' lag", record.watch_lags.percentile_ms(99), "ms", AtMost(50.0));
         results.add_with_goal("longest write", record.writes.longest_ms(), "ms", AtMost(500.0));
         results.add_with_goal("longest get", record.gets.longest_ms(), "ms", AtMost(500.0));
         results.add("longest stall of the disk", disk.finish().longest_ms(), "ms");
         match compaction {
-            Ok(_) => results.add("compaction", compaction_time.as_secs_f64(), "s"),
+            Ok(()) => results.add("compaction", compaction_time.as_secs_f64(), "s"),
             Err(error) => results.add(&format!("compaction: {}", error.message()), f64::NAN, "s"),
         }
         self.add_resources(&mut results);
