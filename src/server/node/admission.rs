@@ -29,10 +29,12 @@ use actd_store::{
 
 use super::{Caller, Error, Replica};
 
-/// Work is measured in bytes. A visited key, and a row that is read, written or deleted, count as so many. The applier then needs
-/// a few milliseconds for each MiB.
+/// The applier's work is measured in bytes: it needs a few milliseconds for each MiB. These are the bytes for a visited key, and
+/// for a row that is read, written or deleted.
 const KEY_COST: u64 = 32;
 const ROW_COST: u64 = 640;
+/// A request without a [`Cost`] counts as expensive. For example, the revocation of a lease can delete many keys.
+const UNKNOWN_WORK_BYTES: u64 = 32 << 10;
 /// A write is long if its keys and rows count as more than this,
 const SHORT_COST_MAX: u64 = 256 << 10;
 /// or if the rows that it reads are larger than this. The update of a single large value is not long.
@@ -54,6 +56,11 @@ pub(super) struct Admission {
 /// Returns the work for the keys that a write visits, reads and deletes.
 fn search_bytes(cost: &Cost) -> u64 {
     cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST
+}
+
+/// Returns all work of the applier for a write.
+fn work_bytes(cost: &Cost) -> u64 {
+    search_bytes(cost) + cost.read_bytes + cost.puts * ROW_COST
 }
 
 /// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
@@ -84,9 +91,10 @@ impl Replica {
     ) -> Result<Permit, Error> {
         self.limits.proposal_window.note_request(caller);
         let kind = logged.map_or(RequestKind::MemberChange, |logged| logged.request.kind());
-        let cost = logged.map_or_else(Cost::default, |logged| self.cost_of(&logged.request));
-        admission.work_bytes = entry_bytes as u64 + search_bytes(&cost) + cost.read_bytes + cost.puts * ROW_COST;
-        let Some(logged) = logged.filter(|logged| self.must_admit_by_cost(logged, &cost)) else {
+        let cost = logged.and_then(|logged| self.cost_of(&logged.request));
+        admission.work_bytes = entry_bytes as u64 + cost.as_ref().map_or(UNKNOWN_WORK_BYTES, work_bytes);
+        let Some((logged, cost)) = logged.zip(cost).filter(|(logged, cost)| self.must_admit_by_cost(logged, cost))
+        else {
             if let Some(delay) = self.take_budget(caller, entry_bytes)? {
                 delay.await;
             }
@@ -120,21 +128,18 @@ impl Replica {
         Box::pin(self.limits.proposal_window.wait(entering, may_refuse, deadline)).await
     }
 
-    fn cost_of(&self, request: &Request) -> Cost {
+    fn cost_of(&self, request: &Request) -> Option<Cost> {
         let view = self.view.load();
         match request {
-            Request::Put(put) => Cost::of_put(&view.kv, put),
-            Request::DeleteRange(delete) => Cost::of_delete(&view.kv, delete),
-            Request::Txn(txn) => Cost::of_txn(&view.kv, txn),
-            _ => Cost::default(),
+            Request::Put(put) => Some(Cost::of_put(&view.kv, put)),
+            Request::DeleteRange(delete) => Some(Cost::of_delete(&view.kv, delete)),
+            Request::Txn(txn) => Some(Cost::of_txn(&view.kv, txn)),
+            _ => None,
         }
     }
 
     /// Returns false if the size of its entry is all that the gates need to know about a request.
     fn must_admit_by_cost(&self, logged: &LoggedRequest, cost: &Cost) -> bool {
-        if !matches!(logged.request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)) {
-            return false;
-        }
         let is_small = cost.response_bytes.max(cost.tombstone_bytes) < LARGE_BYTES as u64;
         let is_plain = is_small && cost.copied_values == 0 && long_write_bytes(cost).is_none();
         if is_plain && !self.accounts.budgets.current().limits_sizes() {

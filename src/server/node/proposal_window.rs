@@ -3,8 +3,8 @@
 //! At the gate `proposals`, owners take turns. After the gate, raft, the log and the applier work in arrival order, so
 //! each admitted proposal delays all later ones. The window is therefore small, and grows only while that adds little
 //! latency, for example if proposals wait for a slow disk or for distant members. While only one owner sends requests,
-//! the window starts larger, because large batches need less CPU time. So it does while the writes that fill it are cheap: with 16 of
-//! them in flight, a member spends most of its time on fsyncs and wake-ups, and serves a quarter of what it can.
+//! the window starts larger, because large batches need less CPU time. It is also larger while cheap writes fill it. With only 16 of
+//! them in flight, a member would spend most of its time on fsyncs and wake-ups.
 //!
 //! The knob `queue_delay` of raft says how much latency the window may add. The knob `gate_timeout` limits the wait at the gate.
 //!
@@ -199,6 +199,8 @@ struct Sample {
 
 struct Window {
     slots: usize,
+    /// The smallest window that was allowed when the gate was last full.
+    last_slots_min: usize,
     /// How long proposals take with the smallest window.
     usual_time: Duration,
     /// How much longer they may take. `None` stands for half of `usual_time`.
@@ -216,6 +218,7 @@ impl Default for Window {
     fn default() -> Self {
         Self {
             slots: ALONE_SLOTS_MIN,
+            last_slots_min: 0,
             usual_time: Duration::MAX,
             delay_max: None,
             shared_samples: 0,
@@ -271,6 +274,15 @@ impl Window {
         (slots as usize).clamp(SHARED_SLOTS_MIN, ALONE_SLOTS_MIN)
     }
 
+    /// Returns true if the window has its size only because of cheap writes, and much more expensive ones have come.
+    fn note_slots_min(&mut self, sample: Sample, slots_min: usize) -> bool {
+        if !sample.is_full || sample.average_time.is_none() {
+            return false;
+        }
+        let last = std::mem::replace(&mut self.last_slots_min, slots_min);
+        2 * slots_min < last && self.slots <= 2 * last
+    }
+
     fn update(&mut self, sample: Sample) {
         self.update_overdue(sample);
         let was_shared = self.is_shared();
@@ -279,7 +291,8 @@ impl Window {
             if sample.has_several_owners { SHARED_SAMPLES } else { self.shared_samples.saturating_sub(1) };
         let slots_min = self.slots_min(sample);
         let has_become_shared = self.is_shared() && !was_shared;
-        if has_become_shared || self.delay_max != old_delay_max {
+        let is_oversized = self.note_slots_min(sample, slots_min);
+        if has_become_shared || is_oversized || self.delay_max != old_delay_max {
             // The proposals in flight were admitted by the old window, so their times say nothing about the new one.
             self.slots = slots_min;
             return;
@@ -355,6 +368,22 @@ mod tests {
         let mut window = Window::default();
         assert!(storm(&mut window, true, 100, 2).0 >= ALONE_SLOTS_MIN);
         assert!(storm(&mut window, true, 100, 100).1 <= 40);
+    }
+
+    #[test]
+    fn the_time_of_many_cheap_writes_is_not_usual_for_expensive_ones() {
+        let mut window = Window::default();
+        for _ in 0..10 {
+            window.update(Sample {
+                is_full: true,
+                has_several_owners: true,
+                average_time: Some(Duration::from_micros(400 * window.slots as u64)),
+                average_work_bytes: Some(1_000),
+                ..Sample::default()
+            });
+        }
+        let (_, max) = storm(&mut window, true, 500, 1_000);
+        assert!(max <= 40, "{max}");
     }
 
     #[test]
