@@ -17,10 +17,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-const (
-	floodRejected    = "puts of floods that were rejected, and had no effect"
-	slowListsChecked = "slow lists that were whole, and of one revision"
-)
+const slowListsChecked = "slow lists of over 1 MB that were whole, and of one revision"
 
 func isRejection(err error) bool { return errors.Is(err, rpctypes.ErrTooManyRequests) }
 
@@ -38,16 +35,22 @@ func (f *faults) overloadDisks() {
 // overloadDisksThrough lets a member serve at most 200 writes a second, as with slow disks, and sends it three times as many.
 // Returns the number of rejections.
 func (f *faults) overloadDisksThrough(victim *member) int {
+	client := f.connect("app", victim)
+	defer client.Close()
 	f.setLimits([]string{"gate proposals slots=20 --for=10s", "actor wal syncs_per_second=10 --for=10s"})
-	return f.flood(victim, 600, time.Second)
+	return f.checkFlood(f.flood(client, 600, time.Second))
 }
 
-// overloadCore gives a member a tenth of a core, so that the calls wait in its sockets. Those with a short timeout are
-// rejected, and those with a long one are slowed down.
+// overloadCore gives a member a tenth of a core, so that calls wait in its socket. Short timeouts exercise load shedding, and
+// long ones the limit of streams.
 func (f *faults) overloadCore() {
 	victim := f.anyVoter()
-	defer limitCPU(victim)()
-	f.flood(victim, 3000, []time.Duration{time.Second, 20 * time.Second}[f.random.Intn(2)])
+	client := f.connect("app", victim)
+	defer client.Close()
+	repair := limitCPU(victim)
+	results := f.flood(client, 3000, []time.Duration{time.Second, 20 * time.Second}[f.random.Intn(2)])
+	repair()
+	f.checkFlood(results)
 }
 
 // limitCPU gives a member a tenth of a core, until the result is called.
@@ -65,29 +68,36 @@ func limitCPU(m *member) (repair func()) {
 	}
 }
 
-// flood puts new keys at a fixed rate for eight seconds. Each acknowledged one must exist afterwards, and no rejected one.
-// Returns the number of rejections.
-func (f *faults) flood(victim *member, rate int, timeout time.Duration) (rejected int) {
-	client := f.connect("app", victim)
-	defer client.Close()
-	prefix, results := fmt.Sprintf("/flood/%08x/", f.random.Uint32()), make([]error, 8*rate)
+// flood puts new keys at a fixed rate for eight seconds. Returns the result for each key.
+func (f *faults) flood(client *etcd.Client, rate int, timeout time.Duration) map[string]error {
+	prefix, results := fmt.Sprintf("/flood/%08x/", f.random.Uint32()), map[string]error{}
 	var running sync.WaitGroup
+	var lock sync.Mutex
 	began := time.Now()
-	for n := range results {
+	for n := range 8 * rate {
 		time.Sleep(time.Until(began.Add(time.Duration(n) * time.Second / time.Duration(rate))))
 		running.Add(1)
 		go func() {
 			defer running.Done()
 			ctx, cancel := context.WithTimeout(context.Background(), timeout)
 			defer cancel()
-			_, results[n] = client.Put(ctx, fmt.Sprint(prefix, n), "")
+			key := fmt.Sprint(prefix, n)
+			_, err := client.Put(ctx, key, "")
+			lock.Lock()
+			defer lock.Unlock()
+			results[key] = err
 		}()
 	}
 	running.Wait()
+	return results
+}
 
+// checkFlood checks that each acknowledged key exists, and no rejected one. Returns the number of rejections.
+// How many puts succeed depends on the machine, so the report only counts them.
+func (f *faults) checkFlood(results map[string]error) (rejected int) {
 	exists := map[string]bool{}
 	eventuallyWithTimeout("the keys of a flood", longReadTimeout, func(ctx context.Context) error {
-		found, err := f.root.Get(ctx, prefix, etcd.WithPrefix())
+		found, err := f.root.Get(ctx, "/flood/", etcd.WithPrefix())
 		if err != nil {
 			return err
 		}
@@ -96,12 +106,11 @@ func (f *faults) flood(victim *member, rate int, timeout time.Duration) (rejecte
 		}
 		return nil
 	})
-	for n, err := range results {
-		key := fmt.Sprint(prefix, n)
+	for key, err := range results {
 		if err == nil && !exists[key] {
-			fail("%s has acknowledged the put of %s, but the key is missing", victim.name, key)
+			fail("the put of %s was acknowledged, but the key is missing", key)
 		} else if isRejection(err) && exists[key] {
-			fail("%s has rejected the put of %s, but the key exists", victim.name, key)
+			fail("the put of %s was rejected, but the key exists", key)
 		} else if isRejection(err) {
 			rejected++
 		} else if err == nil {
@@ -110,7 +119,7 @@ func (f *faults) flood(victim *member, rate int, timeout time.Duration) (rejecte
 			count("puts of floods with an unknown outcome", 1)
 		}
 	}
-	count(floodRejected, rejected)
+	count("puts of floods that were rejected, and had no effect", rejected)
 	eventually("the deletion of a flood", func(ctx context.Context) error {
 		_, err := f.root.Delete(ctx, "/flood/", etcd.WithPrefix())
 		return err
@@ -148,8 +157,9 @@ func listSlowly(ctx context.Context, client *etcd.Client) error {
 	if err != nil {
 		return err
 	}
-	sum := 0
+	sum, bytes := 0, 0
 	for _, kv := range list.Kvs {
+		bytes += len(kv.Value)
 		if kv.ModRevision > list.Header.Revision {
 			fail("a list of revision %d has %s of revision %d", list.Header.Revision, kv.Key, kv.ModRevision)
 		} else if strings.HasPrefix(string(kv.Key), "/large/") {
@@ -162,6 +172,8 @@ func listSlowly(ctx context.Context, client *etcd.Client) error {
 	if sum != 100*accounts || int64(len(list.Kvs)) != list.Count {
 		fail("a list of revision %d has %d of %d keys, and the sum %d", list.Header.Revision, len(list.Kvs), list.Count, sum)
 	}
-	count(slowListsChecked, 1)
+	if bytes > 1_000_000 {
+		count(slowListsChecked, 1)
+	}
 	return nil
 }

@@ -61,13 +61,17 @@ func (f *faults) setLimits(limits []string) {
 	}
 }
 
+// expectStored looks for a row of `actdctl limit` for each of the limits.
 func (f *faults) expectStored(limits []string) {
 	shown := strings.NewReplacer(" MiB", "MiB", "no limit", "unlimited").Replace(f.actdctl("limit"))
+	rest := shown
 	for _, limit := range limits {
 		key, value, _ := strings.Cut(strings.Fields(limit)[2], "=")
-		if !regexp.MustCompile(key + ` .*\b` + value + ` `).MatchString(shown) {
+		row := regexp.MustCompile(key + ` .*\b` + value + ` `).FindString(rest)
+		if row == "" {
 			fail("the limit %q is lost: %s", limit, shown)
 		}
+		rest = strings.Replace(rest, row, "", 1)
 	}
 }
 
