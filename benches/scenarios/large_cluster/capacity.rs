@@ -83,7 +83,8 @@ impl Search<'_> {
         0
     }
 
-    /// Doubles or halves the rate until the result changes, and then bisects. Returns the highest rate that has passed.
+    /// Doubles or halves the rate until the result changes, and then bisects. Returns the highest rate that has passed,
+    /// or [`RATE_MIN`] if none has.
     fn search(&mut self, mut rate: usize, trial: Trial) -> usize {
         let (mut passed, mut failed) = (None, None);
         loop {
@@ -96,7 +97,7 @@ impl Search<'_> {
                 (Some(low), Some(high)) => (low * high).isqrt(),
                 (Some(low), None) if self.options.tiny => return low,
                 (Some(low), None) => 2 * low,
-                (None, _) if rate / 2 < RATE_MIN => return 0,
+                (None, _) if rate / 2 < RATE_MIN => return RATE_MIN,
                 (None, _) => rate / 2,
             };
         }
@@ -157,8 +158,10 @@ impl Search<'_> {
         record.extend(load.take_record());
 
         let (writes_p99, lag_p99) = (record.writes.percentile_ms(99), record.watch_lags.percentile_ms(99));
-        // Writes that are still waiting have no latency yet.
-        let has_kept_up = 100 * record.writes.count() >= 99 * planned_writes;
+        // Writes and events that are still waiting have no latency yet. Each update of a Lease has one watcher.
+        let lease_updates = rate * trial.length.as_secs() as usize;
+        let has_kept_up =
+            100 * record.writes.count() >= 99 * planned_writes && record.watch_lags.count() >= lease_updates;
         let has_passed = has_kept_up && writes_p99 < LIMIT_MS && lag_p99 < LIMIT_MS;
         self.table.add(&[
             self.name.to_owned(),

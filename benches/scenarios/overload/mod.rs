@@ -24,6 +24,8 @@ use crate::harness::{
 const KEYS: usize = 1_000;
 /// A server's capacity is what it answers to so many clients in a closed loop.
 const CLIENTS: usize = 400;
+/// A server has recovered when it serves the load for so long.
+const RECOVERED_SECONDS: usize = 5;
 /// The offered loads, as multiples of the capacities of the [`SERVERS`].
 const MULTIPLES: [&[f64]; 2] = [&[0.9, 1.2, 1.5, 2.0], &[0.5, 1.0, 1.5, 2.0, 3.0]];
 
@@ -136,10 +138,10 @@ impl Bench<'_> {
                 answered[number].points.push((time as f64 + 0.5, second.answered));
                 quiet[number].points.push((time as f64 + 0.5, Outcome::of(&[*second]).quiet_percent));
             }
-            let is_bad = |second: &Second| second.answered < 0.9 * phases[2].rate as f64 || second.rejected > 0.0;
-            match seconds[burst_end..].iter().rposition(is_bad).map_or(0, |last| last + 1) {
-                time if time == phases[2].seconds => println!("{server} has not recovered {time} s after the burst"),
-                time => println!("{server} has recovered {time} s after the burst"),
+            let is_good = |second: &Second| second.answered >= 0.9 * phases[2].rate as f64 && second.rejected == 0.0;
+            match seconds[burst_end..].windows(RECOVERED_SECONDS).position(|seconds| seconds.iter().all(is_good)) {
+                Some(time) => println!("{server} has recovered {time} s after the burst"),
+                None => println!("{server} has not recovered {} s after the burst", phases[2].seconds),
             }
         }
         let (mut offered, mut time) = (Line::new("offered"), 0.0);
@@ -148,7 +150,7 @@ impl Bench<'_> {
             time += phase.seconds as f64;
             offered.points.push((time, phase.rate as f64));
         }
-        let title = format!("Answers within 1 s around a burst, with {} cores", self.cores);
+        let title = format!("Answers around a burst, with {} cores; failed calls are retried twice", self.cores);
         plot::svg(&title, "time, s", self.panels(offered, answered, quiet))
     }
 
