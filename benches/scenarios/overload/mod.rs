@@ -66,7 +66,8 @@ pub fn run(options: &Options) {
         options,
         load: go::build("scenarios/overload"),
         operation: options.value("--operation").unwrap_or_else(|| "put".into()),
-        cores: options.value("--cores").unwrap_or(0.1),
+        // With a tenth of a core, a debug build answers nothing in time.
+        cores: options.value("--cores").unwrap_or(options.pick(1.0, 0.1)),
     };
     let capacities = SERVERS.map(|server| bench.steady(server, &["-closed-loop"], CLIENTS).answered);
     for (server, capacity) in SERVERS.iter().zip(capacities) {
