@@ -6,8 +6,8 @@
 //!
 //! Frame boundaries within a stream have no meaning for gRPC or HTTP, and neither has the order of the data of different
 //! streams. Only frames that have arrived in one read, with no other kind of frame between them, are joined. So nothing waits
-//! here, and the library's limit still protects the server from all other small frames. A client that puts other frames between
-//! its small ones can still reach that limit.
+//! here, and the library's limit still protects the server from all other small frames. A client can still reach that limit if
+//! it sends other kinds of frames between its small DATA frames.
 
 use super::{
     authority::FRAME_BYTES_MAX,

@@ -138,7 +138,7 @@ impl Replica {
         }
     }
 
-    /// Returns false if the size of its entry is all that the gates need to know about a request.
+    /// Returns whether a write needs the checks of `admit_by_cost`. Other writes are admitted by the size of their entry.
     fn must_admit_by_cost(&self, logged: &LoggedRequest, cost: &Cost) -> bool {
         let is_small = cost.response_bytes.max(cost.tombstone_bytes) < LARGE_BYTES as u64;
         let is_plain = is_small && cost.copied_values == 0 && long_write_bytes(cost).is_none();

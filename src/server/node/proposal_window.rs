@@ -268,13 +268,14 @@ impl Window {
         if !self.is_shared() {
             return ALONE_SLOTS_MIN;
         }
-        // Cheap writes that do not fill the window say nothing about those that may come next.
+        // Grow only while the window is full. Otherwise a sudden burst of expensive writes would find it large.
         let work_bytes = sample.average_work_bytes.filter(|_| sample.is_full);
         let slots = work_bytes.map_or(0, |bytes| SHARED_WORK_BYTES / bytes.max(1));
         (slots as usize).clamp(SHARED_SLOTS_MIN, ALONE_SLOTS_MIN)
     }
 
-    /// Returns true if the window has its size only because of cheap writes, and much more expensive ones have come.
+    /// Records the new minimum. Returns true if the window must shrink at once: it was sized for cheap writes, and the
+    /// current ones need more than twice as much work.
     fn note_slots_min(&mut self, sample: Sample, slots_min: usize) -> bool {
         if !sample.is_full || sample.average_time.is_none() {
             return false;
