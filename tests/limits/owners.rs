@@ -168,6 +168,28 @@ fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
 }
 
 #[test]
+fn cheap_writes_of_two_owners_share_large_batches() {
+    // Without fsyncs, more writes in flight only add latency. So the window does not grow by itself.
+    let server = start(&["--unsafe-no-fsync"]);
+    block_on(async {
+        let mut writers = JoinSet::new();
+        for client in [Client::connect(&server).await, Client::connect_from(&server, OTHER_ADDRESS).await] {
+            for mut client in vec![client; 500] {
+                writers.spawn(async move {
+                    loop {
+                        client.set("key", "").await;
+                    }
+                });
+            }
+        }
+        // The window starts large, until the member has noticed the second owner.
+        let mut observer = Client::connect(&server).await;
+        common::eventually_async(async || observer.set("key", "").await > 5_000).await;
+        common::eventually_async(async || get_json(&server, "/gates/proposals")["window"].as_u64() >= Some(256)).await;
+    });
+}
+
+#[test]
 fn a_new_busy_owner_gets_series_in_place_of_one_that_was_busier() {
     let server = start(&[]);
     let requests = |n: u8| server.metric(&format!(r#"actd_owner_requests_total{{owner="127.0.1.{n}"}}"#));
