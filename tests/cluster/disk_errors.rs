@@ -190,6 +190,34 @@ fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
 
 #[test]
 #[ignore = "needs strace"]
+fn a_member_goes_on_if_its_disk_fills_up_during_a_checkpoint() {
+    let strace = common::tool("strace");
+    run(|| async {
+        // A checkpoint writes the pieces first, and then the manifest.
+        for keyspace in ["1", "2"] {
+            let mut server = Server::start_in(&common::memory_dir(), common::actd(), &[]);
+            let mut client = Client::connect(&server).await;
+            let dir = server.data_dir().join("member/store/0/rows/keyspaces").join(keyspace);
+            let fault = DiskFault::of_file(&strace, server.pid(), Some(&dir), ("fsync", "error=ENOSPC"));
+            client.set("a", "before").await;
+            let _ = client.maintenance.defragment(DefragmentRequest::default()).await;
+            eventually("the checkpoint fails", || server.log().contains("No space left"));
+            client.set("b", "meanwhile").await;
+            drop(fault);
+
+            client.maintenance.defragment(DefragmentRequest::default()).await.expect("there is space again");
+            server.terminate();
+            assert!(!server.log().contains("cannot sync the store"), "{}", server.log());
+            server.restart();
+            let found = Client::connect(&server).await.range(get_all()).await.expect("a read");
+            let values = Vec::from_iter(records(&found.kvs).into_iter().map(|record| record.value));
+            assert_eq!(values, ["before", "meanwhile"]);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs strace"]
 fn an_error_at_any_sync_of_a_checkpoint_or_a_rewrite_loses_nothing() {
     let strace = common::tool("strace");
     run(|| async {

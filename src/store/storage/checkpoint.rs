@@ -304,9 +304,27 @@ impl<F: Files> PieceStorage<F> {
         Ok(fixed.applied_index)
     }
 
-    /// Writes the changes that [`Self::begin_checkpoint`] has fixed. After an error, they stay in memory for the next call.
+    /// Writes the changes that [`Self::begin_checkpoint`] has fixed. After an error, they stay in memory.
+    ///
+    /// The disk may have filled up since the checkpoint began. It then ends as if [`Self::begin_checkpoint`] had refused it.
     pub fn finish_checkpoint(&self) -> Result<(), Error> {
         let mut manifests = self.manifests()?;
+        let result = self.write_checkpoint(&mut manifests);
+        if let Err(Error::Refused(_)) = result {
+            sim::count_branch("the disk fills up during a checkpoint");
+            // Each commit makes this start again. But the applier stops when the memory is full, so the retries end.
+            self.state.rcu(|state| State {
+                new: state.writing.followed_by(&state.new),
+                writing: Arc::default(),
+                lacks_room: true,
+                ..State::clone(state)
+            });
+            self.clean_up_failed_write(&mut manifests);
+        }
+        result
+    }
+
+    fn write_checkpoint(&self, manifests: &mut Manifests) -> Result<(), Error> {
         let changes = self.state.load().writing.clone();
         let old = self.stored();
         if changes.memory_bytes == 0 {

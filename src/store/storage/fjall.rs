@@ -206,7 +206,9 @@ impl FjallFiles {
     /// Runs a step in which the engine writes a new list of tables, and then names it in the file `current`.
     ///
     /// If the step fails after that, the engine keeps the old list in memory. Its next step would use the same number
-    /// again, and so truncate the list that `current` names. All further steps are then refused.
+    /// again, and so truncate the list that `current` names. All further steps then fail.
+    ///
+    /// Returns [`Error::Refused`] if the disk is full and the step can be retried.
     fn change_list(&self, space: Space, step: impl FnOnce() -> ::fjall::Result<()>) -> Result<(), Error> {
         if let Some(error) = self.final_error.load().as_deref() {
             return Err(Error::Fatal(error.clone()));
@@ -219,7 +221,16 @@ impl FjallFiles {
         if !can_retry {
             self.final_error.store(Some(Arc::new(text.clone())));
         }
-        Err(Error::Fatal(text))
+        Err(if can_retry && is_disk_full(&error) { Error::Refused(text) } else { Error::Fatal(text) })
+    }
+}
+
+fn is_disk_full(error: &::fjall::Error) -> bool {
+    match error {
+        ::fjall::Error::Io(e) | ::fjall::Error::Storage(lsm_tree::Error::Io(e)) => {
+            e.kind() == io::ErrorKind::StorageFull
+        }
+        _ => false,
     }
 }
 

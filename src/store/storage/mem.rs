@@ -45,6 +45,8 @@ pub struct Faults {
     pub commits: bool,
     /// This many more changes of files succeed. Of the failed writes, every second one takes effect.
     pub writes_left: Option<u64>,
+    /// Those changes fail because the disk is full, although [`Self::free_bytes`] did not say so.
+    pub fills_up: bool,
     /// The next call of [`Storage::get`] fails.
     pub next_read: bool,
     pub free_bytes: Option<u64>,
@@ -58,7 +60,10 @@ impl Faults {
     fn count_write(&mut self) -> Result<(), Error> {
         let left = self.writes_left;
         self.writes_left = left.map(|left| left.saturating_sub(1));
-        fail_if(left == Some(0), "sync")
+        match left {
+            Some(0) if self.fills_up => Err(Error::Refused("No space left: injected failure".into())),
+            _ => fail_if(left == Some(0), "sync"),
+        }
     }
 }
 

@@ -26,7 +26,7 @@
 //! | failure | result |
 //! |---|---|
 //! | crash or power loss | The newest manifest counts. The first rewrite deletes the files that it does not list. |
-//! | no room for a checkpoint | It is tried again. When the memory is full, too, the member refuses new data ([`Backlog::Overflow`]). |
+//! | no room for a checkpoint, also after it has begun | It is tried again. When the memory is full, too, the member refuses new data ([`Backlog::Overflow`]). |
 //! | another error in a checkpoint | The process ends. |
 //! | a rewrite fails | Its files are deleted, it is tried again later, and the member reports a problem. |
 //! | a write fails, and the engine's file `current` has changed or cannot be read | The process ends, also in a rewrite. |

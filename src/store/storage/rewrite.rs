@@ -177,10 +177,12 @@ impl<F: Files> PieceStorage<F> {
     /// store, which a snapshot has replaced meanwhile.
     pub fn write_rewrite(&self, rewrite: Rewrite) -> Result<(), Error> {
         let mut manifests = self.manifests()?;
-        let Err(error) = self.replace_by_rows(&mut manifests, rewrite) else { return Ok(()) };
-        // On a full disk, the log may need the space of the incomplete piece before the next try.
-        let _ = self.drop_unused_files(&mut manifests).and_then(|unused| delete_files(&unused));
-        Err(error)
+        self.replace_by_rows(&mut manifests, rewrite).inspect_err(|_| self.clean_up_failed_write(&mut manifests))
+    }
+
+    /// Tries to delete the files of a failed write. On a full disk, the log may need their space before the next try.
+    pub(super) fn clean_up_failed_write(&self, manifests: &mut Manifests) {
+        let _ = self.drop_unused_files(manifests).and_then(|unused| delete_files(&unused));
     }
 
     fn replace_by_rows(&self, manifests: &mut Manifests, rewrite: Rewrite) -> Result<(), Error> {

@@ -143,26 +143,51 @@ impl Changes {
     }
 
     pub(super) fn add(&mut self, batch: &WriteBatch) {
-        let memory = |value: Option<&Bytes>| CHANGE_OVERHEAD_BYTES + value.map_or(0, |value| value.len() as u64);
         for (bucket, key, value) in &batch.writes {
-            self.memory_bytes += memory(value.as_ref());
-            let replaced = match (bucket, value) {
-                (Bucket::Key, Some(value)) => self.rows.insert(key[..].into(), value.clone()).map(Some),
-                _ => self.others.insert(other_key(*bucket, key), value.clone()),
-            };
-            self.memory_bytes -= replaced.map_or(0, |value| memory(value.as_ref()));
-        }
-        for (key, bytes) in &batch.deleted_rows {
-            // The test is needed, because `remove` copies nodes even if it finds nothing.
-            if self.rows.contains_key(&key[..]) {
-                self.memory_bytes -= memory(self.rows.remove(&key[..]).as_ref());
-            } else if !self.deleted.contains_key(&key[..]) {
-                self.deleted.insert(key[..].into(), *bytes);
-                self.memory_bytes += memory(None);
-                self.deleted_bytes += u64::from(*bytes);
+            match (bucket, value) {
+                (Bucket::Key, Some(value)) => self.put_row(key[..].into(), value),
+                _ => self.set_other(other_key(*bucket, key), value.as_ref()),
             }
         }
+        batch.deleted_rows.iter().for_each(|(key, bytes)| self.delete_row(key, *bytes));
     }
+
+    /// Returns these changes and the `later` ones together.
+    pub(super) fn followed_by(&self, later: &Self) -> Self {
+        let mut all = self.clone();
+        later.rows.iter().for_each(|(key, value)| all.put_row(key.clone(), value));
+        later.others.iter().for_each(|(key, value)| all.set_other(key.clone(), value.as_ref()));
+        later.deleted.iter().for_each(|(key, bytes)| all.delete_row(key, *bytes));
+        all
+    }
+
+    fn put_row(&mut self, key: Key, value: &Bytes) {
+        let replaced = self.rows.insert(key, value.clone());
+        self.memory_bytes += change_bytes(Some(value));
+        self.memory_bytes -= replaced.map_or(0, |old| change_bytes(Some(&old)));
+    }
+
+    fn set_other(&mut self, key: Key, value: Option<&Bytes>) {
+        let replaced = self.others.insert(key, value.cloned());
+        self.memory_bytes += change_bytes(value);
+        self.memory_bytes -= replaced.map_or(0, |old| change_bytes(old.as_ref()));
+    }
+
+    fn delete_row(&mut self, key: &[u8], bytes: u32) {
+        // The test is needed, because `remove` copies nodes even if it finds nothing.
+        if self.rows.contains_key(key) {
+            self.memory_bytes -= change_bytes(self.rows.remove(key).as_ref());
+        } else if !self.deleted.contains_key(key) {
+            self.deleted.insert(key.into(), bytes);
+            self.memory_bytes += change_bytes(None);
+            self.deleted_bytes += u64::from(bytes);
+        }
+    }
+}
+
+/// Estimates the memory of a change with this value.
+fn change_bytes(value: Option<&Bytes>) -> u64 {
+    CHANGE_OVERHEAD_BYTES + value.map_or(0, |value| value.len() as u64)
 }
 
 /// Returns the size that a row of [`Stored::others`] has in a manifest.

@@ -195,6 +195,7 @@ fn a_store_in_memory_matches_the_model_despite_errors_and_crashes() {
         for _ in 0..8 {
             let writes_left = model.rng.random_range(0..40);
             store.with_faults(|faults| faults.writes_left = Some(writes_left));
+            store.with_faults(|faults| faults.fills_up = model.rng.random());
             (0..60).for_each(|_| model.step(&store));
             store.with_faults(|faults| faults.writes_left = None);
             if model.rng.random() {
@@ -316,6 +317,29 @@ fn a_compaction_frees_a_disk_that_has_no_room_for_a_checkpoint() {
     delete_rows(&store, 0..99, 100_000);
     free_all(&store, Threshold::Normal);
     assert!(store.disk_bytes() < 200_000);
+}
+
+#[test]
+fn a_checkpoint_on_a_disk_that_fills_up_keeps_all_changes_for_the_next_one() {
+    for seed in 0..20 {
+        let (mut model, store) = (Model::new(seed), MemStorage::new());
+        for _ in 0..5 {
+            (0..10).for_each(|_| model.write(&store));
+            store.begin_checkpoint().unwrap();
+            (0..10).for_each(|_| model.write(&store));
+            store.with_faults(|faults| faults.writes_left = Some(0));
+            store.with_faults(|faults| faults.fills_up = true);
+            assert!(matches!(store.finish_checkpoint(), Err(Error::Refused(_))));
+            assert!(read_all(&store.snapshot()) == model.rows);
+
+            store.with_faults(|faults| faults.writes_left = None);
+            store.begin_checkpoint().unwrap();
+            store.finish_checkpoint().unwrap();
+            store.crash(true);
+            assert!(read_all(&store.snapshot()) == model.rows);
+        }
+        model.check_space(&store);
+    }
 }
 
 #[test]
