@@ -168,24 +168,40 @@ fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
 }
 
 #[test]
-fn cheap_writes_of_two_owners_share_large_batches() {
+fn small_puts_of_two_owners_share_large_batches() {
+    expect_large_window(|mut client| async move {
+        client.set("key", "").await;
+    });
+}
+
+#[test]
+fn grants_and_revocations_of_two_owners_share_large_batches() {
+    expect_large_window(|mut client| async move {
+        let id = client.grant(600).await;
+        client.lease.lease_revoke(LeaseRevokeRequest { id }).await.expect("the lease is revoked");
+    });
+}
+
+/// Two owners repeat `write` with more clients than the gate admits.
+fn expect_large_window<F: Future<Output = ()> + Send + 'static>(write: fn(Client) -> F) {
     // Without fsyncs, more writes in flight only add latency. So the window does not grow by itself.
     let server = start(&["--unsafe-no-fsync"]);
+    let entries = || server.metric("etcd_server_proposals_applied_total");
+    let window = || get_json(&server, "/gates/proposals")["window"].as_u64();
     block_on(async {
         let mut writers = JoinSet::new();
         for client in [Client::connect(&server).await, Client::connect_from(&server, OTHER_ADDRESS).await] {
-            for mut client in vec![client; 500] {
+            for client in vec![client; 500] {
                 writers.spawn(async move {
                     loop {
-                        client.set("key", "").await;
+                        write(client.clone()).await;
                     }
                 });
             }
         }
         // The window starts large, until the member has noticed the second owner.
-        let mut observer = Client::connect(&server).await;
-        common::eventually_async(async || observer.set("key", "").await > 5_000).await;
-        common::eventually_async(async || get_json(&server, "/gates/proposals")["window"].as_u64() >= Some(256)).await;
+        common::eventually_async(async || entries() > Some(5_000.0)).await;
+        common::eventually_async(async || window() >= Some(256)).await;
     });
 }
 

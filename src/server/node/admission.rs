@@ -33,8 +33,10 @@ use super::{Caller, Error, Replica};
 /// for a row that is read, written or deleted.
 const KEY_COST: u64 = 32;
 const ROW_COST: u64 = 640;
-/// A request without a [`Cost`] counts as expensive. For example, the revocation of a lease can delete many keys.
+/// A request whose work is not estimated counts as expensive, such as a compaction.
 const UNKNOWN_WORK_BYTES: u64 = 32 << 10;
+/// A revocation that deletes so many keys is expensive, too, so further keys are not counted.
+const COUNTED_KEYS_MAX: usize = (UNKNOWN_WORK_BYTES / ROW_COST) as usize;
 /// A write is long if its keys and rows count as more than this,
 const SHORT_COST_MAX: u64 = 256 << 10;
 /// or if the rows that it reads are larger than this. The update of a single large value is not long.
@@ -56,11 +58,6 @@ pub(super) struct Admission {
 /// Returns the work for the keys that a write visits, reads and deletes.
 fn search_bytes(cost: &Cost) -> u64 {
     cost.visited_keys * KEY_COST + (cost.read_rows + cost.deleted_keys) * ROW_COST
-}
-
-/// Returns all work of the applier for a write.
-fn work_bytes(cost: &Cost) -> u64 {
-    search_bytes(cost) + cost.read_bytes + cost.puts * ROW_COST
 }
 
 /// Returns the bytes that a write takes at the gate `long_writes`, or `None` if it is short.
@@ -92,7 +89,7 @@ impl Replica {
         self.limits.proposal_window.note_request(caller);
         let kind = logged.map_or(RequestKind::MemberChange, |logged| logged.request.kind());
         let cost = logged.and_then(|logged| self.cost_of(&logged.request));
-        admission.work_bytes = entry_bytes as u64 + cost.as_ref().map_or(UNKNOWN_WORK_BYTES, work_bytes);
+        admission.work_bytes = entry_bytes as u64 + self.work_bytes(logged.map(|logged| &logged.request), cost);
         let Some((logged, cost)) = logged.zip(cost).filter(|(logged, cost)| self.must_admit_by_cost(logged, cost))
         else {
             if let Some(delay) = self.take_budget(caller, entry_bytes)? {
@@ -135,6 +132,19 @@ impl Replica {
             Request::DeleteRange(delete) => Some(Cost::of_delete(&view.kv, delete)),
             Request::Txn(txn) => Some(Cost::of_txn(&view.kv, txn)),
             _ => None,
+        }
+    }
+
+    /// Returns all work of the applier for a write.
+    fn work_bytes(&self, request: Option<&Request>, cost: Option<Cost>) -> u64 {
+        match (request, cost) {
+            (_, Some(cost)) => search_bytes(&cost) + cost.read_bytes + cost.puts * ROW_COST,
+            (Some(Request::LeaseGrant(_)), _) => ROW_COST,
+            (Some(Request::LeaseRevoke(revoke)), _) => {
+                let keys = self.view.load().leases.keys(revoke.id).take(COUNTED_KEYS_MAX).count();
+                (1 + keys as u64) * ROW_COST
+            }
+            _ => UNKNOWN_WORK_BYTES,
         }
     }
 

@@ -197,9 +197,19 @@ struct Sample {
     delay_max: Option<Duration>,
 }
 
+impl Sample {
+    /// Returns the smallest shared window for writes with this much work. `None` if the writes in flight would not fill it:
+    /// a window that grew without need would be too large for a sudden burst of expensive writes.
+    fn slots_for_work(&self) -> Option<usize> {
+        let slots = (SHARED_WORK_BYTES / self.average_work_bytes?.max(1)) as usize;
+        let slots = slots.clamp(SHARED_SLOTS_MIN, ALONE_SLOTS_MIN);
+        (self.is_full || self.used.slots > slots).then_some(slots)
+    }
+}
+
 struct Window {
     slots: usize,
-    /// The smallest window that was allowed when the gate was last full.
+    /// The smallest window that was allowed when the writes last needed that much.
     last_slots_min: usize,
     /// How long proposals take with the smallest window.
     usual_time: Duration,
@@ -268,16 +278,13 @@ impl Window {
         if !self.is_shared() {
             return ALONE_SLOTS_MIN;
         }
-        // Grow only while the window is full. Otherwise a sudden burst of expensive writes would find it large.
-        let work_bytes = sample.average_work_bytes.filter(|_| sample.is_full);
-        let slots = work_bytes.map_or(0, |bytes| SHARED_WORK_BYTES / bytes.max(1));
-        (slots as usize).clamp(SHARED_SLOTS_MIN, ALONE_SLOTS_MIN)
+        sample.slots_for_work().unwrap_or(SHARED_SLOTS_MIN)
     }
 
     /// Records the new minimum. Returns true if the window must shrink at once: it was sized for cheap writes, and the
     /// current ones need more than twice as much work.
     fn note_slots_min(&mut self, sample: Sample, slots_min: usize) -> bool {
-        if !sample.is_full || sample.average_time.is_none() {
+        if sample.slots_for_work().is_none() {
             return false;
         }
         let last = std::mem::replace(&mut self.last_slots_min, slots_min);
@@ -369,6 +376,23 @@ mod tests {
         let mut window = Window::default();
         assert!(storm(&mut window, true, 100, 2).0 >= ALONE_SLOTS_MIN);
         assert!(storm(&mut window, true, 100, 100).1 <= 40);
+    }
+
+    #[test]
+    fn expensive_writes_shrink_the_window_of_cheap_ones_without_filling_it() {
+        let mut window = Window::default();
+        storm(&mut window, true, 100, 2);
+        let expensive = |slots| Sample {
+            has_several_owners: true,
+            used: Room { slots, bytes: 0 },
+            average_time: Some(Duration::from_millis(500)),
+            average_work_bytes: Some(64 << 10),
+            ..Sample::default()
+        };
+        window.update(expensive(1));
+        assert!(window.slots >= ALONE_SLOTS_MIN, "a single write delays nobody much");
+        window.update(expensive(200));
+        assert_eq!(window.slots, SHARED_SLOTS_MIN);
     }
 
     #[test]
