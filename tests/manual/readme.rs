@@ -18,6 +18,13 @@ fn run(commands: &str) -> String {
     output
 }
 
+/// Returns how many requests have succeeded in a report such as "320 requests, 296 failed".
+fn successes(report: &str) -> Option<u64> {
+    let (requests, rest) = report.split_once(" requests, ")?;
+    let (failed, _) = rest.split_once(" failed")?;
+    Some(requests.parse::<u64>().ok()? - failed.parse::<u64>().ok()?)
+}
+
 #[test]
 #[ignore = "needs namespaces"]
 fn the_tour_works_as_it_is_written() {
@@ -39,14 +46,13 @@ fn the_tour_works_as_it_is_written() {
         assert!(output.contains(text), "{text:?} is missing:\n{output}");
     }
     // The first report is from before the limit.
-    let requests_before_and_after = |client: &str| {
-        let reports = output.lines().filter_map(|line| line.strip_prefix(client)?.split(' ').next()?.parse().ok());
-        let requests: Vec<u64> = reports.collect();
-        (requests[0], requests[requests.len() - 1])
+    let successes_before_and_after = |client: &str| {
+        let successes = Vec::from_iter(output.lines().filter_map(|line| successes(line.strip_prefix(client)?)));
+        (successes[0], successes[successes.len() - 1])
     };
-    let (before, after) = requests_before_and_after("  quiet: ");
+    let (before, after) = successes_before_and_after("  quiet: ");
     assert!(after > before * 3 / 2, "{output}");
-    let (before, after) = requests_before_and_after("  noisy: ");
+    let (before, after) = successes_before_and_after("  noisy: ");
     assert!(after < before, "{output}");
 }
 
