@@ -58,7 +58,9 @@ pub fn busy_and_quiet_client(run: &Run) -> Outcome {
 /// Expensive writes arrive twice as fast as the member can apply them. Times count from the moment at which one is due.
 pub fn twice_as_many_writes(run: &Run) -> Outcome {
     let ((_cluster, connections, txn), period) = (start_with_expensive_write(run), run.options.round_time);
-    let (count, start) = (2 * closed_loop(&connections, 100, &txn, || sleep(period)).count(), Instant::now());
+    // A few clients keep the applier busy. More would wait at the gate, where a short `gate_timeout` rejects them.
+    let capacity = closed_loop(&connections, 8, &txn, || sleep(period)).count();
+    let (count, start) = (2 * capacity, Instant::now());
     let send = |n: usize| {
         let (txn, due) = (txn[0].clone(), start + period.mul_f64(n as f64 / count as f64));
         sleep(due.saturating_duration_since(Instant::now()));
