@@ -35,7 +35,7 @@ const KEY_COST: u64 = 32;
 const ROW_COST: u64 = 640;
 /// A request whose work is not estimated counts as expensive, such as a compaction.
 const UNKNOWN_WORK_BYTES: u64 = 32 << 10;
-/// A revocation that deletes so many keys is expensive, too, so further keys are not counted.
+/// The estimate for a revocation counts at most this many keys. With these, it already counts as expensive.
 const COUNTED_KEYS_MAX: usize = (UNKNOWN_WORK_BYTES / ROW_COST) as usize;
 /// A write is long if its keys and rows count as more than this,
 const SHORT_COST_MAX: u64 = 256 << 10;

@@ -306,13 +306,13 @@ impl<F: Files> PieceStorage<F> {
 
     /// Writes the changes that [`Self::begin_checkpoint`] has fixed. After an error, they stay in memory.
     ///
-    /// The disk may have filled up since the checkpoint began. It then ends as if [`Self::begin_checkpoint`] had refused it.
+    /// Returns [`Error::Refused`] if the disk has filled up meanwhile. The next checkpoint then includes these changes.
     pub fn finish_checkpoint(&self) -> Result<(), Error> {
         let mut manifests = self.manifests()?;
         let result = self.write_checkpoint(&mut manifests);
         if let Err(Error::Refused(_)) = result {
             sim::count_branch("the disk fills up during a checkpoint");
-            // Each commit makes this start again. But the applier stops when the memory is full, so the retries end.
+            // A concurrent commit makes `rcu` repeat the merge. This ends, because the applier stops when the memory is full.
             self.state.rcu(|state| State {
                 new: state.writing.followed_by(&state.new),
                 writing: Arc::default(),

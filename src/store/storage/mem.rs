@@ -45,7 +45,7 @@ pub struct Faults {
     pub commits: bool,
     /// This many more changes of files succeed. Of the failed writes, every second one takes effect.
     pub writes_left: Option<u64>,
-    /// Those changes fail because the disk is full, although [`Self::free_bytes`] did not say so.
+    /// After `writes_left`, changes fail with "disk full" instead of a fatal error. `free_bytes` does not show this.
     pub fills_up: bool,
     /// The next call of [`Storage::get`] fails.
     pub next_read: bool,
