@@ -26,21 +26,13 @@ use tokio::signal::unix::{SignalKind, signal};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-unsafe extern "C" {
-    /// Returns free memory to the operating system if it has not been used for a while. Part of mimalloc.
-    fn mi_collect(force: bool);
-}
-
 /// Starts a thread that returns free memory to the operating system. mimalloc itself does this only while the process
 /// allocates, so an idle server would keep the memory that it needed for its last writes.
 fn start_memory_purge() {
     const INTERVAL: Duration = Duration::from_secs(5);
     let purge = || loop {
-        // mimalloc ignores the call in a thread that has never allocated memory.
-        drop(std::hint::black_box(Box::new(0_u8)));
         thread::park_timeout(INTERVAL);
-        // SAFETY: any thread may call this function at any time. It does not move or free memory that is in use.
-        unsafe { mi_collect(false) };
+        actd_kit::memory::purge(false);
     };
     if let Err(e) = jobs::start_thread("memory purge", purge) {
         tracing::warn!("free memory is not returned while the server is idle: {e}");

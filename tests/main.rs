@@ -20,14 +20,18 @@ mod formats;
 mod http;
 mod interop;
 mod large_events;
+mod large_revisions;
 mod library;
 mod limits;
 mod long_lists;
 mod manual;
+#[cfg(feature = "all-tests")]
+mod memory_limit;
 mod monitoring;
 #[cfg(feature = "all-tests")]
 mod packages;
 mod recovery;
 mod security;
+mod stalled_lists;
 mod support;
 mod tidy;

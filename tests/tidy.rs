@@ -160,7 +160,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/gateway/request.rs", 1, "a request waits while the thread pool converts long JSON"),
     ("server/gateway/websocket.rs", 1, "serves a WebSocket after its HTTP request has ended"),
     ("server/node/pending_write.rs", 1, "records the author of a write whose client has disconnected"),
-    ("server/node/read/kept_rows.rs", 1, "renews the pin on the rows of a list, also while its client reads nothing"),
+    ("server/node/read/kept_rows.rs", 1, "keeps the rows of a list when a compaction passes it, also while its client reads nothing"),
     ("server/node/read/list.rs", 1, "releases the permit of a chunk that its client does not read"),
     ("server/node/recipes/election.rs", 1, "feeds the stream of an election's observer until it is closed"),
     ("server/node/recipes/cleanup.rs", 1, "deletes the key of a cancelled request for a lock or an election"),

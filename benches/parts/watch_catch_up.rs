@@ -101,7 +101,7 @@ fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create:
     let mut history = StoreHistory::new(cell.clone(), storage.clone(), actd_store::storage::Fetch::Disk);
     let mut hub = Hub::new(HubConfig::default(), 1);
     let view = cell.load().kv.clone();
-    let published = PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 };
+    let published = PublishedView::without_changes(view.clone(), 1);
     let mut out = Vec::new();
     hub.on_published(&published, &mut history, &mut out);
     for _ in 0..watchers {

@@ -21,7 +21,7 @@ use actd_client::tls;
 use actd_kit::{
     actor::tuning::Tuning,
     go::{GoDuration, Url},
-    web::memory::client_memory_max,
+    memory::client_memory_max,
 };
 use actd_replica::backup::settings::{BackupUrl, KeepRule};
 pub use file::{parse_limits_file, parse_tuning};

@@ -3,6 +3,7 @@
 //! - [`actor`]: mailboxes, gates, timers, effects, threads, and the shell that runs each core. Begin here. A new actor
 //!   needs a row in [`actor::placement`].
 //! - [`disk`]: the file system behind a trait, a disk for tests, and the atomic replacement of a file.
+//! - [`memory`]: the memory limit of the process, the sizes of buffers, and the memory for large requests.
 //! - [`web`]: listening sockets, limits for clients, and simple HTTP responses.
 //! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own
 //!   metrics, but those of the log writer are in the server's `telemetry::metrics`.
@@ -14,6 +15,7 @@ pub mod actor;
 pub mod disk;
 pub mod go;
 pub mod logs;
+pub mod memory;
 pub mod metrics;
 #[cfg_attr(
     not(all(feature = "profiler", target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))),

@@ -9,6 +9,7 @@ mod cpu_quota;
 pub mod disk;
 mod environment;
 pub mod frames;
+mod memory_limit;
 pub mod raw;
 pub mod tls;
 mod wait;
@@ -41,6 +42,7 @@ use tonic::transport::{Channel, Endpoint};
 pub use self::{
     cpu_quota::CpuQuota,
     environment::named_tool,
+    memory_limit::MemoryLimit,
     wait::{Outcome, eventually, eventually_async, long_pause, pause, repeat_while_refused},
 };
 

@@ -13,5 +13,5 @@ mod kill;
 mod real_power_loss;
 mod restarts;
 mod salvage;
-mod space;
+pub mod space;
 mod store_files;

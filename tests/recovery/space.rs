@@ -31,7 +31,7 @@ pub fn files_below(dir: &Path) -> Vec<(PathBuf, u64)> {
     files.collect()
 }
 
-fn store_mib(server: &Server) -> u64 {
+pub fn store_mib(server: &Server) -> u64 {
     files_below(&server.data_dir().join("member/store")).iter().map(|(_, bytes)| bytes).sum::<u64>() / MIB
 }
 

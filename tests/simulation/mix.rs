@@ -337,6 +337,8 @@ impl Mix {
                 self.constants.extend([
                     ("long_events_bytes", 70),
                     ("large_revision_bytes", 110),
+                    // Two changes make a large revision.
+                    ("changes_bytes", 400),
                     ("spare_response_bytes", 130),
                 ]);
                 self.watchers = 8;

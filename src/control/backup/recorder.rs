@@ -12,7 +12,10 @@ use std::{
     },
 };
 
-use actd_kit::actor::{Mailbox, Sender};
+use actd_kit::{
+    actor::{Mailbox, Sender},
+    memory::buffer_bytes,
+};
 use actd_replica::backup::{
     IDLE_SECONDS, Position, current_second, record,
     record::{BLOCK_BYTES, Mark, Record},
@@ -45,7 +48,7 @@ pub struct BackupSender {
 }
 
 pub fn mailbox() -> (BackupSender, Mailbox<Message, Tick>) {
-    let (sender, mailbox) = Mailbox::new("backup", MAILBOX_BATCHES_MAX, MAILBOX_BYTES_MAX);
+    let (sender, mailbox) = Mailbox::new("backup", MAILBOX_BATCHES_MAX, buffer_bytes(MAILBOX_BYTES_MAX));
     (BackupSender { sender, is_recording: Arc::default() }, mailbox)
 }
 
@@ -95,20 +98,18 @@ impl apply::Recorder for Recorder {
 }
 
 fn encode(from: LogState, batch: &WriteBatch, to: Position) -> Vec<u8> {
-    let row_bytes =
-        batch.writes.iter().map(|(_, key, value)| key.len() + value.as_ref().map_or(0, |value| value.len()) + 8);
-    let mut records = Vec::with_capacity(row_bytes.sum::<usize>() + 16);
+    let mut row_bytes = 0;
+    batch.for_each_write(|_, key, value| row_bytes += key.len() + value.map_or(0, <[u8]>::len) + 8);
+    let mut records = Vec::with_capacity(row_bytes + 16);
     if from.epoch != 0 {
         Record::<&[u8]>::Continues { index: from.index, hash: from.hash }.encode(&mut records);
     }
     // A backup keeps the rows that a compaction deletes, and needs only the revision of the compaction.
-    for (bucket, key, value) in &batch.writes {
-        match (*bucket, value) {
-            (Bucket::Meta, _) if ![SCHEDULED_COMPACT_KEY, EPOCH_KEY, LIMITS_KEY].contains(&&key[..]) => {}
-            (bucket, Some(value)) => Record::Put(bucket, &key[..], &value[..]).encode(&mut records),
-            (bucket, None) => Record::Delete(bucket, &key[..]).encode(&mut records),
-        }
-    }
+    batch.for_each_write(|bucket, key, value| match (bucket, value) {
+        (Bucket::Meta, _) if ![SCHEDULED_COMPACT_KEY, EPOCH_KEY, LIMITS_KEY].contains(&key) => {}
+        (bucket, Some(value)) => Record::Put(bucket, key, value).encode(&mut records),
+        (bucket, None) => Record::Delete(bucket, key).encode(&mut records),
+    });
     Record::<&[u8]>::Commit(to).encode(&mut records);
     records
 }

@@ -116,7 +116,7 @@ pub const KNOBS: &[KnobInfo] = &[
         key: "cache_bytes",
         range: (16 << 20, BYTES_MAX),
         default: Some(32 << 20),
-        help: "The cache for values. The default is a sixteenth of the memory: 32 to 256 MiB, or up to 1 GiB in a cgroup with a \
+        help: "The cache for values. The default is a sixteenth of the memory: up to 256 MiB, or up to 1 GiB in a cgroup with a \
                limit. Higher: fewer reads need the disk, but the member needs more memory.",
     },
     KnobInfo {

@@ -3,7 +3,6 @@
 
 pub mod clients;
 pub mod listen;
-pub mod memory;
 pub mod refusals;
 mod self_signed;
 

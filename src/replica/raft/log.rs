@@ -9,7 +9,7 @@ use raft::{
 };
 
 /// Identifies a log entry.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
     pub index: u64,
     pub term: u64,

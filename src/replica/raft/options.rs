@@ -37,7 +37,7 @@ pub struct Options {
 /// The content of the log and the store at startup.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// Index and term of the newest valid snapshot record in the WAL. The log in `entries` begins after this index.
+    /// The log in `entries` begins after this entry. It is that of the newest valid snapshot record in the WAL, or a later one.
     pub last_compacted: EntryId,
     pub entries: Vec<raftpb::Entry>,
     pub hard_state: raftpb::HardState,

@@ -181,6 +181,21 @@ impl ReadLog {
         &self.log.recovered
     }
 
+    /// Drops the oldest entries from memory until the others have at most `kept_bytes`. The files keep them. The store on disk
+    /// must contain the entry `stored_index`. That entry and all later ones stay, and so does the last one.
+    pub fn release_entries(&mut self, stored_index: u64, kept_bytes: usize) {
+        let Recovered { entries, last_released, .. } = &mut self.log.recovered;
+        let mut bytes: usize = entries.iter().map(|entry| entry.data().len()).sum();
+        let mut count = 0;
+        while bytes > kept_bytes && count + 1 < entries.len() && entries[count].index() < stored_index {
+            let entry = &entries[count];
+            bytes -= entry.data().len();
+            *last_released = Some(crate::raft::EntryId { index: entry.index(), term: entry.term() });
+            count += 1;
+        }
+        entries.drain(..count);
+    }
+
     /// Returns an error if a part of the log was overwritten and the entry `index`, which was synced, is lost. If the
     /// log simply ends before this entry, returns no error.
     pub fn check_contains(&self, index: u64) -> Result<()> {

@@ -15,6 +15,7 @@ use super::{
     record::{Record, kind},
     segment::{ReadOutcome, Reader, Segment, SegmentName, lock},
 };
+use crate::raft::EntryId;
 
 /// The content of a log when it was opened.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,8 +27,10 @@ pub struct Recovered {
     pub snapshot: walpb::Snapshot,
     /// All snapshot records up to the commit index, in log order.
     pub snapshots: Vec<walpb::Snapshot>,
-    /// The entries after `snapshot`, without gaps. Entries above the commit index may still be replaced.
+    /// The entries after `last_released`, or else after `snapshot`, without gaps. Those above the commit index may still be replaced.
     pub entries: Vec<raftpb::Entry>,
+    /// See [`ReadLog::release_entries`](super::ReadLog::release_entries).
+    pub last_released: Option<EntryId>,
     /// Describes the repair if the log had a torn end, which was truncated.
     pub repair: Option<Repair>,
 }
@@ -110,6 +113,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<OpenedLog> {
             snapshot: start_snapshot,
             snapshots,
             entries: second_pass.entries,
+            last_released: None,
             repair: None,
         },
         metadata_bytes,

@@ -189,6 +189,9 @@ pub fn start<M, C>(
     let (sender, mut mailbox) = Mailbox::new("wal", MAILBOX_BYTES_MAX / APPEND_OVERHEAD_BYTES, MAILBOX_BYTES_MAX);
     mailbox.wake_when_free(raft);
     let mailbox_stats = sender.stats.clone();
+    // The registry takes the value that it first sees for the default.
+    let unsynced_bytes = mailbox_stats.knob("unsynced_bytes");
+    unsynced_bytes.set(actd_kit::memory::buffer_bytes(unsynced_bytes.value() as usize) as u64);
     actor_threads.start(mailbox, (), move || WalActor::new(writer, mailbox_stats, wait_max, notify_raft));
     sender
 }

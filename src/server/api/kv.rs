@@ -4,7 +4,7 @@ use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse,
     TxnRequest, TxnResponse,
 };
-use actd_kit::actor::{Permit, ReadKind};
+use actd_kit::actor::ReadKind;
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -14,7 +14,7 @@ use super::{
     body::{self, Encoded},
     status,
 };
-use crate::node::{Answer, List};
+use crate::node::{Answer, List, WholeMemory};
 
 /// The stream type of responses whose body comes from [`body::response`]. The stream itself is empty and never read.
 pub(crate) type PlaceholderStream<T> = tokio_stream::Empty<Result<T, Status>>;
@@ -82,14 +82,16 @@ impl Handler {
     }
 
     /// Encodes a long response on the reader, because that would block the connection's thread.
-    async fn encode_whole(&self, response: impl Message + 'static, memory: Permit) -> Result<Encoded, Status> {
+    async fn encode_whole(&self, response: impl Message + 'static, memory: WholeMemory) -> Result<Encoded, Status> {
         let limits = self.node.replica.limits();
         let encode = move || (Encoded::of(&response), memory);
-        let (encoded, mut memory) = limits.reader.queue(ReadKind::List).run(encode).await.map_err(status::internal)?;
+        let (encoded, memory) = limits.reader.queue(ReadKind::List).run(encode).await.map_err(status::internal)?;
         let encoded = encoded?;
-        memory.shrink_to(encoded.len());
-        let claim = self.client.claim(&limits.whole_answers, memory.bytes());
-        Ok(encoded.holding((memory, claim)))
+        let WholeMemory { mut permit, reservation } = memory;
+        drop(reservation);
+        permit.shrink_to(encoded.len());
+        let claim = self.client.claim(&limits.whole_answers, permit.bytes());
+        Ok(encoded.holding((permit, claim)))
     }
 }
 

@@ -158,7 +158,9 @@ fn node_status(e: node::Error) -> Status {
         NotEnoughStarted => Code::Unknown,
         NotCaughtUp => return Status::unavailable(e.to_string()),
         NotPrimaryLessor => return Status::unknown(e.to_string()),
-        TooManyKeys { .. } | NoRoomForDeletion { .. } => return Status::resource_exhausted(e.to_string()),
+        TooManyKeys { .. } | NoRoomForDeletion { .. } | NoMemoryForRead(_) | NoMemoryForWrite(_) => {
+            return Status::resource_exhausted(e.to_string());
+        }
     };
     etcd_status(code, &e.to_string())
 }

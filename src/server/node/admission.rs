@@ -7,6 +7,7 @@
 //! | has `ignore_value` | the gate of each prefix with a budget of bytes | |
 //! | adds keys or bytes | the gate of a prefix whose rest is reserved by others | they exceed the budget of a prefix |
 //! | deletes many keys | | no quorum has the disk space for their tombstones (`deletions.rs`) |
+//! | deletes, copies or returns much | for the other large requests, if they have reserved the memory | this member has no memory for it |
 //!
 //! The writes in progress count, too. Each holds its [`Admission`] until raft or the applier has answered, even if its client
 //! has disconnected. The memory for a long response is needed only while the client is connected, so
@@ -21,9 +22,12 @@ use std::{
 };
 
 use actd_control::accounts::budgets::{Growth, Shortage};
-use actd_kit::actor::{Gate, LARGE_BYTES, Permit};
+use actd_kit::{
+    actor::{Gate, LARGE_BYTES, Permit, ReadKind},
+    memory::{Reservation, SMALL_REQUEST_BYTES},
+};
 use actd_store::{
-    mvcc::{self, cost::Cost},
+    mvcc::{self, cost::Cost, memory},
     request::{self, LoggedRequest, Request, durations::RequestKind},
 };
 
@@ -49,6 +53,7 @@ const RESERVATION_POLL: Duration = Duration::from_millis(5);
 #[derive(Default)]
 pub(super) struct Admission {
     permits: Vec<Permit>,
+    memory: Reservation,
     /// The result of its compares, if a transaction was admitted for only one of its branches.
     pub predicted_success: Option<bool>,
     /// The size of the entry, and the work of the applier.
@@ -72,6 +77,16 @@ fn growth(request: &Request, view: &mvcc::View, prefix: &[u8]) -> Growth {
         Request::Put(put) => Growth::of_put(view, prefix, put),
         Request::Txn(txn) => Growth::of_txn(view, prefix, txn),
         _ => Growth::default(),
+    }
+}
+
+/// Visits each key of the request's ranges.
+fn memory_bytes(request: &Request, view: &mvcc::View, bytes_max: u64) -> u64 {
+    match request {
+        Request::Put(put) => memory::of_put(view, put),
+        Request::DeleteRange(delete) => memory::of_delete(view, delete),
+        Request::Txn(txn) => memory::of_txn(view, txn, bytes_max),
+        _ => 0,
     }
 }
 
@@ -150,7 +165,8 @@ impl Replica {
 
     /// Returns whether a write needs the checks of `admit_by_cost`. Other writes are admitted by the size of their entry.
     fn must_admit_by_cost(&self, logged: &LoggedRequest, cost: &Cost) -> bool {
-        let is_small = cost.response_bytes.max(cost.tombstone_bytes) < LARGE_BYTES as u64;
+        let is_small = cost.response_bytes.max(cost.tombstone_bytes) < LARGE_BYTES as u64
+            && cost.memory_bytes <= SMALL_REQUEST_BYTES;
         let is_plain = is_small && cost.copied_values == 0 && long_write_bytes(cost).is_none();
         if is_plain && !self.accounts.budgets.current().limits_sizes() {
             return false;
@@ -203,6 +219,10 @@ impl Replica {
                 self.take_budget(caller, stored_bytes)?;
             }
         }
+        // The applier cannot refuse a branch that was not predicted, so both must fit.
+        let reserving = tokio::time::timeout_at(deadline.into(), self.reserve_memory(caller, request, &cost));
+        admission.memory = reserving.await.map_err(|_| request::Error::DeadlineExceeded)??;
+        admission.memory.shrink_to(likely.memory_bytes);
         // A long response has its memory from another gate.
         let response_bytes = likely.response_bytes as usize;
         let proposal_bytes =
@@ -230,6 +250,22 @@ impl Replica {
                 return Err(request::Error::DeadlineExceeded.into());
             }
         }
+    }
+
+    /// Reserves the memory that this member needs to apply a write. The other members need at most as much.
+    async fn reserve_memory(&self, caller: &Caller, request: &Request, cost: &Cost) -> Result<Reservation, Error> {
+        let limits = &self.limits;
+        if let Some(reservation) = limits.free_memory.try_reserve(cost.memory_bytes) {
+            return Ok(reservation);
+        }
+        // That bound can be much too high, so it is no reason to refuse the write.
+        let queued = limits.reader.queue(ReadKind::Search);
+        let permit = limits.searches.enter_from(caller.source(), search_bytes(cost) as usize).await?;
+        let (request, views) = (request.clone(), self.view.clone());
+        let bytes_max = limits.free_memory.limit();
+        let estimate = move || (memory_bytes(&request, &views.load_full().kv, bytes_max), permit).0;
+        let bytes = queued.run(estimate).await?;
+        limits.free_memory.reserve(bytes).await.map_err(Error::NoMemoryForWrite)
     }
 
     /// Returns whether the response to a write is longer than a single row can make it.

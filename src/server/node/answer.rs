@@ -2,18 +2,26 @@
 //!
 //! A response that cannot be sent in chunks is in memory as a whole. If it is long, its request first waits at the gate
 //! `answers_whole`, at most for the request timeout. This gate has 64 MiB for all of them, and admits a larger response only while
-//! there is no other. If a client reads too slowly while others wait there, its connection is closed.
+//! there is no other. If a client reads too slowly while others wait there, its connection is closed. After the gate, the request is
+//! refused if the process has no memory for it ([`actd_kit::memory`]).
 
-use actd_kit::actor::Permit;
+use actd_kit::{actor::Permit, memory::Reservation};
 use prost::Message;
 
 use super::{Caller, Error, Replica, read::list::List};
 
 pub enum Answer<T> {
     Short(T),
-    /// The permit of the gate `answers_whole` stands for its memory.
-    Whole(T, Permit),
+    Whole(T, WholeMemory),
     Chunks(Box<List>),
+}
+
+/// Stands for the memory of a whole response.
+pub struct WholeMemory {
+    /// Of the gate `answers_whole`. Keep it until the response is sent.
+    pub permit: Permit,
+    /// Keep it until the response is encoded.
+    pub reservation: Reservation,
 }
 
 impl<T: Message + Default> Answer<T> {
@@ -38,12 +46,11 @@ impl<T: Message + Default> Answer<T> {
 }
 
 impl Replica {
-    /// Waits for the memory for a whole response of about `bytes` bytes.
+    /// Waits at the gate `answers_whole`, for a response that needs `bytes` of memory.
     pub(super) async fn reserve_whole(&self, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
         let timeout = self.settings.request_timeout;
         let gate = &self.limits.whole_answers;
-        // Twice the estimated size: small rows and their encoded form are in memory at the same time.
-        let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes.saturating_mul(2)));
+        let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes));
         Ok(tokio::time::timeout(timeout, memory).await.map_err(|_| Error::TooManyLongResponses { timeout })??)
     }
 }

@@ -2,7 +2,10 @@
 
 use std::{io, time::Duration};
 
-use actd_kit::actor::{QueueFull, Rejection};
+use actd_kit::{
+    actor::{QueueFull, Rejection},
+    memory::OutOfMemory,
+};
 use actd_store::{auth, cluster::Refusal, mvcc, request, storage};
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -26,6 +29,16 @@ pub enum Error {
          {keys_max} keys; delete a smaller range, run `actdctl compaction now`, and repeat both"
     )]
     NoRoomForDeletion { keys: u64, keys_max: u64 },
+    #[error(
+        "cannot serve the read: {0}; use a limit or a smaller range, or read in ascending order of the keys, without filters \
+         and outside a transaction"
+    )]
+    NoMemoryForRead(OutOfMemory),
+    #[error(
+        "cannot accept the write: {0}; nothing was changed; use smaller ranges, leave out prev_kv, and run \
+         `actdctl compaction now` between large deletions"
+    )]
+    NoMemoryForWrite(OutOfMemory),
     #[error("too many long responses at once; the limit for their memory was reached for {timeout:?}")]
     TooManyLongResponses { timeout: Duration },
     /// This prefix has reached its budget. Clients get etcd's error for a full store.

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Answer, Caller, Error, Replica, Watches,
+    Answer, Caller, Error, Replica, Watches, WholeMemory,
     key_request::{KeyRequest, Permission},
     load::{Branches, KeyUse},
     pending_write::OnLateResponse,
@@ -180,7 +180,7 @@ impl Keys {
             caller.memory().wait_for_memory().await;
         }
         Ok(match replica.is_long_response(bytes) {
-            true => Some(replica.reserve_whole(caller, bytes).await?),
+            true => Some(replica.reserve_whole(caller, with_encoding(bytes)).await?),
             false if may_wait => Some(caller.reserve_unread(bytes).await?),
             false => None,
         })
@@ -191,11 +191,13 @@ impl Keys {
         if !self.replica.is_long_response(bytes) {
             return Ok(Answer::Short(response));
         }
-        let memory = match planned.memory.filter(|permit| permit.bytes() >= bytes) {
+        // The reservation of the write has ended with its answer, but the encoding still needs memory.
+        let reservation = self.replica.limits.free_memory.take(bytes as u64);
+        let permit = match planned.memory.filter(|permit| permit.bytes() >= bytes) {
             Some(permit) => permit,
             None => Box::pin(self.reserve_late(&planned.caller, bytes)).await.ok_or(request::Error::ResponseTooLong)?,
         };
-        Ok(Answer::Whole(response, memory))
+        Ok(Answer::Whole(response, WholeMemory { permit, reservation }))
     }
 
     /// Returns the permit for a response that is already in memory.
@@ -207,7 +209,7 @@ impl Keys {
         let clients = caller.memory().all();
         let is_far_from_limit = clients.memory_used() + bytes < clients.memory_max() / 8 * 7;
         let _held = is_far_from_limit.then(|| caller.memory().hold(bytes))?;
-        self.replica.reserve_whole(&caller.ahead_of_clients(), bytes).await.ok()
+        self.replica.reserve_whole(&caller.ahead_of_clients(), with_encoding(bytes)).await.ok()
     }
 
     pub async fn compact(&self, caller: &Caller, request: CompactionRequest) -> Result<CompactionResponse, Error> {
@@ -229,6 +231,11 @@ impl Keys {
         }
         compaction.await
     }
+}
+
+/// Small rows and their encoded form are in memory at the same time.
+fn with_encoding(response_bytes: usize) -> usize {
+    response_bytes.saturating_mul(2)
 }
 
 /// Returns the key and the kind of the first range in a branch of a transaction.

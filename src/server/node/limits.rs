@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, thread};
 
-use actd_kit::actor::{Gate, Reader, Registry, Stats, gate::Reservations};
+use actd_kit::{
+    actor::{Gate, Reader, Registry, Stats, gate::Reservations},
+    memory::{FreeMemory, buffer_bytes},
+};
 
 use super::{branches::Predictions, proposal_window::ProposalWindow, shedding::Shedding};
 
@@ -46,6 +49,8 @@ pub struct Limits {
     pub(super) predictions: Predictions,
     /// The disk space for large deletions in progress.
     pub(super) tombstones: Reservations,
+    /// Refuses the large requests and events that do not fit into the memory of the process.
+    pub free_memory: FreeMemory,
     /// Limits reads that wait for a read round.
     pub reads: Gate,
     /// Limits the memory for long responses that are sent as a whole.
@@ -87,14 +92,15 @@ impl Limits {
         };
         let reader = Reader::new();
         registry.add_actor(&reader.stats, || {});
-        let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_BYTES_MAX);
+        let proposals = gate("proposals", PROPOSALS_MAX, buffer_bytes(PROPOSAL_BYTES_MAX));
         Self {
             proposal_window: ProposalWindow::new(proposals.clone(), raft),
             proposals,
             shedding: Shedding::new(raft, client_threads),
-            long_writes: gate("long_writes", UNLIMITED, LONG_WRITE_BYTES_MAX),
+            long_writes: gate("long_writes", UNLIMITED, buffer_bytes(LONG_WRITE_BYTES_MAX)),
             predictions: Predictions::default(),
             tombstones: Reservations::default(),
+            free_memory: FreeMemory::of_process(),
             reads: gate("reads", READS_MAX, UNLIMITED),
             whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),
             large_revisions: gate("large_revisions", 1, UNLIMITED),

@@ -2,7 +2,7 @@
 //! because their response is a stream.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -107,6 +107,7 @@ impl Maintenance {
         }
         self.replica.metrics.defragment_times.record(began.elapsed());
         // The space of these rows on disk is freed in the background, which blocks no request.
+        self.replica.defragmentations.fetch_add(1, Relaxed);
         self.store_writer.defragment();
         Ok(DefragmentResponse { header: None })
     }

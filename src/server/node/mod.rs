@@ -72,7 +72,7 @@ use actd_store::{
     watch,
     writer::StoreWriter,
 };
-pub use answer::Answer;
+pub use answer::{Answer, WholeMemory};
 pub use caller::Caller;
 pub use error::{Error, Invalid};
 pub use health::Traffic;
@@ -191,6 +191,7 @@ impl Node {
             member_connections: wiring.member_connections,
             peer_client: wiring.peer_client,
             request_ids: wiring.request_ids,
+            defragmentations: 0.into(),
         });
         let leases = Arc::new(Leases::new(replica.clone(), leases));
         let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });

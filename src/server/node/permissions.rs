@@ -24,10 +24,7 @@ impl Replica {
         if !self.view.load().auth.is_enabled() {
             return Ok(User::Anonymous);
         }
-        let Some(token) = &caller.token else {
-            let named = |name| User::Named { name, revision: None };
-            return Ok(caller.certificate_name.clone().map_or(User::Anonymous, named));
-        };
+        let Some(token) = &caller.token else { return Ok(certificate_user(caller)) };
         if let Some(user) = self.token_user(token)? {
             return Ok(user);
         }
@@ -105,12 +102,11 @@ impl Replica {
     /// Returns a function that checks whether the caller may watch a range. The function is called again whenever users
     /// or roles change. The watch keeps its user even if the token of the user expires.
     pub(crate) async fn watch_permission(&self, caller: &Caller) -> MayRead {
-        let named = |name| User::Named { name, revision: None };
         let user = match self.user(caller).await {
             Ok(User::Member) => User::Member,
-            Ok(User::Named { name, .. }) => named(name),
+            Ok(User::Named { name, .. }) => User::Named { name, revision: None },
             // If authentication is enabled later, the watch belongs to the user in the certificate.
-            Ok(User::Anonymous) | Err(_) => caller.certificate_name.clone().map_or(User::Anonymous, named),
+            Ok(User::Anonymous) | Err(_) => certificate_user(caller),
         };
         Box::new(move |view, range| view.auth.access(&user, &view.leases).check_read(range.key, range.end).is_ok())
     }
@@ -148,10 +144,35 @@ impl Replica {
         check(view.auth.access(&user, &view.leases))?;
         Ok(view)
     }
+
+    /// Checks a caller that has passed [`Self::checked_view`] with a newer view, as if its call had only just arrived. Meanwhile,
+    /// authentication may have been enabled, or the caller may have lost its token or its role.
+    pub(super) fn check_again(
+        &self,
+        caller: &Caller,
+        view: &View,
+        check: impl FnOnce(Access) -> Result<(), auth::Error>,
+    ) -> Result<(), Error> {
+        if caller.is_member || !view.auth.is_enabled() {
+            return Ok(());
+        }
+        let user = match &caller.token {
+            Some(token) => self.token_user(token)?.ok_or(auth::Error::InvalidToken)?,
+            None => certificate_user(caller),
+        };
+        Ok(check(view.auth.access(&user, &view.leases))?)
+    }
+}
+
+fn certificate_user(caller: &Caller) -> User {
+    match &caller.certificate_name {
+        Some(name) => User::Named { name: name.clone(), revision: None },
+        None => User::Anonymous,
+    }
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::time::Duration;
 
     use actd_client::pb::etcdserverpb::{AuthUserAddRequest, AuthUserGrantRoleRequest, AuthUserListRequest};
@@ -165,7 +186,7 @@ mod tests {
     use crate::node::test_support::test_node;
 
     /// Enables authentication, with the user root.
-    fn enable_authentication(replica: &Replica) {
+    pub(in crate::node) fn enable_authentication(replica: &Replica) {
         let view = View::clone(&replica.view.load());
         let mut auth = view.auth.clone();
         let add = AuthUserAddRequest { name: ROOT.into(), ..Default::default() };

@@ -5,7 +5,10 @@
 //! `leader.rs` forwards calls to the leader.
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::{Duration, Instant},
 };
 
@@ -109,6 +112,8 @@ pub struct Replica {
     pub(super) removed: Arc<tokio::sync::SetOnce<()>>,
     pub(super) has_joined: Arc<tokio::sync::SetOnce<()>>,
     pub(super) metrics: Metrics,
+    /// Counts the requests to defragment, so that lists can give up their old rows.
+    pub(super) defragmentations: AtomicU64,
 }
 
 impl Replica {

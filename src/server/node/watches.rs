@@ -26,6 +26,7 @@ impl Watches {
             replica.limits().reader.clone(),
             replica.limits().disk_reads.clone(),
             replica.limits().large_revisions.clone(),
+            replica.limits().free_memory.clone(),
             replica.row_bytes_max(),
         );
         Self { replica, hubs, loader: Arc::new(loader) }

@@ -14,11 +14,11 @@ use actd_client::{
 use actd_kit::{
     actor::spawn_task,
     go::{GoDuration, Url},
+    memory::client_memory_max,
     web::{
         self, AnySocket, Response,
         clients::{self, Clients},
         listen::{Listener, accept_next, listen},
-        memory::client_memory_max,
     },
 };
 use bytes::Bytes;

@@ -8,12 +8,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{
-    Actor, Knob, Mailbox, NoEffect, Sender, Turn, gate, jobs,
-    placement::{ActorThreads, StopSignal},
-    shell::Flow,
-    threads,
-    timers::unix_time,
+use actd_kit::{
+    actor::{
+        Actor, Knob, Mailbox, NoEffect, Sender, Turn, gate, jobs,
+        placement::{ActorThreads, StopSignal},
+        shell::Flow,
+        threads,
+        timers::unix_time,
+    },
+    memory::buffer_bytes,
 };
 
 use super::{
@@ -29,6 +32,7 @@ use crate::{
     mvcc::{
         change::Change,
         hash::{CompactionHashJob, HashKv},
+        large_revision::LargeRevision,
     },
     request::durations::RequestDurations,
     storage::{Backlog, WriteBatch},
@@ -158,7 +162,7 @@ pub fn start<M, C>(
     core: Core,
     wiring: impl FnOnce(&ApplySender) -> Wiring,
 ) -> ApplySender {
-    let (sender, mut mailbox) = Mailbox::new("apply", MAILBOX_BATCHES_MAX, MAILBOX_BYTES_MAX);
+    let (sender, mut mailbox) = Mailbox::new("apply", MAILBOX_BATCHES_MAX, buffer_bytes(MAILBOX_BYTES_MAX));
     mailbox.wake_when_free(raft);
     let wiring = wiring(&sender);
     actor_threads.start(mailbox, (), move || ApplyActor::new(core, wiring));
@@ -252,12 +256,19 @@ impl EntryTimer {
 }
 
 /// Queues `view` and its changes for all hubs that have streams. Returns the hubs that must be woken.
-fn queue_for_hubs<'a>(hubs: &'a [Box<dyn Hub>], old: &View, view: &View, changes: Vec<Change>) -> Vec<&'a dyn Hub> {
+fn queue_for_hubs<'a>(
+    hubs: &'a [Box<dyn Hub>],
+    old: &View,
+    view: &View,
+    changes: Vec<Change>,
+    large_revision: Option<Arc<LargeRevision>>,
+) -> Vec<&'a dyn Hub> {
     let mut active = hubs.iter().map(Box::as_ref).filter(|hub| hub.is_active()).peekable();
     if active.peek().is_none() {
         return Vec::new();
     }
-    let published = PublishedView { view: view.kv.clone(), changes: changes.into(), raft_term: view.applied_term };
+    let published =
+        PublishedView { view: view.kv.clone(), changes: changes.into(), large_revision, raft_term: view.applied_term };
     // Hubs must check new permissions at once, and release the views that keep compacted revisions in memory.
     let has_only_key_changes = view.auth.is_same(&old.auth)
         && view.applied_term == old.applied_term
@@ -292,6 +303,8 @@ impl ApplyActor {
     /// function runs at the beginning of a turn, and the previous turn ended with a commit.
     fn install(&mut self, snapshot: InstallSnapshot) {
         self.wiring.metrics.snapshot_installs_running.set(1);
+        // The new store may lack rows that a list still needs.
+        let old_rows = self.core.pin(&self.wiring.view.load());
         let mut core = match self.wiring.outputs.install(snapshot) {
             Ok(core) => core,
             // After a restart, the member tries again to install the snapshot, because the log already contains a
@@ -316,13 +329,12 @@ impl ApplyActor {
         self.wiring.recorder.record(&view, None);
         self.wiring.view.revisions.clear();
         self.wiring.view.revisions.add(view.applied_index, view.kv.revision);
-        self.wiring.view.publish(view.clone());
+        self.wiring.view.publish_compaction(view.clone(), old_rows);
         self.wiring.applied.store(view.applied_index, Ordering::Release);
         self.answers.send();
         // The hubs get the new view without changes, because a snapshot does not contain single changes. Their watchers
         // then read the missed revisions from the new store.
-        let published =
-            PublishedView { view: view.kv.clone(), changes: Vec::new().into(), raft_term: view.applied_term };
+        let published = PublishedView::without_changes(view.kv.clone(), view.applied_term);
         for hub in self.wiring.hubs.iter().filter(|h| h.is_active()) {
             hub.publish(published.clone());
         }
@@ -354,7 +366,12 @@ impl ApplyActor {
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, effects.batch.as_ref());
         let old_view = self.wiring.view.load_full();
-        self.wiring.view.publish(view.clone());
+        if view.kv.compact_revision > old_view.kv.compact_revision {
+            // The clean-up begins only after this commit, so all rows of the old view still exist.
+            self.wiring.view.publish_compaction(view.clone(), self.core.pin(&old_view));
+        } else {
+            self.wiring.view.publish(view.clone());
+        }
         self.wiring.applied.store(view.applied_index, Ordering::Release);
         if !effects.lease_notices.is_empty() {
             // These notices must be sent after the view is published: when a lease expirer starts, it reads the leases
@@ -365,8 +382,12 @@ impl ApplyActor {
         for (reply, outcome) in effects.answers {
             self.answers.add(reply, outcome);
         }
+        let mut large_revision = None;
+        if view.kv.revision > old_view.kv.revision && self.core.is_newest_revision_large() {
+            large_revision = Some(Arc::new(LargeRevision::new(view.kv.revision, self.core.pin(&view))));
+        }
         // Queue the changes before the answers, so that one wake-up of a runtime serves its callers and its hub.
-        let hubs_to_wake = queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes);
+        let hubs_to_wake = queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes, large_revision);
         self.answers.send();
         hubs_to_wake.into_iter().for_each(Hub::wake);
         if effects.needs_space_alarm {
@@ -494,6 +515,11 @@ impl Actor for ApplyActor {
                     self.wiring.metrics.slow_applies.increment(1);
                     tracing::warn!(?took, expected_duration = ?expected, request = ?kind, index, bytes, "apply request took too long");
                 }
+            }
+            // Hubs read a large revision from the view of its batch, so that batch must end before a compaction can follow.
+            if self.core.revision() > revision_before && self.core.is_newest_revision_large() {
+                self.commit();
+                self.entry_timer.begin_entry(Instant::now());
             }
         }
     }

@@ -23,6 +23,7 @@ use crate::{
         hash::{CompactionHashJob, EPOCH_KEY, EPOCH_LINKS_KEY, HashKv, LIMITS_KEY},
         saved_index::SavedIndex,
         store::{OperationCounts, Store},
+        view::PinnedView,
     },
     request::{
         LoggedRequest, NewToken, Replicated, Request, Response,
@@ -65,7 +66,7 @@ pub struct Settings {
 pub struct Effects {
     pub answers: Vec<(ReplySender, Outcome)>,
     pub token_changes: Vec<TokenChange>,
-    /// The changes of keys in the order of their revisions, for the watch hubs.
+    /// The changes of keys in the order of their revisions, for the watch hubs. Those of large revisions are left out.
     pub changes: Vec<Change>,
     /// Tells the lease expirer which leases were granted or revoked.
     pub lease_notices: Vec<LeaseNotice>,
@@ -182,6 +183,16 @@ impl Core {
     /// The revision after the entries that were applied so far, even if they are not committed to the store yet.
     pub(super) fn revision(&self) -> i64 {
         self.store.revision()
+    }
+
+    /// See [`Store::is_newest_revision_large`].
+    pub(super) fn is_newest_revision_large(&self) -> bool {
+        self.store.is_newest_revision_large()
+    }
+
+    /// See [`PinnedView::new`].
+    pub(super) fn pin(&self, view: &View) -> PinnedView {
+        PinnedView::new(view.kv.clone(), self.storage.clone())
     }
 
     /// See [`mvcc::View::cleaned_revision`].
@@ -563,7 +574,8 @@ impl Core {
     pub(crate) fn commit_and_copy(&mut self, copies_batch: bool) -> Result<Option<Effects>, crate::storage::Error> {
         let (mut batch, changes) = self.store.take_batch();
         assert!(
-            changes.last().is_none_or(|newest| newest.revision.main == self.store.revision()),
+            changes.last().is_none_or(|newest| newest.revision.main == self.store.revision())
+                || self.store.is_newest_revision_large(),
             "the newest change must have the revision of the store"
         );
         batch.writes.append(&mut self.batch.writes);

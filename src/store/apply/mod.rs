@@ -46,7 +46,7 @@ use bytes::Bytes;
 pub use epochs::{Epochs, Link, LogState};
 pub use revisions::{RevisionMark, RevisionMarks};
 pub use rules::check_name_length;
-pub use view::{PublishedView, View, ViewCell};
+pub use view::{NextCompaction, PublishedView, View, ViewCell};
 
 pub use crate::request::{
     AnswerBatch, AnswerQueues, AnswerReceiver, ConfChanged, Error, InstallSnapshot, Outcome, ReplySender, Response,

@@ -3,10 +3,18 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, SetOnce};
 
 use super::{Alarms, Epochs, RevisionMarks};
-use crate::{auth::Auth, cluster::Members, lease::LeaseSet, limits, mvcc, storage::layout::Progress, v2};
+use crate::{
+    auth::Auth,
+    cluster::Members,
+    lease::LeaseSet,
+    limits,
+    mvcc::{self, large_revision::LargeRevision, view::PinnedView},
+    storage::layout::Progress,
+    v2,
+};
 
 /// The replicated state of this member after the entry with `applied_index`. A view never changes.
 #[derive(Clone, Debug)]
@@ -62,9 +70,21 @@ pub struct ViewCell {
     /// Wakes the tasks that wait for changes of v2 keys.
     v2_changed: Arc<Notify>,
     limits_changed: Arc<Notify>,
+    next_compaction: Arc<ArcSwap<SetOnce<Compaction>>>,
     /// The revisions after recent entries, including those between two views.
     pub revisions: Arc<RevisionMarks>,
 }
+
+/// Offers the rows that a compaction deletes to the readers that still need them. It lives only while a reader holds it.
+pub struct Compaction {
+    pub revision: i64,
+    /// The last view without this compaction.
+    pub before: Arc<PinnedView>,
+    pub next: NextCompaction,
+}
+
+/// Is set before the view with the compaction is published. From then on, it keeps old rows in memory and on the disk.
+pub type NextCompaction = Arc<SetOnce<Compaction>>;
 
 /// The tasks that wait for a new view.
 #[derive(Default)]
@@ -83,6 +103,7 @@ impl ViewCell {
             subscribers: Arc::default(),
             v2_changed: Arc::default(),
             limits_changed: Arc::default(),
+            next_compaction: Arc::default(),
             revisions,
         }
     }
@@ -110,6 +131,23 @@ impl ViewCell {
         if self.subscribers.count.load(std::sync::atomic::Ordering::SeqCst) > 0 {
             self.subscribers.notify.notify_waiters();
         }
+    }
+
+    /// Like [`Self::publish`], for a view with a new compaction. `before` has the rows of the current view.
+    pub(super) fn publish_compaction(&self, view: Arc<View>, before: PinnedView) {
+        let next = NextCompaction::default();
+        let compaction =
+            Compaction { revision: view.kv.compact_revision, before: Arc::new(before), next: next.clone() };
+        // IMPORTANT: in this order. A reader that sees the view must find the rows, and one that gets `next` must see the view.
+        let is_first = self.next_compaction.load().set(compaction).is_ok();
+        debug_assert!(is_first, "only the applier publishes compactions");
+        self.publish(view);
+        self.next_compaction.store(next);
+    }
+
+    /// Leads to each compaction that a view lacks, if that view is loaded after this call.
+    pub fn next_compaction(&self) -> NextCompaction {
+        self.next_compaction.load_full()
     }
 
     /// Returns the current view if `condition` returns true for it. Otherwise waits until a view that meets the
@@ -179,11 +217,18 @@ pub struct PublishedView {
     pub view: Arc<mvcc::View>,
     /// The changes in the order of their revisions.
     pub changes: Arc<[mvcc::change::Change]>,
+    /// Set if the revision of `view` is large. `changes` then end before it.
+    pub large_revision: Option<Arc<LargeRevision>>,
     /// Term of the last applied entry. Watch responses contain it in their headers.
     pub raft_term: u64,
 }
 
 impl PublishedView {
+    /// Watchers read the revisions that the hub has missed from the store.
+    pub fn without_changes(view: Arc<mvcc::View>, raft_term: u64) -> Self {
+        Self { view, changes: Arc::from([]), large_revision: None, raft_term }
+    }
+
     /// Iterates over the changes in groups. Each group contains all changes of one revision.
     pub(crate) fn changes_by_revision(&self) -> impl Iterator<Item = &[mvcc::change::Change]> {
         self.changes.chunk_by(|a, b| a.revision.main == b.revision.main)

@@ -78,13 +78,17 @@ impl Leases {
     }
 
     /// Removes a lease, and returns its keys in ascending order. The caller must delete all these keys in one revision.
-    pub fn revoke(&mut self, id: i64, batch: &mut WriteBatch) -> Result<Vec<Bytes>, Error> {
+    pub fn revoke(&mut self, id: i64, batch: &mut WriteBatch) -> Result<Vec<Arc<[u8]>>, Error> {
         let keys = self.set.remove(id).ok_or(Error::NotFound)?;
         batch.delete(Bucket::Lease, Bytes::copy_from_slice(&row_key(id)));
         for key in &keys {
             self.lease_by_key.remove(key);
         }
-        Ok(keys.into_iter().map(Bytes::from_owner).collect())
+        // A hash map never shrinks by itself, and the deletion of the keys needs the memory.
+        if self.lease_by_key.len() < self.lease_by_key.capacity() / 8 {
+            self.lease_by_key.shrink_to_fit();
+        }
+        Ok(keys)
     }
 
     /// Sets the remaining seconds of a lease. 0 means the full TTL. If `persist` is set, the value is also written to

@@ -21,6 +21,14 @@ fn key(name: &str) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
+fn to_bytes(keys: Vec<std::sync::Arc<[u8]>>) -> Vec<Bytes> {
+    keys.into_iter().map(Bytes::from_owner).collect()
+}
+
+fn revoke(leases: &mut Leases, id: i64) -> Result<Vec<Bytes>, Error> {
+    leases.revoke(id, &mut WriteBatch::default()).map(to_bytes)
+}
+
 // --- Tests of the replicated state of leases
 
 #[test]
@@ -79,7 +87,7 @@ fn negative_ids_survive_a_restart() {
     assert_eq!(leases.current_set().ids().collect::<Vec<_>>(), [i64::MIN, -1]);
     assert_eq!(leases.current_set().ttl(-1), Some(70));
     leases.attach(-1, &key("k"));
-    assert_eq!(leases.revoke(-1, &mut WriteBatch::default()).unwrap(), [key("k")]);
+    assert_eq!(revoke(&mut leases, -1).unwrap(), [key("k")]);
 }
 
 #[test]
@@ -103,14 +111,14 @@ fn key_belongs_only_to_its_newest_lease() {
     }
     leases.attach(2, &key("b"));
     assert_eq!(leases.lease_of(b"b"), 2);
-    assert_eq!(leases.revoke(1, &mut batch).unwrap(), [key("a"), key("c")]);
+    assert_eq!(revoke(&mut leases, 1).unwrap(), [key("a"), key("c")]);
     assert_eq!(leases.revoke(1, &mut batch), Err(Error::NotFound));
     assert_eq!(leases.lease_of(b"a"), 0);
     leases.grant(1, 30, &mut batch).unwrap();
     assert_eq!(leases.current_set().keys(1).count(), 0);
     leases.detach(b"b");
     assert_eq!(leases.lease_of(b"b"), 0);
-    assert_eq!(leases.revoke(2, &mut batch).unwrap(), Vec::<Bytes>::new());
+    assert_eq!(revoke(&mut leases, 2).unwrap(), Vec::<Bytes>::new());
 }
 
 #[test]
@@ -122,7 +130,7 @@ fn revoking_a_lease_returns_its_keys_in_ascending_order() {
         leases.attach(9, name);
     }
     names.sort();
-    assert_eq!(leases.revoke(9, &mut WriteBatch::default()).unwrap(), names);
+    assert_eq!(revoke(&mut leases, 9).unwrap(), names);
 }
 
 #[test]
@@ -180,7 +188,7 @@ fn leases_agree_with_a_simple_model() {
                         Some(_) => Ok(keys_of(&model_keys, id)),
                     };
                     model_keys.retain(|_, lease| *lease != id);
-                    assert_eq!(leases.revoke(id, &mut batch), expected, "seed {seed} step {step}");
+                    assert_eq!(leases.revoke(id, &mut batch).map(to_bytes), expected, "seed {seed} step {step}");
                 }
                 3 => {
                     let remaining = rng.random_range(0..50);

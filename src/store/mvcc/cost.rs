@@ -9,7 +9,7 @@ use actd_client::pb::etcdserverpb::{
     range_request::SortTarget, request_op::Request,
 };
 
-use super::{KeyRange, View, range};
+use super::{KeyRange, View, memory, range};
 use crate::storage::CHANGE_OVERHEAD_BYTES;
 
 /// The estimate of one request looks at no more than this number of keys in its ranges.
@@ -33,6 +33,8 @@ pub struct Cost {
     /// Deleted keys, and the disk space that a checkpoint requires for their tombstones.
     pub deleted_keys: u64,
     pub tombstone_bytes: u64,
+    /// An upper bound for the memory of all this. For a part of a large range, [`memory`] finds a much lower one.
+    pub memory_bytes: u64,
 }
 
 impl Cost {
@@ -66,6 +68,7 @@ impl Cost {
             copied_bytes: combine(self.copied_bytes, other.copied_bytes),
             deleted_keys: combine(self.deleted_keys, other.deleted_keys),
             tombstone_bytes: combine(self.tombstone_bytes, other.tombstone_bytes),
+            memory_bytes: combine(self.memory_bytes, other.memory_bytes),
         }
     }
 
@@ -94,12 +97,15 @@ struct Rows {
     bytes: u64,
     /// The size of the largest one. For a large range, only the average is known.
     largest_bytes: u64,
+    /// An upper bound for `bytes`.
+    bytes_max: u64,
 }
 
 impl Rows {
     fn add(&mut self, bytes: u64) {
         self.count += 1;
         self.bytes += bytes;
+        self.bytes_max += bytes;
         self.largest_bytes = self.largest_bytes.max(bytes);
     }
 
@@ -113,7 +119,12 @@ impl Rows {
             count: self.count.max(other.count),
             bytes: self.bytes.max(other.bytes),
             largest_bytes: self.largest_bytes.max(other.largest_bytes),
+            bytes_max: self.bytes_max.max(other.bytes_max),
         }
+    }
+
+    fn memory_bytes(self) -> u64 {
+        memory::of_rows(self.count, self.bytes_max)
     }
 
     fn read_cost(self) -> Cost {
@@ -177,6 +188,7 @@ impl<'a> Estimator<'a> {
             puts: 1,
             copied_values: put.ignore_value.into(),
             copied_bytes: if put.ignore_value { old.bytes } else { 0 },
+            memory_bytes: old.memory_bytes(),
             ..old.read_cost()
         }
     }
@@ -190,6 +202,7 @@ impl<'a> Estimator<'a> {
             response_bytes: old.bytes,
             deleted_keys: keys,
             tombstone_bytes: keys * bytes_per_tombstone(self.view, range),
+            memory_bytes: memory::of_deleted_keys(self.view, range, keys) + old.memory_bytes(),
             ..old.read_cost()
         }
     }
@@ -214,7 +227,8 @@ impl<'a> Estimator<'a> {
         };
         // With `keys_only`, older rows with a lease are read, too.
         let read = if request.sort_target() == SortTarget::Value { visited } else { returned };
-        Cost { visited_keys, response_bytes, ..read.read_cost() }
+        let memory_bytes = returned.memory_bytes() + self.written.memory_bytes();
+        Cost { visited_keys, response_bytes, memory_bytes, ..read.read_cost() }
     }
 
     fn live_keys(&self, range: KeyRange<'_>) -> u64 {
@@ -228,7 +242,12 @@ impl<'a> Estimator<'a> {
             // The last row of a deleted key is a tombstone, which would lower the average.
             let puts = sum.rows - (sum.keys - sum.live_keys);
             let average_bytes = sum.row_bytes / puts.max(1) as u64;
-            return Rows { count, bytes: count * average_bytes, largest_bytes: average_bytes };
+            return Rows {
+                count,
+                bytes: count * average_bytes,
+                largest_bytes: average_bytes,
+                bytes_max: sum.row_bytes,
+            };
         }
         self.examined_keys += count;
         let mut rows = Rows::default();

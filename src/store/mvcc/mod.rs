@@ -27,7 +27,9 @@ mod hash_tests;
 pub mod index;
 pub mod key_revisions;
 mod key_set;
+pub mod large_revision;
 mod load;
+pub mod memory;
 #[cfg(test)]
 mod model_tests;
 pub mod prefix_sizes;

@@ -1,6 +1,6 @@
 //! Reads a range of keys at one revision, either completely or in chunks.
 
-use std::{cell::Cell, sync::Arc};
+use std::{cell::Cell, cmp::Ordering};
 
 use actd_client::pb::{
     etcdserverpb::{
@@ -17,12 +17,12 @@ use super::{
     KeyRange,
     error::Error,
     index::{Index, KeyMeta, Walk},
+    memory::RowMemory,
     revision::ROW_KEY_LEN,
-    rows::{RowReader, SnapshotRows, StorageRows, WantedRow},
-    store::newest_compaction,
-    view::View,
+    rows::{RowReader, StorageRows, WantedRow},
+    view::{PinnedView, View},
 };
-use crate::storage::{Fetch, Snapshot, Storage};
+use crate::storage::{Fetch, Storage};
 
 /// Reads a range of keys. The header of the response contains only the revision.
 pub fn range(view: &View, storage: &dyn Storage, req: &RangeRequest) -> Result<RangeResponse, Error> {
@@ -52,28 +52,39 @@ fn fetch_for_list(view: &View, req: &RangeRequest) -> Fetch {
     if bytes > CACHED_BYTES_MAX { Fetch::DiskInBulk } else { Fetch::Disk }
 }
 
-/// Returns an upper bound for the memory that the response of [`range`] needs. Uses only the index and reads no rows.
+/// Returns an upper bound for the memory that [`range`] and the encoding of its response need. Reads no rows.
 pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
+    if req.count_only {
+        return 0;
+    }
     let range = KeyRange::new(&req.key, &req.range_end);
     let revision = if req.revision > 0 { req.revision.min(view.revision) } else { view.revision };
     let plan = RangePlan::new(req);
     let mut matching = 0;
-    let mut bytes = 0;
-    let mut largest = 0;
-    if !req.count_only {
-        view.index.walk(range, &plan.walk(req, revision), &mut |key, meta| {
-            if matches_filters(req, &meta) {
-                let record_bytes = record_bytes_max(req, key, &meta);
-                matching += 1;
-                bytes += record_bytes;
-                largest = record_bytes.max(largest);
-            }
-            !plan.has_enough(matching)
-        });
+    let mut rows = RowMemory::default();
+    view.index.walk(range, &plan.walk(req, revision), &mut |key, meta| {
+        if matches_filters(req, &meta) {
+            matching += 1;
+            rows.add(record_bytes_max(req, key, &meta));
+        }
+        !plan.has_enough(matching)
+    });
+    // Which rows a sort will select is not known yet, so assume the largest.
+    match plan.target {
+        SortTarget::Key => rows.of_largest(plan.limit),
+        SortTarget::Value => {
+            let batch_bytes = matching.min(value_batch_keys()) * size_of::<(WantedRow, usize, WantedRow)>();
+            rows.of_largest(plan.sorted_values_max()) + batch_bytes
+        }
+        _ => {
+            rows.of_largest(plan.limit) + matching.saturating_sub(plan.limit).min(plan.limit) * size_of::<SelectedKey>()
+        }
     }
-    // If the response is sorted by value, all values are read first.
-    let read = if plan.target == SortTarget::Value { matching } else { matching.min(plan.limit) };
-    matching.min(2 * read) * size_of::<SelectedKey>() + bytes.min(read * largest)
+}
+
+/// A sort by value reads the rows of so many keys together, in their order on the disk. Their list needs about 5 MiB.
+fn value_batch_keys() -> usize {
+    actd_kit::limit!(64 << 10, in_tests: 8)
 }
 
 /// Returns an upper bound for the number of keys that [`range`] visits.
@@ -192,24 +203,35 @@ impl<'a> KeySpaceState<'a> {
         }
 
         let plan = RangePlan::new(req);
-        let (mut selected, matching) = self.select(req, &plan, revision)?;
+        let (kvs, matching) = if plan.target == SortTarget::Value {
+            self.sorted_by_value(req, &plan, revision)?
+        } else {
+            self.sorted_by_index(req, &plan, revision)?
+        };
+        answer.kvs = kvs;
         answer.more = matching > plan.limit;
         answer.count = if answer.more || has_filter(req) { self.count(range, revision) } else { matching as i64 };
-        answer.kvs = if plan.target == SortTarget::Value {
-            self.sorted_by_value(req, selected, plan.descending, plan.limit)?
-        } else {
-            plan.keep_best(&mut selected);
-            let bytes = selected.iter().map(|key| record_bytes_max(req, &key.key, &key.meta));
-            if plan.drops_keys() && !self.admit(0, bytes.sum()) {
-                return Err(Error::TooLong);
-            }
-            self.records(req, selected)?
-        };
         assert!(answer.kvs.len() as i64 <= answer.count, "a response must not contain more keys than it counts");
         Ok(answer)
     }
 
-    /// Returns the keys that may be in the response, and how many matching keys it has seen. That is all, or more than the limit.
+    /// Returns the records of the response, and how many matching keys it has seen. That is all, or more than the limit.
+    fn sorted_by_index(
+        &self,
+        req: &RangeRequest,
+        plan: &RangePlan,
+        revision: i64,
+    ) -> Result<(Vec<RawKeyValue>, usize), Error> {
+        let (mut selected, matching) = self.select(req, plan, revision)?;
+        plan.keep_best(&mut selected);
+        let bytes = selected.iter().map(|key| record_bytes_max(req, &key.key, &key.meta));
+        if plan.drops_keys() && !self.admit(0, bytes.sum()) {
+            return Err(Error::TooLong);
+        }
+        Ok((self.records(req, selected)?, matching))
+    }
+
+    /// Returns the keys that may be in the response, and how many matching keys it has seen.
     fn select(&self, req: &RangeRequest, plan: &RangePlan, revision: i64) -> Result<(Vec<SelectedKey>, usize), Error> {
         let walk = plan.walk(req, revision);
         let is_newest_first = plan.descending && matches!(plan.target, SortTarget::Create | SortTarget::Mod);
@@ -295,22 +317,73 @@ impl<'a> KeySpaceState<'a> {
         Ok(out)
     }
 
+    /// Like [`Self::sorted_by_index`]. Must read the rows of all matching keys, but keeps only the best ones so far.
     fn sorted_by_value(
         &self,
         req: &RangeRequest,
-        selected: Vec<SelectedKey>,
-        descending: bool,
-        limit: usize,
-    ) -> Result<Vec<RawKeyValue>, Error> {
-        let mut rows = self
-            .fetch(&selected)?
-            .into_iter()
-            .map(|raw| Ok((decode_key_value(&raw)?.value, raw)))
-            .collect::<Result<Vec<_>, Error>>()?;
-        rows.sort_by(|(a, _), (b, _)| if descending { b.cmp(a) } else { a.cmp(b) });
-        rows.truncate(limit);
-        rows.into_iter().map(|(_, raw)| if req.keys_only { without_value(&raw) } else { Ok(raw) }).collect()
+        plan: &RangePlan,
+        revision: i64,
+    ) -> Result<(Vec<RawKeyValue>, usize), Error> {
+        let mut best = Vec::new();
+        let mut batch = Vec::new();
+        let mut matching = 0;
+        let mut result = Ok(());
+        self.index.walk(KeyRange::new(&req.key, &req.range_end), &plan.walk(req, revision), &mut |key, meta| {
+            let mut row_bytes = 0;
+            if matches_filters(req, &meta) {
+                batch.push((WantedRow::new(key, meta.modified), matching));
+                matching += 1;
+                row_bytes = meta.row_bytes as usize;
+            }
+            if plan.has_enough(matching) {
+                return false;
+            }
+            if !self.admit_key(row_bytes) {
+                result = Err(Error::TooLong);
+            } else if batch.len() >= value_batch_keys() {
+                result = self.add_values(std::mem::take(&mut batch), plan, &mut best);
+            }
+            result.is_ok()
+        });
+        result?;
+        self.add_values(batch, plan, &mut best)?;
+        plan.keep_best_values(&mut best);
+        let to_record = |row: RowWithValue| if req.keys_only { without_value(&row.record) } else { Ok(row.record) };
+        Ok((best.into_iter().map(to_record).collect::<Result<_, _>>()?, matching))
     }
+
+    /// Reads the rows of `batch` into `best`. Each has its position among the matching keys.
+    fn add_values(
+        &self,
+        mut batch: Vec<(WantedRow, usize)>,
+        plan: &RangePlan,
+        best: &mut Vec<RowWithValue>,
+    ) -> Result<(), Error> {
+        batch.sort_unstable_by_key(|(row, _)| row.revision);
+        let wanted: Vec<WantedRow> = batch.iter().map(|(row, _)| *row).collect();
+        let mut positions = batch.iter().map(|(_, position)| *position);
+        let mut result = Ok(());
+        self.rows.rows(&wanted, &mut |record| {
+            let position = positions.next().expect("storage returned more rows than requested");
+            match decode_key_value(&record) {
+                Ok(KeyValue { value, .. }) => best.push(RowWithValue { value, position, record }),
+                Err(e) => result = Err(e),
+            }
+            if best.len() >= plan.sorted_values_max() {
+                plan.keep_best_values(best);
+            }
+        })?;
+        assert!(positions.next().is_none(), "storage returned fewer rows than requested");
+        result
+    }
+}
+
+/// A row during a sort by value.
+struct RowWithValue {
+    value: Bytes,
+    /// Its place in the order of the keys, which decides a tie.
+    position: usize,
+    record: RawKeyValue,
 }
 
 /// A key that was selected for the response. `key` may be empty if the record is read from storage, because the record
@@ -438,26 +511,19 @@ impl RangePlan {
         }
         selected.truncate(self.limit);
     }
-}
 
-/// Keeps one revision readable, whatever is compacted later.
-pub struct PinnedView {
-    view: Arc<View>,
-    rows: Snapshot,
-    revision: i64,
-}
-
-impl PinnedView {
-    /// Fails with [`Error::ViewOutdated`] if a compaction has passed `revision`.
-    pub fn new(view: Arc<View>, storage: &dyn Storage, revision: i64) -> Result<Self, Error> {
-        let rows = storage.snapshot();
-        // A compaction stores its revision before it deletes rows. So this check must follow the snapshot.
-        let is_passed = view.compact_revision.max(newest_compaction(storage)?) > revision;
-        if is_passed { Err(Error::ViewOutdated) } else { Ok(Self { view, rows, revision }) }
+    /// Returns how many rows a sort by value holds at most. With a quarter more than the limit, it seldom has to sort them.
+    fn sorted_values_max(&self) -> usize {
+        self.limit.saturating_add(self.limit / 4 + 1)
     }
 
-    pub fn revision(&self) -> i64 {
-        self.revision
+    fn keep_best_values(&self, rows: &mut Vec<RowWithValue>) {
+        rows.sort_unstable_by(|a, b| self.compare_values(a, b).then(a.position.cmp(&b.position)));
+        rows.truncate(self.limit);
+    }
+
+    fn compare_values(&self, a: &RowWithValue, b: &RowWithValue) -> Ordering {
+        if self.descending { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) }
     }
 }
 
@@ -574,13 +640,21 @@ impl RangeCursor {
     }
 
     /// Like [`Self::next_chunk`], after a compaction has passed the revision of this cursor.
-    pub fn next_pinned_chunk(
-        &mut self,
-        pinned: &PinnedView,
-        storage: &dyn Storage,
-        max_bytes: usize,
-    ) -> Result<RangeResponse, Error> {
-        self.read_chunk(&pinned.view, &SnapshotRows { snapshot: &pinned.rows, storage }, usize::MAX, max_bytes)
+    pub fn next_pinned_chunk(&mut self, pinned: &PinnedView, max_bytes: usize) -> Result<RangeResponse, Error> {
+        self.read_chunk(&pinned.view, pinned, usize::MAX, max_bytes)
+    }
+
+    /// Returns the part of `pinned` that the remaining chunks need.
+    pub fn narrow(&self, pinned: &PinnedView) -> PinnedView {
+        let rows = pinned.rows.narrow(|keep_row| {
+            let mut keys_left = self.keys_left;
+            pinned.view.index.visit(KeyRange::new(&self.next_key, &self.range_end), self.revision, &mut |_, meta| {
+                keep_row(&meta.modified.to_row_key(false));
+                keys_left = keys_left.saturating_sub(1);
+                keys_left > 0
+            });
+        });
+        PinnedView { view: pinned.view.clone(), rows, storage: pinned.storage.clone() }
     }
 
     fn read_chunk(

@@ -2,7 +2,7 @@
 //!
 //! Usually the index gives a [`Plan`]: the next rows of a range, so that no others are read. A search for a plan may visit all keys
 //! of the range, so a plan has enough rows for many steps. Only if that search is long, and the range has most of the store,
-//! [`scan`] reads the rows of all keys instead.
+//! [`scan`] reads the rows of all keys instead. Both stop before a [large revision](super::large_revision).
 
 use std::ops::Range;
 
@@ -12,9 +12,10 @@ use super::{
     KeyRange, Revision,
     change::{Change, PrevRow},
     error::Error,
+    large_revision::ChangesSize,
     range::decode_key_value,
     rows::{RowReader, StorageRows, WantedRow, missing_row_error},
-    store::tombstone_record,
+    store::{row_bytes, tombstone_record},
     view::View,
 };
 use crate::storage::{Bucket, Fetch, Storage};
@@ -27,7 +28,7 @@ const PLANNED_ROWS_MAX: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Plan {
     pub revisions: Range<i64>,
-    /// In ascending order, with their sizes.
+    /// In ascending order, with their sizes. Of a large revision, only enough to show that it is large.
     rows: Vec<(WantedRow, u32)>,
 }
 
@@ -38,6 +39,8 @@ pub struct Replay {
     pub changes: Vec<Change>,
     /// The next call should start at this revision. All changes below it have been returned.
     pub next: i64,
+    /// Whether the revision `next` is large. A call that starts there returns no changes.
+    pub is_next_large: bool,
 }
 
 /// Limits the size of a [`Replay`]. The changes of one revision are always returned together, so the last revision may
@@ -78,12 +81,13 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
     if first_revision < compact_revision {
         return Err(Error::Compacted);
     }
-    let mut replay = Replay { changes: Vec::new(), next: first_revision.max(view.revision + 1) };
+    let mut replay = Replay { changes: Vec::new(), next: first_revision.max(view.revision + 1), is_next_large: false };
     // Above the compact revision, all changes still have their rows. The rows of each revision are numbered from 0, so
     // a gap means that a row is missing. One case is not detected: a revision has lost its last rows, but not all rows.
     // Revision 1 is the empty store and has no rows.
     let mut expected = Revision::new(first_revision.max(compact_revision + 1).max(2), 0);
     let mut bytes = 0;
+    let mut revision_size = ChangesSize::default();
     let end = Revision::new(replay.next, 0).to_row_key(false);
     storage.try_scan(Bucket::Key, &Revision::new(first_revision, 0).to_row_key(false), &end, |key, value| {
         let (rev, tombstone) = Revision::from_row_key(key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
@@ -100,6 +104,16 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
                 return Err(missing_row_error(storage, compact_revision, expected));
             }
             expected.sub += 1;
+        }
+        if is_next_revision {
+            revision_size = ChangesSize::default();
+        }
+        revision_size.add(row_bytes(key, &value));
+        if revision_size.is_large() {
+            replay.changes.retain(|change| change.revision.main < rev.main);
+            replay.next = rev.main;
+            replay.is_next_large = true;
+            return Ok(false);
         }
         bytes += value.len();
         replay.changes.push(change_of_row(view, rev, tombstone, RawKeyValue(value))?);
@@ -132,8 +146,9 @@ impl Plan {
         let mut last_revision = view.revision;
         let mut rows: Vec<(WantedRow, u32)> = Vec::new();
         let mut rows_max = 2 * wanted;
+        let mut is_last_large = false;
         view.index.visit_changes(range, first_revision, &mut |key, row| {
-            if row.revision.main > last_revision {
+            if row.revision.main > last_revision || (row.revision.main == last_revision && is_last_large) {
                 return false;
             }
             let mut found = WantedRow::new(key, row.revision);
@@ -145,6 +160,7 @@ impl Plan {
                 last_revision = newest_kept.revision.main;
                 rows.retain(|(row, _)| row.revision.main <= last_revision);
                 rows_max = 2 * rows.len();
+                is_last_large = is_large(rows.iter().filter(|(row, _)| row.revision.main == last_revision));
             }
             true
         });
@@ -168,23 +184,35 @@ impl Plan {
         fetch: Fetch,
     ) -> Result<Replay, Error> {
         let mut next = self.revisions.end;
+        let mut is_next_large = false;
         let mut wanted: Vec<WantedRow> = Vec::new();
         let mut bytes = 0;
-        for (row, row_bytes) in &self.rows[self.rows.partition_point(|(row, _)| row.revision.main < first_revision)..] {
-            let is_next_revision = wanted.last().is_some_and(|last| last.revision.main < row.revision.main);
-            if is_next_revision && limit.is_reached(wanted.len(), bytes) {
-                next = row.revision.main;
+        let rest = &self.rows[self.rows.partition_point(|(row, _)| row.revision.main < first_revision)..];
+        for rows in rest.chunk_by(|(a, _), (b, _)| a.revision.main == b.revision.main) {
+            is_next_large = is_large(rows);
+            if is_next_large || (!wanted.is_empty() && limit.is_reached(wanted.len(), bytes)) {
+                let (first_row, _) = rows[0];
+                next = first_row.revision.main;
                 break;
             }
-            wanted.push(*row);
-            bytes += *row_bytes as usize - super::revision::ROW_KEY_LEN;
+            for (row, row_bytes) in rows {
+                wanted.push(*row);
+                bytes += *row_bytes as usize - super::revision::ROW_KEY_LEN;
+            }
         }
         let mut records = Vec::with_capacity(wanted.len());
         StorageRows::new(view, storage, fetch).rows(&wanted, &mut |record| records.push(record))?;
         let changes =
             wanted.iter().zip(records).map(|(row, record)| change_of_row(view, row.revision, row.is_tombstone, record));
-        Ok(Replay { changes: changes.collect::<Result<_, _>>()?, next })
+        Ok(Replay { changes: changes.collect::<Result<_, _>>()?, next, is_next_large })
     }
+}
+
+/// `rows` belong to one revision.
+fn is_large<'a>(rows: impl IntoIterator<Item = &'a (WantedRow, u32)>) -> bool {
+    let mut size = ChangesSize::default();
+    rows.into_iter().for_each(|(_, row_bytes)| size.add(*row_bytes));
+    size.is_large()
 }
 
 /// Makes a plan, and reads its first changes.

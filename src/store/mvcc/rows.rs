@@ -5,8 +5,13 @@ use actd_client::pb::record::RawKeyValue;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Revision, error::Error, store::newest_compaction, view::View};
-use crate::storage::{Bucket, Fetch, Snapshot, Storage};
+use super::{
+    Revision,
+    error::Error,
+    store::newest_compaction,
+    view::{PinnedView, View},
+};
+use crate::storage::{Bucket, Fetch, Storage};
 
 /// Starting a scan takes about as long as this number of separate reads.
 const SCAN_ROWS_MIN: usize = 4;
@@ -39,12 +44,6 @@ pub(super) struct StorageRows<'a> {
     storage: &'a dyn Storage,
     compact_revision: i64,
     fetch: Fetch,
-}
-
-/// Reads rows that the store may have deleted since `snapshot`.
-pub(super) struct SnapshotRows<'a> {
-    pub snapshot: &'a Snapshot,
-    pub storage: &'a dyn Storage,
 }
 
 impl WantedRow {
@@ -157,9 +156,9 @@ impl RowReader for StorageRows<'_> {
     }
 }
 
-impl RowReader for SnapshotRows<'_> {
+impl RowReader for PinnedView {
     fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error> {
-        let record = self.snapshot.get_row(&wanted.row_key(), Fetch::DiskInBulk)?;
-        wanted.check(self.storage, record.ok_or_else(|| Error::missing_row(wanted.revision))?)
+        let record = self.rows.get_row(&wanted.row_key(), Fetch::DiskInBulk)?;
+        wanted.check(&*self.storage, record.ok_or_else(|| Error::missing_row(wanted.revision))?)
     }
 }

@@ -3,6 +3,9 @@
 //! Requests add rows to the current batch. The caller takes the batch with [`Store::take_batch`] and commits it to
 //! storage. After that it may publish [`Store::view`] to readers. Transactions are in `txn.rs`.
 //!
+//! A deletion needs about 250 bytes for each key: in the index, and for its tombstone until the next checkpoint. So it keeps no
+//! list of its keys, and if it is [large](super::large_revision), no [`Change`]s either.
+//!
 //! Callers must validate requests first. For example, they must reject empty keys, and transactions that put the same
 //! key twice. The store checks only conditions that depend on its data.
 
@@ -22,6 +25,7 @@ use super::{
     hash::{CompactionHashJob, CompactionHashes, HashKv},
     index::{Index, KeyMeta},
     key_revisions::ObsoleteRow,
+    large_revision::ChangesSize,
     load::{IndexLoader, LoadedState},
     range::{KeySpaceState, decode_key_value, header},
     rows::{RowReader, WantedRow},
@@ -63,8 +67,10 @@ pub struct Store {
     hash_job: Option<HashJobState>,
     /// The writes that [`Store::take_batch`] has not returned yet.
     batch: WriteBatch,
-    /// The changes of keys in `batch`.
+    /// The changes of keys in `batch`, except those of large revisions.
     changes: Vec<Change>,
+    /// The newest revision whose changes were left out of `changes`, or 0.
+    large_revision: i64,
     pending: PendingRows,
     pub(super) counts: OperationCounts,
 }
@@ -145,6 +151,7 @@ pub(super) struct UnfinishedWrite {
     main: i64,
     /// Number of changes so far. The next change has this `sub` revision.
     change_count: i64,
+    deletions: ChangesSize,
     /// Number of ranges, puts and deletes that this write has executed so far.
     pub operation_count: u64,
     /// Whether a caller on this member waits for the response. Otherwise the write reads nothing that only the response
@@ -250,6 +257,7 @@ impl Store {
             hash_job: None,
             batch: WriteBatch::default(),
             changes: Vec::new(),
+            large_revision: 0,
             pending: PendingRows::default(),
             counts: OperationCounts::default(),
         })
@@ -299,6 +307,11 @@ impl Store {
         (std::mem::take(&mut self.batch), std::mem::take(&mut self.changes))
     }
 
+    /// Returns whether the newest revision deletes so many keys that [`Self::take_batch`] leaves out its changes.
+    pub(crate) fn is_newest_revision_large(&self) -> bool {
+        self.large_revision == self.revision
+    }
+
     /// Must be called when all batches from [`Self::take_batch`] are in storage. Until then, the store keeps the rows
     /// of these batches in memory.
     pub fn on_batches_committed(&mut self) {
@@ -339,8 +352,9 @@ impl Store {
     }
 
     /// Deletes `keys` in one revision, and returns how many of them existed. `keys` must be in ascending order.
-    pub(crate) fn delete_keys(&mut self, keys: &[Bytes], leases: &mut dyn Leases) -> usize {
-        debug_assert!(keys.is_sorted(), "the order of deletions must be the same on all members");
+    pub(crate) fn delete_keys(&mut self, keys: &[impl AsRef<[u8]>], leases: &mut dyn Leases) -> usize {
+        let keys = keys.iter().map(AsRef::as_ref);
+        debug_assert!(keys.clone().is_sorted(), "the order of deletions must be the same on all members");
         let mut write = self.begin_write(false);
         for key in keys {
             if let Some(meta) = self.index.get(key, i64::MAX) {
@@ -482,7 +496,13 @@ impl Store {
     }
 
     pub(super) fn begin_write(&self, has_caller: bool) -> UnfinishedWrite {
-        UnfinishedWrite { main: self.revision + 1, change_count: 0, operation_count: 0, has_caller }
+        UnfinishedWrite {
+            main: self.revision + 1,
+            change_count: 0,
+            deletions: ChangesSize::default(),
+            operation_count: 0,
+            has_caller,
+        }
     }
 
     pub(super) fn end_write(&mut self, write: UnfinishedWrite) {
@@ -576,45 +596,73 @@ impl Store {
         leases: &mut dyn Leases,
     ) -> Result<DeleteRangeResponse, Error> {
         let range = KeyRange::new(&req.key, &req.range_end);
-        let mut deleted: Vec<(Bytes, KeyMeta)> = Vec::new();
-        if range.is_single() {
-            deleted.extend(self.index.get(&req.key, i64::MAX).map(|meta| (req.key.clone(), meta)));
-        } else if !range.is_empty() {
-            self.index.visit(range, i64::MAX, &mut |key, meta| {
-                deleted.push((Bytes::copy_from_slice(key), meta));
-                true
-            });
-        }
         self.counts.ranges += u64::from(req.prev_kv);
         self.counts.deletes += 1;
         write.operation_count += u64::from(req.prev_kv) + 1;
-        let mut response = DeleteRangeResponse { deleted: deleted.len() as i64, ..Default::default() };
+        let mut response = DeleteRangeResponse::default();
         if req.prev_kv && write.has_caller {
-            let rows = self.rows();
-            let records = deleted.iter().map(|(key, meta)| rows.row(WantedRow::new(key, meta.modified)));
-            response.prev_kvs = records.collect::<Result<_, Error>>()?;
+            response.prev_kvs = self.current_records(range)?;
         }
-        for (key, meta) in &deleted {
-            self.delete_key(write, key, *meta, leases);
+        let changes_before = write.change_count;
+        if !range.is_single() {
+            // Deletions do not change a clone, so it can list the keys meanwhile.
+            self.index.clone().visit(range, i64::MAX, &mut |key, meta| {
+                self.delete_key(write, key, meta, leases);
+                true
+            });
+        } else if let Some(meta) = self.index.get(&req.key, i64::MAX) {
+            // A clone would make this frequent case copy nodes of the index.
+            self.delete_key(write, &req.key, meta, leases);
         }
+        response.deleted = write.change_count - changes_before;
         response.header = header(write.revision());
         Ok(response)
     }
 
-    fn delete_key(&mut self, write: &mut UnfinishedWrite, key: &Bytes, old: KeyMeta, leases: &mut dyn Leases) {
+    fn current_records(&self, range: KeyRange<'_>) -> Result<Vec<RawKeyValue>, Error> {
+        let mut wanted = Vec::new();
+        self.index.visit(range, i64::MAX, &mut |key, meta| {
+            wanted.push(WantedRow::new(key, meta.modified));
+            true
+        });
+        let rows = self.rows();
+        wanted.into_iter().map(|row| rows.row(row)).collect()
+    }
+
+    fn delete_key(&mut self, write: &mut UnfinishedWrite, key: &[u8], old: KeyMeta, leases: &mut dyn Leases) {
         let rev = write.next_revision();
-        let row = KeyValue { key: key.clone(), ..Default::default() }.to_raw();
-        let key_bytes = key_in_record(&row.0, key);
-        let row_bytes = self.write_row(rev, true, row.0);
+        let row = tombstone_row(key);
+        let row_bytes = self.write_row(rev, true, row.clone());
         let deleted = self.index.delete(key, rev, row_bytes);
         debug_assert_eq!(deleted, Some(old), "the index must contain the deleted key");
         leases.detach(key);
+        if self.large_revision == rev.main {
+            return;
+        }
+        write.deletions.add(row_bytes);
+        if write.deletions.is_large() {
+            self.begin_large_revision(rev.main);
+            return;
+        }
+        let key_bytes = key_in_record(&row, key);
         let kv = tombstone_record(key_bytes.clone(), rev.main);
         let prev = self.row_before_write(key, rev.main, old);
         self.push_change(Change::new(rev, key_bytes, true, kv, prev));
     }
 
+    /// Drops the changes of the write in progress. Its watchers read all of them from the index instead.
+    fn begin_large_revision(&mut self, main: i64) {
+        sim::count_branch("a deletion is large");
+        self.large_revision = main;
+        let earlier_count = self.changes.partition_point(|change| change.revision.main < main);
+        self.changes.truncate(earlier_count);
+        self.batch.pack_rows();
+    }
+
     fn push_change(&mut self, change: Change) {
+        if change.revision.main == self.large_revision {
+            return;
+        }
         let last = self.changes.last();
         assert!(last.is_none_or(|last| last.revision < change.revision), "changes must be in ascending order");
         self.changes.push(change);
@@ -687,6 +735,11 @@ fn load_saved_index(
 
 pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u32 {
     u32::try_from(key.len() + value.len()).expect("requests are limited, so a row is smaller than 4 GiB")
+}
+
+/// Creates the stored value of a tombstone: a record with only the key.
+fn tombstone_row(key: &[u8]) -> Bytes {
+    KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() }.to_raw().0
 }
 
 /// Creates the record that watchers receive when a key is deleted.

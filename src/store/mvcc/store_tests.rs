@@ -920,7 +920,7 @@ fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     }
     let keys: Vec<Bytes> = db.leases.lease_by_key.keys().cloned().collect();
     assert_eq!(db.store.delete_keys(&keys, &mut db.leases), 2);
-    assert_eq!(db.store.delete_keys(&[], &mut db.leases), 0);
+    assert_eq!(db.store.delete_keys(&keys[..0], &mut db.leases), 0);
     assert_eq!(db.store.revision(), 4);
     assert!(db.leases.lease_by_key.is_empty());
     db.commit();

@@ -45,19 +45,6 @@ pub fn txn_read_only(
     execute_read_only(&KeySpaceState::for_view(view, &rows).with_limits(limits), req)
 }
 
-/// Estimates the memory that the response of [`txn_read_only`] needs. Uses the branch with the larger response.
-pub fn estimate_bytes(view: &View, req: &TxnRequest) -> usize {
-    let branch_bytes = |ops: &[RequestOp]| -> usize {
-        ops.iter()
-            .map(|op| match &op.request {
-                Some(Request::RequestRange(req)) => range::estimate_bytes(view, req),
-                _ => 0,
-            })
-            .sum()
-    };
-    branch_bytes(&req.success).max(branch_bytes(&req.failure))
-}
-
 /// A comparison of values or leases reads the row of each key. This takes about 20 times as long as to find the key in
 /// the index, so such a key counts 20 times.
 const COMPARED_ROW_COST: u64 = 20;

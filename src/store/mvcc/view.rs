@@ -1,6 +1,9 @@
 //! An immutable view of the key space. The applier publishes a new view after each batch of log entries.
 
+use std::sync::Arc;
+
 use super::{hash::CompactionHashes, index::Index};
+use crate::storage::{Snapshot, Storage};
 
 /// The state of the key space that readers use. A view needs no snapshot of the storage, because rows never change. But
 /// a later compaction can delete rows of the view. A read that needs a deleted row fails with
@@ -18,6 +21,27 @@ pub struct View {
     /// the next clean-up to its end. The index then lacks rows that are still in storage, and cannot be saved.
     pub cleaned_revision: Option<i64>,
     pub hashes: CompactionHashes,
+}
+
+/// A view with its rows, which stay readable whatever is compacted later. It keeps old memory and files, so drop it soon.
+pub struct PinnedView {
+    pub(super) view: Arc<View>,
+    pub(super) rows: Snapshot,
+    /// Only to report a row that does not match the index.
+    pub(super) storage: Arc<dyn Storage>,
+}
+
+impl PinnedView {
+    /// The clean-up of a compaction that `view` lacks must not have begun when this function returns.
+    pub(crate) fn new(view: Arc<View>, storage: Arc<dyn Storage>) -> Self {
+        Self { view, rows: storage.snapshot(), storage }
+    }
+}
+
+impl std::fmt::Debug for PinnedView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.view.fmt(f)
+    }
 }
 
 /// The size of the key space in bytes. An empty key space counts as 16 KiB. Each row adds the length of its key and

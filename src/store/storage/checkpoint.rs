@@ -176,9 +176,7 @@ impl Manifests {
     ) -> Result<Vec<Arc<Piece>>, Error> {
         let mut pieces = Vec::new();
         for mut rest in rows.chunk_by(|(a, _), (b, _)| shared_prefix(a) == shared_prefix(b)) {
-            let total: u64 = rest.iter().map(row_bytes).sum();
-            let piece_count = (total / piece_bytes).max(1);
-            let target_bytes = total.div_ceil(piece_count);
+            let target_bytes = equal_piece_bytes(rest.iter().map(row_bytes).sum(), piece_bytes);
             while !rest.is_empty() {
                 let mut bytes = 0;
                 let is_last = |row| {
@@ -254,6 +252,25 @@ impl Manifests {
         self.needed.push(WrittenManifest { number: self.last_number, bytes });
         Ok(())
     }
+}
+
+/// Returns the size that divides `total_bytes` into equal pieces of at least `piece_bytes`, or into one.
+fn equal_piece_bytes(total_bytes: u64, piece_bytes: u64) -> u64 {
+    total_bytes.div_ceil((total_bytes / piece_bytes).max(1))
+}
+
+/// Takes rows until they have `target_bytes`.
+fn take_rows(rows: &mut impl Iterator<Item = (Key, Bytes)>, target_bytes: u64) -> Vec<(Key, Bytes)> {
+    let mut taken = Vec::new();
+    let mut bytes = 0;
+    for row in rows {
+        bytes += row_bytes(&row);
+        taken.push(row);
+        if bytes >= target_bytes {
+            break;
+        }
+    }
+    taken
 }
 
 /// Returns the free disk space that is required to write this many bytes of rows.
@@ -340,12 +357,19 @@ impl<F: Files> PieceStorage<F> {
                 piece.dead_bytes += u64::from(*bytes).max(1);
             }
         }
-        let rows: Vec<_> = changes.rows.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-        new.pieces.extend(manifests.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&old))?);
-        new.bytes += rows.iter().map(row_bytes).sum::<u64>();
+        let total_bytes: u64 = changes.rows.iter_from(&[]).map(|row| row_bytes(&row)).sum();
+        let target_bytes = equal_piece_bytes(total_bytes, self.options.piece_bytes_for(&old));
+        // One piece at a time, because a list of all rows of a large deletion would need more memory than these rows.
+        let mut rest = changes.rows.iter_from(&[]).peekable();
+        while rest.peek().is_some() {
+            let rows = take_rows(&mut rest, target_bytes);
+            new.pieces.extend(manifests.write_pieces(&*self.files, &rows, u64::MAX)?);
+        }
+        new.bytes += total_bytes;
         changes.others.iter().for_each(|(key, value)| new.set_other(key, value.as_ref()));
         manifests.write_manifest(&*self.files, &old, &new, &changes.others)?;
-        self.files.cache(rows);
+        // Packed rows are tombstones. Hardly anybody reads them, and they would evict all other rows.
+        self.files.cache(changes.rows.single_rows().map(|(key, value)| (key.clone(), value.clone())).collect());
         let stored = Arc::new(new);
         self.state.rcu(|state| State { writing: Arc::default(), stored: stored.clone(), ..State::clone(state) });
         Ok(())

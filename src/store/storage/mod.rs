@@ -40,14 +40,16 @@ use std::{
     path::Path,
 };
 
-use actd_kit::sim;
+use actd_kit::{memory::buffer_bytes, sim};
 use bytes::Bytes;
 
+mod batch;
 mod checkpoint;
 mod current_store;
 mod fjall;
 pub mod layout;
 mod mem;
+mod new_rows;
 mod pieces;
 mod rewrite;
 mod state;
@@ -55,6 +57,7 @@ mod state;
 pub(crate) mod tests;
 
 pub use self::{
+    batch::{PackedRows, WriteBatch},
     current_store::CurrentStore,
     fjall::{FORMAT_VERSION, FjallStorage},
     layout::StoreDir,
@@ -163,12 +166,13 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
+        let size = |name, usual_bytes| sim::constant(name, buffer_bytes(usual_bytes) as u64);
         Self {
-            value_cache_bytes: sim::constant("cache_bytes", 32 << 20),
-            block_cache_bytes: sim::constant("cache_bytes", 32 << 20),
+            value_cache_bytes: size("cache_bytes", 32 << 20),
+            block_cache_bytes: size("cache_bytes", 32 << 20),
             open_tables: 32,
-            piece_bytes: sim::constant("piece_bytes", 8 << 20),
-            memory_bytes: sim::constant("store_memory_bytes", 64 << 20),
+            piece_bytes: size("piece_bytes", 8 << 20),
+            memory_bytes: size("store_memory_bytes", 64 << 20),
         }
     }
 }
@@ -197,33 +201,6 @@ pub enum Backlog {
     /// Like `Full`, but the disk has no room for the checkpoint. The applier goes on, because only a compaction can free the
     /// store's space, and linearizable reads, logins and leases need new entries. The monitor stops new data instead.
     Overflow,
-}
-
-/// A list of writes that are committed together. After a crash, either all or none of them exist.
-#[derive(Clone, Debug, Default)]
-pub struct WriteBatch {
-    /// Bucket, key and value of each write. A value of `None` deletes the row. If there are several writes to a row,
-    /// only the last one takes effect. Keys of `Bucket::Key` must be higher than those of earlier checkpoints.
-    pub writes: Vec<(Bucket, Bytes, Option<Bytes>)>,
-    /// The keys and sizes of rows of `Bucket::Key` that are deleted. They must not be written again.
-    pub deleted_rows: Vec<(Bytes, u32)>,
-    /// The index of the last log entry whose writes are in this batch, or 0.
-    pub applied_index: u64,
-}
-
-impl WriteBatch {
-    pub fn put(&mut self, bucket: Bucket, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.writes.push((bucket, key.into(), Some(value.into())));
-    }
-
-    pub fn delete(&mut self, bucket: Bucket, key: impl Into<Bytes>) {
-        assert!(bucket != Bucket::Key, "rows of this bucket belong into `deleted_rows`");
-        self.writes.push((bucket, key.into(), None));
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.writes.is_empty() && self.deleted_rows.is_empty()
-    }
 }
 
 /// A function that is called with the key and value of each row in a scan. It returns false to stop the scan.

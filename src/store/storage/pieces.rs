@@ -190,6 +190,7 @@ impl<F: Files> Storage for PieceStorage<F> {
     }
 
     fn commit(&self, batch: WriteBatch) -> Result<(), Error> {
+        // Packed rows are newer than these.
         let first_key = batch.writes.iter().filter(|(bucket, ..)| *bucket == Bucket::Key).map(|(_, key, _)| key).min();
         let is_too_old = |key: &Bytes| self.state.load().last_old_key().is_some_and(|last| **key <= **last);
         if first_key.is_some_and(is_too_old) {

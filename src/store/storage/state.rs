@@ -1,15 +1,18 @@
 //! The rows of a store at one moment, as an immutable value: what is on disk, and the changes since then.
 
-use std::{
-    ops::Bound::{Included, Unbounded},
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::sync::{Arc, atomic::AtomicBool};
 
 use bytes::Bytes;
 use imbl::OrdMap;
 use roaring::RoaringTreemap;
 
-use super::{Bucket, Error, Fetch, Files, RowVisitor, WriteBatch, fjall::Key, pieces::RowFile, scan_with_errors};
+use super::{
+    Bucket, Error, Fetch, Files, RowVisitor, WriteBatch,
+    fjall::Key,
+    new_rows::{Block, NewRows},
+    pieces::RowFile,
+    scan_with_errors,
+};
 
 /// Estimated memory of a change, in addition to its value. A checkpoint requires as much disk space.
 pub const CHANGE_OVERHEAD_BYTES: u64 = 96;
@@ -30,7 +33,7 @@ pub(super) struct State {
 #[derive(Clone, Default)]
 pub(super) struct Changes {
     /// New rows of `Bucket::Key`.
-    pub rows: OrdMap<Key, Bytes>,
+    pub rows: NewRows,
     /// Older rows of `Bucket::Key` that were deleted, and their sizes.
     pub deleted: OrdMap<Key, u32>,
     /// Changes of all other buckets, by [`other_key`]. `None` deletes a row.
@@ -149,13 +152,15 @@ impl Changes {
                 _ => self.set_other(other_key(*bucket, key), value.as_ref()),
             }
         }
+        batch.blocks().for_each(|block| self.put_block(block));
         batch.deleted_rows.iter().for_each(|(key, bytes)| self.delete_row(key, *bytes));
     }
 
     /// Returns these changes and the `later` ones together.
     pub(super) fn followed_by(&self, later: &Self) -> Self {
         let mut all = self.clone();
-        later.rows.iter().for_each(|(key, value)| all.put_row(key.clone(), value));
+        later.rows.single_rows().for_each(|(key, value)| all.put_row(key.clone(), value));
+        later.rows.blocks().for_each(|block| all.put_block(block.clone()));
         later.others.iter().for_each(|(key, value)| all.set_other(key.clone(), value.as_ref()));
         later.deleted.iter().for_each(|(key, bytes)| all.delete_row(key, *bytes));
         all
@@ -167,6 +172,12 @@ impl Changes {
         self.memory_bytes -= replaced.map_or(0, |old| change_bytes(Some(&old)));
     }
 
+    /// Packed rows count as much as others, because they need as much disk space.
+    fn put_block(&mut self, block: Block) {
+        self.memory_bytes += block.rows().map(|(_, value)| CHANGE_OVERHEAD_BYTES + value.len() as u64).sum::<u64>();
+        self.rows.insert_block(block);
+    }
+
     fn set_other(&mut self, key: Key, value: Option<&Bytes>) {
         let replaced = self.others.insert(key, value.cloned());
         self.memory_bytes += change_bytes(value);
@@ -174,9 +185,8 @@ impl Changes {
     }
 
     fn delete_row(&mut self, key: &[u8], bytes: u32) {
-        // The test is needed, because `remove` copies nodes even if it finds nothing.
-        if self.rows.contains_key(key) {
-            self.memory_bytes -= change_bytes(self.rows.remove(key).as_ref());
+        if let Some(value) = self.rows.remove(key) {
+            self.memory_bytes -= change_bytes(Some(&value));
         } else if !self.deleted.contains_key(key) {
             self.deleted.insert(key.into(), bytes);
             self.memory_bytes += change_bytes(None);
@@ -230,7 +240,7 @@ impl Stored {
 impl State {
     /// Returns the highest key of `Bucket::Key` that is not in `new`. Its row may be deleted.
     pub(super) fn last_old_key(&self) -> Option<&Key> {
-        self.writing.rows.get_max().map(|(key, _)| key).or(self.stored.pieces.last().map(|piece| &piece.last_key))
+        self.writing.rows.last_key().or(self.stored.pieces.last().map(|piece| &piece.last_key))
     }
 
     fn is_deleted(&self, key: &[u8]) -> bool {
@@ -251,7 +261,7 @@ impl State {
             _ if self.is_deleted(key) => Ok(None),
             Some(piece) if piece.is_dead(key) => Ok(None),
             Some(piece) => piece.file.rows.get(key, fetch),
-            None => Ok(self.new.rows.get(key).or_else(|| self.writing.rows.get(key)).cloned()),
+            None => Ok(self.new.rows.get(key).or_else(|| self.writing.rows.get(key))),
         }
     }
 
@@ -278,8 +288,8 @@ impl State {
             }
         }
         let in_memory = [&self.writing.rows, &self.new.rows].into_iter();
-        let mut rows = in_memory.flat_map(|rows| rows.range::<_, [u8]>((Included(from), Unbounded)));
-        rows.all(|(key, value)| is_before_end(key) && (self.is_deleted(key) || visit(key, value.clone())));
+        let mut rows = in_memory.flat_map(|rows| rows.iter_from(from));
+        rows.all(|(key, value)| is_before_end(&key) && (self.is_deleted(&key) || visit(&key, value)));
         Ok(())
     }
 }
@@ -323,6 +333,26 @@ impl std::fmt::Debug for PinnedRow {
 }
 
 impl Snapshot {
+    /// Returns a snapshot in which only some rows of `Bucket::Key` stay readable. It keeps only the pieces that have these rows,
+    /// and the changes in memory only if they have one. `list_rows` passes the key of each row to its argument.
+    pub fn narrow(&self, list_rows: impl FnOnce(&mut dyn FnMut(&[u8]))) -> Self {
+        let State { new, writing, stored, .. } = &*self.state;
+        let mut is_needed = vec![false; stored.pieces.len()];
+        let mut needs_memory = false;
+        list_rows(&mut |key| match is_needed.get_mut(stored.position(key)) {
+            Some(is_needed) => *is_needed = true,
+            None => needs_memory = true,
+        });
+        let needed_pieces = stored.pieces.iter().zip(is_needed).filter(|(_, is_needed)| *is_needed);
+        let pieces = needed_pieces.map(|(piece, _)| piece.clone()).collect();
+        let mut state = State { stored: Arc::new(Stored { pieces, ..Stored::default() }), ..State::default() };
+        if needs_memory {
+            state.new = new.clone();
+            state.writing = writing.clone();
+        }
+        Self { state: Arc::new(state), _files: self._files.clone() }
+    }
+
     /// Reads nothing from the disk.
     pub fn pin_row(self, key: &[u8]) -> Option<PinnedRow> {
         let State { new, writing, stored, .. } = &*self.state;
@@ -330,7 +360,7 @@ impl Snapshot {
             Some(piece) => {
                 Some(PinnedRow(Place::Piece { file: piece.file.clone(), key: key.into(), _files: self._files }))
             }
-            None => new.rows.get(key).or_else(|| writing.rows.get(key)).cloned().map(PinnedRow::from),
+            None => new.rows.get(key).or_else(|| writing.rows.get(key)).map(PinnedRow::from),
         }
     }
 
@@ -345,7 +375,7 @@ impl Snapshot {
 
     /// Returns the highest key of `Bucket::Key`. Its row may be deleted.
     pub fn last_key(&self) -> Option<&[u8]> {
-        self.state.new.rows.get_max().map(|(key, _)| key).or(self.state.last_old_key()).map(|key| &key[..])
+        self.state.new.rows.last_key().or(self.state.last_old_key()).map(|key| &key[..])
     }
 
     /// See [`Storage::scan`](super::Storage::scan).

@@ -56,6 +56,9 @@ impl Step {
             page.changes.iter().all(|change| (first_revision..page.next_from).contains(&change.revision.main)),
             "a page must contain only changes of the requested revisions"
         );
+        if let Some(large) = page.large_revision {
+            return Ok(Found::Long(Arc::new(LongEvents::of_large_revision(large, &self.range, options))));
+        }
         let mut changes = page.changes;
         changes.retain(|change| options.lets_pass(change));
         let mut next_revision = page.next_from;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use actd_client::pb::record::RawKeyValue;
+use actd_kit::memory::buffer_bytes;
 
 use super::watcher::SharedRange;
 use crate::{
@@ -17,10 +18,11 @@ use crate::{
     mvcc::{
         self, KeyRange, Revision,
         change::Change,
+        large_revision::LargeRevision,
         replay::{self, Plan},
         rows::{self, WantedRow},
         store::newest_compaction,
-        view::View,
+        view::{PinnedView, View},
     },
     storage::{Fetch, PinnedRow, Storage},
 };
@@ -71,12 +73,16 @@ pub struct HistoryPage {
     /// The revision at which the next page starts. All changes below this revision have been returned. It is at most
     /// one higher than the revision of the view.
     pub next_from: i64,
+    /// Set if the first revision is large. The page then consists of this revision, and `changes` is empty.
+    pub large_revision: Option<Arc<LargeRevision>>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
     #[error("history before revision {compact_revision} has been compacted")]
     Compacted { compact_revision: i64 },
+    #[error("the events of revision {revision} do not fit into memory")]
+    OutOfMemory { revision: i64 },
     #[error(transparent)]
     Store(#[from] mvcc::Error),
     #[error("cannot read the events on another thread: {0}")]
@@ -204,6 +210,9 @@ impl StoreHistory {
                 let range = SharedRange::new(range);
                 let limit = replay::ReplayLimit { changes: limit.revisions, bytes: limit.bytes };
                 let replay = self.replay(&range, first_revision, limit)?;
+                if replay.is_next_large && replay.next == first_revision {
+                    return self.large_page(first_revision);
+                }
                 let changes = replay.changes.into_iter().map(Arc::new).collect();
                 let page = Arc::new(Page { range, revisions: first_revision..replay.next, changes });
                 self.cache.add_page(page.clone());
@@ -211,7 +220,18 @@ impl StoreHistory {
             }
         };
         let begin = page.changes.partition_point(|change| change.revision.main < first_revision);
-        Ok(HistoryPage { changes: page.changes[begin..].to_vec(), next_from: page.revisions.end })
+        Ok(HistoryPage { changes: page.changes[begin..].to_vec(), next_from: page.revisions.end, large_revision: None })
+    }
+
+    fn large_page(&self, revision: i64) -> Result<HistoryPage, mvcc::Error> {
+        let view = self.current_view();
+        let pinned = PinnedView::new(view.clone(), self.storage.clone());
+        // A compaction stores its revision before it deletes rows. So this check must follow the pin.
+        if newest_compaction(&*self.storage)? > view.compact_revision {
+            return Err(mvcc::Error::ViewOutdated);
+        }
+        let large_revision = Some(Arc::new(LargeRevision::new(revision, pinned)));
+        Ok(HistoryPage { changes: Vec::new(), next_from: revision + 1, large_revision })
     }
 
     fn replay(
@@ -282,7 +302,7 @@ impl Cache {
         if self.plans.get(&key).is_some_and(|cached| cached.revisions.start <= plan.revisions.start) {
             return;
         }
-        if self.plan_bytes > CACHED_PLAN_BYTES_MAX {
+        if self.plan_bytes > buffer_bytes(CACHED_PLAN_BYTES_MAX) {
             self.plans.clear();
             self.plan_bytes = 0;
         }
@@ -393,7 +413,7 @@ mod tests {
         let mut hub = Hub::new(HubConfig { catch_up_bytes: 500, ..HubConfig::default() }, 1);
         let mut out = Vec::new();
         let view = history.current_view().clone();
-        let published = PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 };
+        let published = PublishedView::without_changes(view.clone(), 1);
         hub.on_published(&published, &mut history, &mut out);
         for _ in 0..watchers {
             let stream = hub.open_stream(0);

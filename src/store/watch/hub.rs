@@ -1,5 +1,7 @@
 //! The core of a watch hub. It receives requests and published changes, and returns responses for the watch streams.
 
+mod delivery;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -17,17 +19,17 @@ use actd_kit::{
 use slab::Slab;
 
 use super::{
-    Found, HubStats, PublishedView, SlowWatcher, Step, StreamUsage, WatcherSample,
+    Found, HubStats, SlowWatcher, Step, StreamUsage, WatcherSample,
     catch_up::READ_SIZE_FACTOR,
     hints::{Hint, HintedWatchers, PrefixChange},
-    long_events::{Load, Loaded, LongEvents, Selection, WaitingEvents},
-    responses::{self, Response},
+    long_events::{Load, Loaded, LongEvents, WaitingEvents},
+    responses::Response,
     stream::{Stream, StreamId},
     watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
     watcher_index::WatcherIndex,
 };
 use crate::{
-    mvcc::{KeyRange, KeySet, change::Change, view::View},
+    mvcc::{KeyRange, KeySet, view::View},
     watch::history::{History, HistoryError},
 };
 
@@ -39,11 +41,6 @@ const READS_MAX: usize = 4;
 /// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
 /// collects them again after each new watcher, so more would take too long.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
-
-/// Limit for the number of changes times their watchers that one revision delivers at once. Further watchers catch up.
-const MATCHES_MAX: usize = 1 << 18;
-/// Events of a few KiB also count as long if a copy for each of their watchers would need so much memory.
-const COPIED_BYTES_MAX: usize = 4 << 20;
 
 pub const SLOWEST_MAX: usize = 10;
 /// Size limit of a [`WatcherSample`].
@@ -132,7 +129,7 @@ pub struct Hub {
     /// Number of watchers that were created or removed so far.
     watcher_changes: u64,
     /// Buffer that `deliver` reuses to avoid allocations.
-    matched_watchers: Vec<Match>,
+    matched_watchers: Vec<delivery::Match>,
     loads: Vec<Load>,
     waiting_events: WaitingEvents,
     /// The watchers whose steps read the disk now.
@@ -141,13 +138,6 @@ pub struct Hub {
     queued: BTreeSet<Slot>,
     last_queued: Slot,
     is_memory_used_up: bool,
-}
-
-/// A watcher, and a change that it receives. Sorting groups the changes by watcher, and keeps their order.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Match {
-    slot: Slot,
-    change_index: usize,
 }
 
 impl Hub {
@@ -403,92 +393,6 @@ impl Hub {
         self.answer_progress_request(id, out);
     }
 
-    /// Handles a new view and its changes. Ignores revisions that were already passed to [`Self::on_revision`].
-    pub fn on_published(&mut self, published: &PublishedView, history: &mut dyn History, out: &mut Vec<Outgoing>) {
-        let newest = published.changes.last().map_or(0, |change| change.revision.main);
-        assert!(newest <= published.view.revision, "a view must contain the changes that are published with it");
-        for changes in published.changes_by_revision() {
-            self.on_revision(changes, published.raft_term, history, out);
-        }
-        self.raft_term = published.raft_term;
-        self.skip_to(published.view.revision);
-        for id in self.progress_requests.iter().copied().collect::<Vec<_>>() {
-            self.answer_progress_request(id, out);
-        }
-        self.answer_hints(out);
-    }
-
-    /// Handles the changes of one revision. The shell can pass the revisions of a large message one by one, before the
-    /// message itself, so that it can do other work between two revisions.
-    pub(crate) fn on_revision(
-        &mut self,
-        changes: &[Change],
-        raft_term: u64,
-        history: &mut dyn History,
-        out: &mut Vec<Outgoing>,
-    ) {
-        self.raft_term = raft_term;
-        let revision = changes[0].revision.main;
-        debug_assert!(changes.iter().all(|change| change.revision.main == revision), "changes must have one revision");
-        if revision > self.revision {
-            self.skip_to(revision - 1);
-            self.deliver(changes, history, out);
-            self.advance_to(revision);
-        }
-    }
-
-    /// Sends the changes of one revision to the watchers that are not behind.
-    fn deliver(&mut self, changes: &[Change], history: &mut dyn History, out: &mut Vec<Outgoing>) {
-        let revision = changes[0].revision.main;
-        let mut matches = std::mem::take(&mut self.matched_watchers);
-        for (change_index, change) in changes.iter().enumerate() {
-            self.watcher_index.for_each_watcher(&change.key, |slot| {
-                if self.watchers[slot].receives(change) {
-                    matches.push(Match { slot, change_index });
-                }
-            });
-            if matches.len() > MATCHES_MAX.max(changes.len()).max(self.watchers.len()) {
-                matches.drain(..).for_each(|found| self.fall_behind(found.slot, revision));
-            }
-        }
-        if changes.len() > 1 {
-            matches.sort_unstable();
-        }
-        let by_watcher = matches.chunk_by(|a, b| a.slot == b.slot);
-        let copied_bytes_max = COPIED_BYTES_MAX / by_watcher.clone().count().max(1);
-        let long_bytes = self.config.long_events_bytes.min(copied_bytes_max.max(SMALL_BYTES));
-        let mut long_events = BTreeMap::new();
-        for watcher_matches in by_watcher {
-            let slot = watcher_matches[0].slot;
-            let changes = watcher_matches.iter().map(|found| &changes[found.change_index]);
-            let prev_kv = self.watchers[slot].options.prev_kv && revision > history.view().compact_revision;
-            let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
-            let is_loading = self.watchers[slot].state == State::Loading;
-            if !self.has_room(self.watchers[slot].stream, bytes) {
-                self.fall_behind(slot, revision);
-            } else if !is_loading
-                && bytes < long_bytes
-                && let Ok(events) = responses::events(changes.clone(), prev_kv, history)
-            {
-                self.watchers[slot].reported_revision = revision;
-                self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
-            } else {
-                // The events are long, a previous row is not in memory, or earlier events must go first.
-                let events = long_events.entry(Selection::of(changes.clone(), prev_kv));
-                let events = events
-                    .or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes, history)));
-                if !is_loading {
-                    self.start_load(slot, events.clone());
-                } else if !self.waiting_events.push(slot, events.clone()) {
-                    self.fall_behind(slot, revision);
-                }
-            }
-        }
-        matches.clear();
-        matches.shrink_to(MATCHES_MAX);
-        self.matched_watchers = matches;
-    }
-
     /// A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
     fn has_room(&self, id: StreamId, bytes: usize) -> bool {
         let Stream { queued_bytes, is_paused, .. } = self.streams[&id];
@@ -532,11 +436,12 @@ impl Hub {
         let Watcher { stream, next_revision: revision, .. } = *watcher;
         match loaded {
             Ok(long_events) => {
-                watcher.reported_revision = revision;
                 // So the watcher stays current if only other keys have changed, and a compaction cannot cancel it.
                 watcher.next_revision = watcher.first_missed_revision.min(self.revision + 1).max(revision + 1);
-                // A compaction at this very revision may have removed the change, if the revision has another of the same key.
+                // A large revision may have no event for this watcher. And a compaction at this very revision may have removed
+                // the change, if the revision has another of the same key.
                 if !long_events.is_empty() {
+                    watcher.reported_revision = revision;
                     self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
                 }
                 if let Some(events) = self.waiting_events.pop(slot) {
@@ -910,8 +815,11 @@ impl Hub {
 
     /// Cancels a watcher because its events cannot be read.
     fn cancel_after_error(&mut self, slot: Slot, error: &HistoryError, out: &mut Vec<Outgoing>) {
-        if let HistoryError::Compacted { compact_revision } = error {
-            return self.cancel_compacted(slot, *compact_revision, out);
+        match *error {
+            HistoryError::Compacted { compact_revision } => return self.cancel_compacted(slot, compact_revision, out),
+            // After any other error, Go's client would watch the same revision again, for ever. After this one, it lists the keys.
+            HistoryError::OutOfMemory { revision } => return self.cancel_compacted(slot, revision + 1, out),
+            HistoryError::Store(_) | HistoryError::Thread(_) => {}
         }
         let from_revision = self.watchers[slot].next_revision;
         tracing::error!(from_revision, "a watch was canceled because its events cannot be read: {error}");

@@ -12,6 +12,8 @@ use std::{
 
 use actd_kit::{
     actor::{Gate, LARGE_BYTES, Permit, ReadKind, Reader, Source},
+    logs::PerCauseLogLimiter,
+    memory::{FreeMemory, OutOfMemory, Reservation},
     sim,
     weak_map::WeakMap,
     web::clients::{Client, Clients, attach},
@@ -22,7 +24,11 @@ use futures_util::{
     future::{BoxFuture, Shared, try_join, try_join_all},
 };
 
-use super::{Found, HistoryError, Loaded, LongEvents, Step, StoreHistory, long_events::Selection, responses};
+use super::{
+    Found, HistoryError, Loaded, LongEvents, Step, StoreHistory,
+    long_events::{Selection, Size},
+    responses,
+};
 use crate::{
     mvcc::{self, change::Change},
     storage::Fetch,
@@ -34,14 +40,32 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ONE_THREAD_TIME_MAX: Duration = Duration::from_millis(1);
 const THREADS_PER_BATCH_MAX: usize = 8;
 
+static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
+
 /// Runs the loads of all hubs of a member.
 pub struct Loader {
+    resources: Resources,
+    loads: WeakMap<Selection, SharedLoad>,
+}
+
+type SharedLoad = Shared<BoxFuture<'static, Result<Encoded, Arc<HistoryError>>>>;
+
+/// The threads and the memory that all loads share.
+#[derive(Clone)]
+struct Resources {
     disk: Disk,
     large_revisions: Gate,
+    free_memory: FreeMemory,
     /// The events of a single put are smaller.
     large_bytes_min: usize,
-    /// Each load with the gate that counts it.
-    loads: WeakMap<Selection, (Gate, Shared<BoxFuture<'static, Loaded>>)>,
+}
+
+/// The result of a load.
+#[derive(Clone)]
+struct Encoded {
+    events: Bytes,
+    /// The gate that counts their memory.
+    gate: Gate,
 }
 
 /// The reader, and its gate for short reads.
@@ -98,9 +122,16 @@ impl Disk {
 }
 
 impl Loader {
-    pub fn new(reader: Arc<Reader>, disk_reads: Gate, large_revisions: Gate, row_bytes_max: usize) -> Self {
+    pub fn new(
+        reader: Arc<Reader>,
+        disk_reads: Gate,
+        large_revisions: Gate,
+        free_memory: FreeMemory,
+        row_bytes_max: usize,
+    ) -> Self {
+        let disk = Disk { reader, gate: disk_reads };
         let large_bytes_min = sim::constant("large_revision_bytes", row_bytes_max.saturating_mul(2));
-        Self { disk: Disk { reader, gate: disk_reads }, large_revisions, large_bytes_min, loads: WeakMap::default() }
+        Self { resources: Resources { disk, large_revisions, free_memory, large_bytes_min }, loads: WeakMap::default() }
     }
 
     /// Runs a step on the reader. Also returns the copy of `history` that it has used.
@@ -110,7 +141,7 @@ impl Loader {
         source: Source,
         history: &StoreHistory,
     ) -> impl Future<Output = Result<(Found, StoreHistory), HistoryError>> + use<> {
-        let disk = self.disk.clone();
+        let disk = self.resources.disk.clone();
         let mut history = history.for_disk(&step.range, step.first_revision);
         let find = move || {
             history.refresh();
@@ -142,71 +173,112 @@ impl Loader {
         history: &StoreHistory,
     ) -> impl Future<Output = Loaded> + use<> {
         let shared = self.loads.get_or_insert(events.selection.clone(), || {
-            let clients = client.all().clone();
-            let is_large = events.bytes >= self.large_bytes_min;
-            let is_alone =
-                is_large && events.bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
-            let gate = if is_alone { &self.large_revisions } else { clients.response_gate() }.clone();
             let history = history.without_view(Fetch::Memory);
-            let load = run_load((events, next), is_large, clients, gate.clone(), source, history, self.disk.clone());
-            (gate, load.map(|result| result.map_err(Arc::new)).boxed().shared())
+            let load = self.resources.clone().load(events, next, client.all().clone(), source, history);
+            load.map(|result| result.map_err(Arc::new)).boxed().shared()
         });
         async move {
-            let (gate, load) = &shared.value;
-            let encoded = load.clone().await?;
-            let claim = client.claim(gate, encoded.len());
-            Ok(attach(encoded, (shared, claim)))
+            let Encoded { events, gate } = shared.value.clone().await?;
+            let claim = client.claim(&gate, events.len());
+            Ok(attach(events, (shared, claim)))
         }
     }
 }
 
-async fn run_load(
-    (events, next): (Arc<LongEvents>, Vec<Arc<LongEvents>>),
-    is_large: bool,
-    clients: Clients,
-    gate: Gate,
-    source: Source,
-    history: StoreHistory,
-    disk: Disk,
-) -> Result<Bytes, HistoryError> {
-    let selection = events.selection.clone();
-    let bytes = events.bytes;
-    let (permit, events) = match gate.try_enter(bytes) {
-        Some(permit) => (permit, Some(events)),
-        None if bytes < LARGE_BYTES && !is_large => (gate.take(bytes), Some(events)),
-        None => {
-            sim::count_branch("long events wait for memory");
-            drop(events);
-            (clients.wait_at(&gate, enter(&gate, source, bytes)).await, None)
+impl Resources {
+    async fn load(
+        self,
+        events: Arc<LongEvents>,
+        next: Vec<Arc<LongEvents>>,
+        clients: Clients,
+        source: Source,
+        history: StoreHistory,
+    ) -> Result<Encoded, HistoryError> {
+        let selection = events.selection.clone();
+        let needs_reader = events.is_of_large_revision();
+        let Size { encoded_bytes: bytes, peak_bytes } = if needs_reader {
+            let events = events.clone();
+            self.disk.read(source, move || events.measure()).await?
+        } else {
+            events.measure()
+        };
+        let out_of_memory = |error| report_out_of_memory(selection.revision, error);
+        self.free_memory.check_limit(peak_bytes as u64).map_err(out_of_memory)?;
+
+        let is_large = bytes >= self.large_bytes_min;
+        let is_alone = is_large && bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
+        let gate = if is_alone { &self.large_revisions } else { clients.response_gate() }.clone();
+        let (permit, events) = match gate.try_enter(bytes) {
+            Some(permit) => (permit, Some(events)),
+            None if bytes < LARGE_BYTES && !is_large => (gate.take(bytes), Some(events)),
+            None => {
+                sim::count_branch("long events wait for memory");
+                drop(events);
+                (clients.wait_at(&gate, enter(&gate, source, bytes)).await, None)
+            }
+        };
+        // The events of a single put must never end a watch.
+        let mut reservation = Reservation::default();
+        if is_large {
+            reservation = self.free_memory.reserve(peak_bytes as u64).await.map_err(out_of_memory)?;
         }
-    };
-    let permit = Arc::new(permit);
-    if let Some(events) = events.clone().filter(|events| events.needs_batch(&history)) {
+
+        if let Some(events) = events.clone().filter(|events| events.needs_batch(&history)) {
+            self.read_ahead(events, next, source, &history).await;
+        }
+        let permit = Arc::new(permit);
+        let encode = move |fetch| {
+            let mut history = history.without_view(fetch);
+            history.refresh();
+            let encoded = match &events {
+                Some(events) => events.encode(&history)?,
+                None => selection.read(&mut history)?,
+            };
+            Ok::<_, HistoryError>(Encoded { events: attach(encoded, permit.clone()), gate: gate.clone() })
+        };
+        if is_large {
+            let encode_all = move || (encode(Fetch::DiskInBulk), reservation).0;
+            return self.disk.reader.queue(ReadKind::Events).run(encode_all).await?;
+        }
+        if !needs_reader {
+            match encode(Fetch::Memory) {
+                Err(error) if error.needs_thread() => {}
+                result => return result,
+            }
+        }
+        self.disk.read(source, move || encode(Fetch::DiskInBulk)).await?
+    }
+
+    /// Reads the previous rows of `events` and of `next` together.
+    async fn read_ahead(
+        &self,
+        events: Arc<LongEvents>,
+        next: Vec<Arc<LongEvents>>,
+        source: Source,
+        history: &StoreHistory,
+    ) {
         let mut rows = Vec::new();
         for events in [events].into_iter().chain(next) {
             rows.extend(events.unread_rows().map(|position| (events.clone(), position)));
         }
         // After an error, each load reads its own rows. So only the watchers that need the bad row fail.
-        let _ = disk
-            .read_batch(source, rows, &history, |(events, position), history| events.read_ahead(*position, history))
+        let _ = self
+            .disk
+            .read_batch(source, rows, history, |(events, position), history| events.read_ahead(*position, history))
             .await;
     }
-    let encode = move |fetch| {
-        let mut history = history.without_view(fetch);
-        history.refresh();
-        let encoded = match &events {
-            Some(events) => events.encode(&history)?,
-            None => selection.read(&mut history)?,
-        };
-        Ok::<_, HistoryError>(attach(encoded, permit.clone()))
-    };
-    if is_large {
-        return disk.reader.queue(ReadKind::Events).run(move || encode(Fetch::DiskInBulk)).await?;
+}
+
+fn report_out_of_memory(revision: i64, error: OutOfMemory) -> HistoryError {
+    if let Some(suppressed) = LOG_LIMITER.admit("out of memory") {
+        tracing::warn!(
+            revision,
+            suppressed,
+            "cannot send the events of a revision: {error}; its watchers end as compacted, so that their clients list the keys \
+             again; delete fewer keys at a time, watch without prev_kv, or raise the limit"
+        );
     }
-    match encode(Fetch::Memory) {
-        Err(error) if error.needs_thread() => disk.read(source, move || encode(Fetch::DiskInBulk)).await?,
-        result => result,
-    }
+    HistoryError::OutOfMemory { revision }
 }
 
 /// Like [`Gate::enter_from`], but never fails, because that would end a watch.

@@ -7,10 +7,12 @@
 //! 1. The size is known before any previous row is read: the changes have it from the index.
 //! 2. Up to two rows, the load waits for this memory at the gate `answers_unread`. Longer events may use that gate only while
 //!    it stays half empty, so they never delay the event of a single put. Otherwise they wait at the gate `large_revisions`,
-//!    which admits one at a time, of any size.
+//!    which admits one at a time. If they do not fit into the memory of the process, their watchers end as compacted.
 //! 3. It encodes the events into one buffer, as they are sent. The actor `reader` does that if a row is not in memory, and
 //!    for the longer events.
 //! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last slice.
+//!
+//! A [`LargeRevision`] has no changes in memory. Its load first finds the size of the events in the index, on the reader.
 //!
 //! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's next events
 //! wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind. A load that needs the disk
@@ -24,12 +26,21 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use actd_client::pb::record::{RawEvent, RawKeyValue};
+use actd_client::pb::record::RawKeyValue;
+use actd_kit::memory::buffer_bytes;
 use bytes::Bytes;
 
-use super::{History, HistoryError, HistoryLimit, Step, StreamId, responses, watcher::Slot};
+use super::{
+    History, HistoryError, HistoryLimit, Step, StreamId, responses,
+    watcher::{Options, SharedRange, Slot},
+};
 use crate::{
-    mvcc::{self, KeyRange, change::Change, rows::WantedRow},
+    mvcc::{
+        self, KeyRange,
+        change::Change,
+        large_revision::{self, IndexedChange, LargeRevision},
+        rows::WantedRow,
+    },
     storage::PinnedRow,
 };
 
@@ -66,10 +77,20 @@ pub(super) struct Selection {
 #[derive(Debug)]
 pub struct LongEvents {
     pub(super) selection: Selection,
-    /// An upper bound for the encoded size.
+    /// An upper bound for the encoded size. Of a large revision, only [`Self::measure`] knows it. Until then, it counts as much
+    /// as its changes would have needed at least.
     pub(super) bytes: usize,
-    /// Each with its previous row, if the event has one.
+    /// Each with its previous row, if the event has one. Empty for a large revision.
     changes: Vec<(Change, Option<PreviousRow>)>,
+    large_revision: Option<Arc<LargeRevision>>,
+}
+
+/// Upper bounds for some events.
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    pub encoded_bytes: usize,
+    /// The memory that is needed while they are encoded.
+    pub peak_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -109,12 +130,51 @@ impl Selection {
 
     /// Reads the changes again, and encodes their events.
     pub(super) fn read(&self, history: &mut dyn History) -> Result<Bytes, HistoryError> {
-        let range = KeyRange::new(&self.key, &self.range_end);
-        let page = history.changes(range, self.revision, HistoryLimit { revisions: 1, bytes: 1 })?;
-        let changes = page.changes.iter().map(Arc::as_ref).filter(|change| {
-            change.revision.main == self.revision && if change.is_delete { self.has_deletes } else { self.has_puts }
-        });
+        let page = history.changes(self.range(), self.revision, HistoryLimit { revisions: 1, bytes: 1 })?;
+        if let Some(large) = page.large_revision {
+            return Ok(self.encode_large(&large)?);
+        }
+        let is_selected = |change: &&Change| change.revision.main == self.revision && self.lets_pass(change.is_delete);
+        let changes = page.changes.iter().map(Arc::as_ref).filter(is_selected);
         LongEvents::new(self.clone(), changes, history).encode(history)
+    }
+
+    fn range(&self) -> KeyRange<'_> {
+        KeyRange::new(&self.key, &self.range_end)
+    }
+
+    fn lets_pass(&self, is_delete: bool) -> bool {
+        if is_delete { self.has_deletes } else { self.has_puts }
+    }
+
+    /// Returns an upper bound for the encoded size.
+    fn measure_large(&self, large: &LargeRevision) -> usize {
+        let mut bytes = 0;
+        large.visit_by_key(self.range(), |change| {
+            if !self.lets_pass(change.row.tombstone) {
+                return;
+            }
+            bytes += responses::EVENT_OVERHEAD_MAX + change.row.bytes as usize;
+            if self.prev_kv
+                && let Some(previous) = large.previous_row(change)
+            {
+                bytes += previous.bytes as usize;
+            }
+        });
+        bytes
+    }
+
+    fn encode_large(&self, large: &LargeRevision) -> Result<Bytes, mvcc::Error> {
+        // A buffer that grows would be in memory twice.
+        let mut encoded = Vec::with_capacity(self.measure_large(large));
+        large.visit_in_order(self.range(), |change: IndexedChange<'_>| {
+            if self.lets_pass(change.row.tombstone) {
+                let previous = if self.prev_kv { large.previous_record(change)? } else { None };
+                responses::append_event(change.row.tombstone, &large.record(change)?, previous.as_ref(), &mut encoded);
+            }
+            Ok(())
+        })?;
+        Ok(encoded.into())
     }
 }
 
@@ -131,7 +191,34 @@ impl LongEvents {
             Some(PreviousRow { wanted, pinned: history.pin(revision)?, record: OnceLock::new() })
         };
         let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
-        Self { selection, bytes, changes: changes.map(|change| (change.clone(), pin(change))).collect() }
+        let changes = changes.map(|change| (change.clone(), pin(change))).collect();
+        Self { selection, bytes, changes, large_revision: None }
+    }
+
+    /// Takes no time, so the events may turn out to be few, or none.
+    pub(super) fn of_large_revision(large: Arc<LargeRevision>, range: &SharedRange, options: Options) -> Self {
+        let selection = Selection {
+            revision: large.revision,
+            key: range.key.to_vec(),
+            range_end: range.end.to_vec(),
+            has_puts: !options.no_put,
+            has_deletes: !options.no_delete,
+            prev_kv: options.prev_kv,
+        };
+        Self { selection, bytes: large_revision::CHANGES_BYTES_MAX, changes: Vec::new(), large_revision: Some(large) }
+    }
+
+    /// If so, [`Self::measure`] and [`Self::encode`] need the reader, however few the events are.
+    pub(super) fn is_of_large_revision(&self) -> bool {
+        self.large_revision.is_some()
+    }
+
+    pub(super) fn measure(&self) -> Size {
+        let Some(large) = &self.large_revision else {
+            return Size { encoded_bytes: self.bytes, peak_bytes: self.bytes };
+        };
+        let encoded_bytes = self.selection.measure_large(large);
+        Size { encoded_bytes, peak_bytes: encoded_bytes + large.bytes_to_sort(self.selection.range()) }
     }
 
     pub(super) fn revision(&self) -> i64 {
@@ -139,11 +226,13 @@ impl LongEvents {
     }
 
     pub fn encode(&self, history: &dyn History) -> Result<Bytes, HistoryError> {
+        if let Some(large) = &self.large_revision {
+            return Ok(self.selection.encode_large(large)?);
+        }
         let mut encoded = Vec::with_capacity(self.bytes);
         for (change, previous) in &self.changes {
             let prev = previous.as_ref().map_or(Ok(None), |row| row.read(history))?;
-            responses::begin_event(RawEvent::len_of(change.is_delete, &change.kv, prev.as_ref()), &mut encoded);
-            RawEvent::write(change.is_delete, &change.kv, prev.as_ref(), &mut encoded);
+            responses::append_event(change.is_delete, &change.kv, prev.as_ref(), &mut encoded);
         }
         Ok(encoded.into())
     }
@@ -177,7 +266,7 @@ impl LongEvents {
 impl WaitingEvents {
     /// Returns false if there is no room.
     pub(super) fn push(&mut self, watcher: Slot, events: Arc<LongEvents>) -> bool {
-        let has_room = self.bytes + events.memory_bytes() <= WAITING_BYTES_MAX;
+        let has_room = self.bytes + events.memory_bytes() <= buffer_bytes(WAITING_BYTES_MAX);
         if has_room {
             self.bytes += events.memory_bytes();
             self.by_watcher.entry(watcher).or_default().push_back(events);

@@ -141,7 +141,12 @@ impl Model {
     pub(crate) fn published_view_up_to(&self, hub_revision: i64, revision: i64) -> PublishedView {
         let rows = self.log.range(Revision::new(hub_revision + 1, 0)..Revision::new(revision + 1, 0));
         let changes = rows.map(|(rev, row)| self.change_of_row(*rev, row)).collect();
-        PublishedView { view: Arc::new(View { revision, ..self.view.clone() }), changes, raft_term: 5 }
+        PublishedView {
+            view: Arc::new(View { revision, ..self.view.clone() }),
+            changes,
+            large_revision: None,
+            raft_term: 5,
+        }
     }
 }
 
@@ -162,7 +167,7 @@ impl History for Model {
         if self.is_cold {
             return Err(mvcc::Error::NotInMemory.into());
         }
-        let mut page = HistoryPage { changes: Vec::new(), next_from: self.view.revision + 1 };
+        let mut page = HistoryPage { changes: Vec::new(), next_from: self.view.revision + 1, large_revision: None };
         let (mut bytes, mut revisions, mut last) = (0, 0, 0);
         let rows = self.rows.range(Revision::new(first_revision, 0)..);
         for (rev, row) in rows.filter(|(_, row)| range.contains(&row.key)) {

@@ -71,6 +71,7 @@ impl apply::Hub for PublishedViewSender {
     fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool {
         let changes = published.changes.clone();
         let may_wait = has_only_key_changes
+            && published.large_revision.is_none()
             && changes.len() <= UNWATCHED_CHANGES_MAX
             && changes.iter().map(|change| change.kv.0.len()).sum::<usize>() <= UNWATCHED_BYTES_MAX;
         let is_unwatched = || {

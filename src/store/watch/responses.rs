@@ -18,7 +18,7 @@ use crate::{
 /// Field number of `WatchResponse.events`.
 const EVENTS_TAG: u32 = 11;
 /// Maximum size of the tags and lengths around the records of one event.
-const EVENT_OVERHEAD_MAX: usize = 20;
+pub(super) const EVENT_OVERHEAD_MAX: usize = 20;
 
 /// A watch response, whose events are either in `message` or in `long_events`.
 #[derive(Clone, Debug, Default)]
@@ -87,10 +87,11 @@ fn split_events(mut encoded: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Writes what precedes an event of `len` bytes in [`Response::long_events`].
-pub(super) fn begin_event(len: usize, encoded: &mut Vec<u8>) {
+/// Appends an event in the format of [`Response::long_events`].
+pub(super) fn append_event(is_delete: bool, kv: &RawKeyValue, prev_kv: Option<&RawKeyValue>, encoded: &mut Vec<u8>) {
     encoding::encode_key(EVENTS_TAG, WireType::LengthDelimited, encoded);
-    encoding::encode_varint(len as u64, encoded);
+    encoding::encode_varint(RawEvent::len_of(is_delete, kv, prev_kv) as u64, encoded);
+    RawEvent::write(is_delete, kv, prev_kv, encoded);
 }
 
 fn field_len(event_len: usize) -> usize {

@@ -431,12 +431,8 @@ impl Shell {
 
     fn skip_to_current_view(&mut self) {
         if self.history.current_view().revision > self.hub.revision() {
-            let raft_term = self.raft_term();
-            self.pass_view_to_hub(&PublishedView {
-                view: self.history.current_view().clone(),
-                changes: Arc::from([]),
-                raft_term,
-            });
+            let view = self.history.current_view().clone();
+            self.pass_view_to_hub(&PublishedView::without_changes(view, self.raft_term()));
         }
     }
 

@@ -117,11 +117,15 @@ impl Watcher {
 
     /// Whether the watcher receives `change` when it is published.
     pub(crate) fn receives(&self, change: &Change) -> bool {
-        let is_due = match self.state {
-            State::Live | State::Waiting => self.next_revision <= change.revision.main,
-            State::Loading => self.first_missed_revision == i64::MAX && self.next_revision < change.revision.main,
+        self.awaits(change.revision.main) && self.options.lets_pass(change)
+    }
+
+    /// Whether the watcher needs `revision` when it is published, and will not read it from the store.
+    pub(crate) fn awaits(&self, revision: i64) -> bool {
+        match self.state {
+            State::Live | State::Waiting => self.next_revision <= revision,
+            State::Loading => self.first_missed_revision == i64::MAX && self.next_revision < revision,
             State::Behind | State::Queued | State::Inactive => false,
-        };
-        is_due && self.options.lets_pass(change)
+        }
     }
 }

@@ -16,7 +16,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd_kit::{actor::timers::QUIET_INTERVAL, sim};
+use actd_kit::{actor::timers::QUIET_INTERVAL, memory::buffer_bytes, sim};
 
 use super::{StoreNotice, Wiring};
 use crate::{apply::View, storage::Backlog};
@@ -29,8 +29,9 @@ const LONG_WAIT: Duration = Duration::from_secs(3600);
 /// Entries that change little still use raft's memory, and take time at the next start.
 const FEW_LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// The log is truncated after this many bytes, even if there were fewer than `--snapshot-count` entries.
-const TRUNCATION_LOG_BYTES: u64 = 64 << 20;
+/// The log is truncated after this many bytes, even if there were fewer than `--snapshot-count` entries. Until then, raft keeps
+/// the entries in memory.
+const TRUNCATION_LOG_BYTES: usize = 64 << 20;
 /// A `--snapshot-count` below this, its default, forces checkpoints.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
 
@@ -95,7 +96,8 @@ pub(super) struct Checkpoints {
 impl Checkpoints {
     pub(super) fn new(wiring: &Wiring) -> Self {
         let Wiring { snapshot_count, snapshot_index, replay_end, .. } = *wiring;
-        let truncation_bytes = wiring.truncation_bytes.unwrap_or(TRUNCATION_LOG_BYTES);
+        let truncation_bytes =
+            wiring.truncation_bytes.unwrap_or(u64::MAX).min(buffer_bytes(TRUNCATION_LOG_BYTES) as u64);
         let truncated = Position { applied_index: snapshot_index, ..Position::default() };
         Self { snapshot_count, truncation_bytes, replay_end, truncated, ..Self::default() }
     }

@@ -124,7 +124,7 @@ impl StoreWriter {
     pub fn new() -> (Self, StoreWriterMailbox) {
         let (sender, mailbox) = Mailbox::new("store_writer", 1, usize::MAX);
         // The registry takes the value that it first sees for the default.
-        mailbox.stats.knob("cache_bytes").set(actd_kit::web::memory::value_cache_bytes());
+        mailbox.stats.knob("cache_bytes").set(actd_kit::memory::value_cache_bytes());
         (Self { sender, status: Arc::default() }, mailbox)
     }
 

@@ -8,7 +8,7 @@ use actd_client::pb::{
 };
 use actd_config::Config;
 use actd_control::membership::{identity_file, json_file, recovery_file};
-use actd_kit::actor::jobs;
+use actd_kit::{actor::jobs, memory::buffer_bytes};
 use actd_replica::{
     peer::identity::random,
     raft::{EntryId, Recovered},
@@ -26,7 +26,7 @@ use actd_store::{
 use anyhow::{Context, bail, ensure};
 use prost::Message;
 
-use super::etcd_files;
+use super::{etcd_files, wiring::CATCH_UP_BYTES_MAX};
 use crate::lifecycle::{
     Starting,
     joining::{auto_join::FirstStartFile, created_alone, initial_snapshot, join, standby},
@@ -185,7 +185,7 @@ fn read(
     store_options: &Options,
     had_store: bool,
 ) -> anyhow::Result<ReadData> {
-    let (log, store, saved_index) = read_in_parallel(options, stores, store_options)?;
+    let (mut log, store, saved_index) = read_in_parallel(options, stores, store_options)?;
     let recovered_log = log.recovered();
     let ids = Ids {
         member: recovered_log.metadata.node_id.unwrap_or(0),
@@ -223,7 +223,9 @@ fn read(
     let applied = apply_core.applied_index().max(storage.load().last_applied());
     stores.check_progress(apply_core.view().progress())?;
     log.check_contains(applied)?;
-    replay_log(recovered_log, &mut apply_core, applied).with_context(|| {
+    // The log may come from a process with more memory, and the entries that are applied next may need all that there is.
+    log.release_entries(apply_core.applied_index(), buffer_bytes(CATCH_UP_BYTES_MAX));
+    replay_log(log.recovered(), &mut apply_core, applied).with_context(|| {
         let hint = match Path::new(&config.data_dir).join("member/snap/db").exists() {
             true => {
                 "; if etcd has used this data directory meanwhile, move member/store away to import etcd's data again"
@@ -249,7 +251,7 @@ fn decide(identity: Option<&Identity>, last_term: u64, had_log: bool, force_new_
 /// Returns the id of the first request in which a member has published its name. Returns `None` if the store does not
 /// contain that request yet, or if the log was truncated.
 fn first_request_id(log: &wal::Recovered, applied: u64) -> Option<u64> {
-    if log.snapshot.term() > bootstrap::FIRST_TERM {
+    if log.snapshot.term() > bootstrap::FIRST_TERM || log.last_released.is_some() {
         return None;
     }
     let requests =
@@ -273,7 +275,8 @@ fn write(
     member_id: u64,
 ) -> anyhow::Result<(Wal, Recovered)> {
     let (members, applied, learners_max) = (apply_core.members(), apply_core.applied_index(), config.learners_max());
-    let last_compacted = EntryId { index: log.recovered().snapshot.index(), term: log.recovered().snapshot.term() };
+    let wal::Recovered { snapshot, last_released, .. } = log.recovered();
+    let last_compacted = last_released.unwrap_or(EntryId { index: snapshot.index(), term: snapshot.term() });
     let (mut log, mut recovered_log) = Wal::open_read(log)?;
     if plan.records_first_revision {
         identity.first_revision = apply_core.view().kv.revision;

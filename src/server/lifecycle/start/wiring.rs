@@ -21,6 +21,7 @@ use actd_kit::{
         placement::{ActorThreads, Thread},
         timers::unix_time,
     },
+    memory::buffer_bytes,
     sim,
 };
 use actd_replica::{
@@ -64,7 +65,7 @@ use crate::{
 /// wait, and entries from the leader are dropped.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of the log entries that are kept in memory for followers that are behind.
-const CATCH_UP_BYTES_MAX: usize = 64 << 20;
+pub(super) const CATCH_UP_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of committed entries that wait to be applied. Above this limit, proposals are refused (G-12).
 const APPLY_LAG_MAX: u64 = 5_000;
 /// Like [`APPLY_LAG_MAX`], but for proposals that revoke leases, if the feature gate PriorityRequest is enabled. This
@@ -175,8 +176,8 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
             false => APPLY_LAG_MAX,
         },
         catch_up_entries: config.snapshot_catchup_entries,
-        catch_up_bytes: CATCH_UP_BYTES_MAX,
-        backlog_bytes_max: sim::constant("backlog_bytes", BACKLOG_BYTES_MAX),
+        catch_up_bytes: buffer_bytes(CATCH_UP_BYTES_MAX),
+        backlog_bytes_max: sim::constant("backlog_bytes", buffer_bytes(BACKLOG_BYTES_MAX)),
         // Read rounds count up from here.
         seed: actd_replica::peer::identity::random() / 2,
     };

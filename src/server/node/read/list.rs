@@ -20,17 +20,14 @@ use actd_kit::{
 };
 use actd_store::{
     apply::View,
-    mvcc::{
-        self, KeyRange,
-        range::{PinnedView, RangeCursor},
-    },
+    mvcc::{self, KeyRange, range::RangeCursor},
 };
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::{Delivery, FIRST_PART_KEYS_MAX, ROW_COST, kept_rows::KeptRows};
-use crate::node::{Caller, Error, Replica, load::KeyUse};
+use super::{Delivery, FIRST_PART_KEYS_MAX, ROW_COST, kept_rows::KeptRows, newest_view, read_permitted};
+use crate::node::{Caller, Error, KeyRequest, Replica, load::KeyUse};
 
 /// A row that is larger than these limits is a chunk of its own.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -47,8 +44,6 @@ pub struct List {
     /// Only the first chunk of a message has it, or the last message of a stream.
     header: Option<ResponseHeader>,
     form: Form,
-    /// The auth revision (version of users and roles) at which the caller's permission was checked.
-    checked_auth_revision: u64,
     /// Number of rows in the previous chunk. The next one is expected to have as many.
     previous_rows: usize,
     /// The average size of a row, plus [`ROW_COST`].
@@ -63,7 +58,11 @@ enum Form {
     /// The encoded chunks together are one message. It begins with its length, which is computed from the index.
     Message { bytes: usize, unread_bytes: usize },
     /// Each chunk is a message.
-    Stream { keys_max: usize },
+    Stream {
+        keys_max: usize,
+        /// The auth revision (version of users and roles) at which the caller's permission was checked.
+        checked_auth_revision: u64,
+    },
 }
 
 pub struct Chunk {
@@ -89,11 +88,10 @@ impl List {
     pub(super) async fn begin(
         replica: &Arc<Replica>,
         caller: &Caller,
-        view: &Arc<View>,
         request: &RangeRequest,
         delivery: Delivery,
     ) -> Result<Box<Self>, Error> {
-        let sum = view.kv.index.summary(KeyRange::new(&request.key, &request.range_end));
+        let sum = replica.view.load().kv.index.summary(KeyRange::new(&request.key, &request.range_end));
         let rows = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
@@ -103,24 +101,27 @@ impl List {
         // To compute the length of a message, the first step visits all its rows.
         let visited_rows = if delivery == Delivery::Stream { 0 } else { rows };
         let (queued, turn) = Turn::wait(replica, caller, visited_rows, rows * row_cost).await?;
-        let (replica, caller, view, request) = (replica.clone(), caller.clone(), view.clone(), request.clone());
+        let (replica, caller, request) = (replica.clone(), caller.clone(), request.clone());
         let read_first = move || {
-            let checked_auth_revision = view.auth.revision_if_enabled();
+            // IMPORTANT: before the view. Otherwise a compaction in between would be missed.
+            let next_compaction = replica.view.next_compaction();
+            let view = newest_view(&replica, &caller, KeyRequest::Range(&request))?;
             let keys_max = if delivery == Delivery::Stream { FIRST_PART_KEYS_MAX } else { usize::MAX };
             // The length and the first chunk come from one view. It is newer than `view` if a compaction came in between.
-            let (view, (cursor, header, form, rows, pinned)) = replica.read(view, |view| {
+            let read = |view: &View| {
                 let mut cursor = RangeCursor::new(&view.kv, &*replica.storage, &request)?;
                 let header = replica.header_of(view);
                 let form = match delivery {
                     Delivery::OneMessage => Form::message(&cursor, view, header),
-                    Delivery::Stream => Form::Stream { keys_max },
+                    Delivery::Stream => {
+                        Form::Stream { keys_max, checked_auth_revision: view.auth.revision_if_enabled() }
+                    }
                 };
                 let rows = cursor.next_chunk(&view.kv, &*replica.storage, keys_max, turn.bytes_max())?;
-                let pin = || PinnedView::new(view.kv.clone(), &*replica.storage, cursor.revision());
-                let pinned = (delivery == Delivery::OneMessage && !cursor.is_done()).then(pin).transpose()?;
-                Ok((cursor, Some(header), form, rows, pinned))
-            })?;
-            view.auth.check_unchanged(checked_auth_revision)?;
+                Ok((cursor, Some(header), form, rows))
+            };
+            let (cursor, header, form, rows) =
+                read_permitted(&replica, &caller, KeyRequest::Range(&request), view, read)??;
             replica.metrics.store.ranges.increment(1);
             replica.count_read(&caller, KeyUse::range(&request), 0);
             let key = request.key;
@@ -131,16 +132,18 @@ impl List {
                 cursor,
                 header,
                 form,
-                checked_auth_revision,
                 previous_rows: 0,
                 row_cost,
                 kept_rows: None,
                 first: None,
             };
-            Ok::<_, Error>((Box::new(list), rows, pinned, turn))
+            Ok::<_, Error>((Box::new(list), rows, next_compaction, turn))
         };
-        let (mut list, rows, pinned, turn) = queued.run(read_first).await??;
-        list.kept_rows = pinned.map(|pinned| KeptRows::start(list.replica.clone(), pinned));
+        let (mut list, rows, next_compaction, turn) = queued.run(read_first).await??;
+        if delivery == Delivery::OneMessage && !list.cursor.is_done() {
+            let source = list.caller.source();
+            list.kept_rows = Some(KeptRows::start(list.replica.clone(), source, &list.cursor, next_compaction));
+        }
         list.first = Some(list.make_chunk(rows, turn)?);
         Ok(list)
     }
@@ -159,7 +162,9 @@ impl List {
             return Ok(Some((first, self)));
         }
         if self.cursor.is_done() {
-            self.replica.view.load().auth.check_unchanged(self.checked_auth_revision)?;
+            if let Form::Stream { checked_auth_revision, .. } = self.form {
+                self.replica.view.load().auth.check_unchanged(checked_auth_revision)?;
+            }
             return Ok(None);
         }
         let cost_left = self.cursor.keys_left() * self.row_cost;
@@ -171,13 +176,13 @@ impl List {
 
     fn read_rows(&mut self, bytes_max: usize) -> Result<RangeResponse, Error> {
         let Self { replica, cursor, .. } = self;
-        let keys_max = if let Form::Stream { keys_max } = self.form { keys_max } else { usize::MAX };
+        let keys_max = if let Form::Stream { keys_max, .. } = self.form { keys_max } else { usize::MAX };
         let next = |view: &View| cursor.next_chunk(&view.kv, &*replica.storage, keys_max, bytes_max);
         let read = replica.read(replica.view.load_full(), next);
-        let rows = match (read, self.kept_rows.as_ref().and_then(KeptRows::get)) {
+        let rows = match (read, self.kept_rows.as_ref().and_then(KeptRows::for_next_chunk)) {
             (Err(mvcc::Error::Compacted), Some(pinned)) => {
                 sim::count_branch("a list goes on after a compaction");
-                cursor.next_pinned_chunk(&pinned, &*replica.storage, bytes_max)?
+                cursor.next_pinned_chunk(&pinned, bytes_max)?
             }
             (read, _) => read?.1,
         };
@@ -197,7 +202,7 @@ impl List {
                 *unread_bytes =
                     left.ok_or_else(|| Error::Storage("damaged key row: its size differs from the index".into()))?;
             }
-            Form::Stream { keys_max } => {
+            Form::Stream { keys_max, .. } => {
                 *keys_max = next_part_keys(*keys_max, bytes, self.replica.settings.max_request_bytes)
             }
         }

@@ -10,13 +10,17 @@
 //! | is short, but needs the disk | `disk_reads` | `Short` |
 //! | is long, in key order and without filters | `lists` and `answers_unread`, for each chunk ([`list`]) | `Chunks` |
 //! | visits many keys for a few rows, as a lock does | `searches`; then `lists`, if these rows are on the disk | `Short` |
-//! | is any other long one | `searches` for its size, then `answers_whole` and `lists` | `Whole` |
+//! | is any other long one | `searches` for its size, then `answers_whole` and `lists`; it is refused if it cannot fit | `Whole` |
 //!
 //! A large response also waits for its owner's budget of bytes, and a short one of that size for memory at `answers_unread`.
 //!
+//! **A read that waits holds no view**, because that would keep old parts of the index in memory for as long as its client likes.
+//! Each later attempt takes the newest view, which is as good for a linearizable read, and checks the permission again.
+//!
 //! - **A compaction** deletes rows of the view: the read is repeated with the newest view. A list that has begun keeps its rows ([`kept_rows`]),
 //!   but a stream fails.
-//! - **Users or roles change** before the rows are read: the read fails, because the caller may have lost its permission (KV-31).
+//! - **Users or roles change** after a read has got its view: it returns what the caller was allowed to see then. Only a stream
+//!   fails at its end, as in etcd (KV-31).
 //! - **The caller gives up**: the read leaves its queue. If it has begun, its permits are released when its thread is done.
 
 mod kept_rows;
@@ -29,10 +33,12 @@ use actd_client::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use actd_control::accounts::prefixes::Count;
 use actd_kit::{
     actor::{LARGE_BYTES, ReadKind},
+    memory::SMALL_REQUEST_BYTES,
     sim,
 };
 use actd_store::{
     apply::View,
+    auth::Access,
     mvcc::{
         self,
         range::{RangeCursor, ReadLimits},
@@ -46,11 +52,10 @@ use self::{
     query::{Found, Query},
 };
 use super::{
-    Answer, Caller, Error, Keys, Replica,
+    Answer, Caller, Error, Keys, Replica, WholeMemory,
     key_request::{KeyRequest, Permission},
     load::Branches,
     span_attributes, validate,
-    views::ReadResult,
 };
 
 /// Limits for a read on the connection's thread. A read within these limits does not delay other requests noticeably.
@@ -72,13 +77,12 @@ enum Delivery {
     Stream,
 }
 
-/// A read that has its view.
+/// A read whose first attempt was not enough.
 struct Read<Q> {
     keys: Keys,
     caller: Caller,
     query: Q,
     delivery: Delivery,
-    view: Arc<View>,
 }
 
 impl Keys {
@@ -126,15 +130,19 @@ impl Keys {
             Box::pin(replica.take_prefix_budgets(&mut Permission::new(replica, caller, request))).await?;
         }
         let began = Instant::now();
-        let view =
-            replica.checked_view(caller, query.is_serializable(), |access| request.check_permission(access)).await?;
+        let check = |access: Access| request.check_permission(access);
+        let mut view = replica.checked_view(caller, query.is_serializable(), check).await?;
         // A read round can end the wait of many reads at once. Their responses may not all fit into memory.
-        caller.memory().wait_for_memory().await;
+        if caller.memory().must_wait() {
+            drop(view);
+            caller.memory().wait_for_memory().await;
+            view = newest_view(replica, caller, request)?;
+        }
         let read_began = Instant::now();
-        let result = match execute(replica, &view, query, short_limits(request, delivery), Fetch::Memory) {
-            Ok(found) if found.1.bytes < LARGE_BYTES => self.finish(caller, query, &view, found).map(Answer::Short),
+        let result = match execute(replica, caller, view, query, short_limits(request, delivery), Fetch::Memory)? {
+            Ok(found) if found.bytes < LARGE_BYTES => Ok(Answer::Short(self.finish(caller, query, found))),
             attempt => {
-                let read = Read { keys: self.clone(), caller: caller.clone(), query: query.clone(), delivery, view };
+                let read = Read { keys: self.clone(), caller: caller.clone(), query: query.clone(), delivery };
                 Box::pin(Arc::new(read).continue_after(attempt)).await
             }
         };
@@ -146,15 +154,8 @@ impl Keys {
         result
     }
 
-    /// Counts a read whose rows are complete. `checked` is the view with which the caller's permission was checked.
-    fn finish<Q: Query>(
-        &self,
-        caller: &Caller,
-        query: &Q,
-        checked: &View,
-        (view, found): (Arc<View>, Found<Q::Response>),
-    ) -> Result<Q::Response, Error> {
-        view.auth.check_unchanged(checked.auth.revision_if_enabled())?;
+    /// Counts a read whose rows are complete.
+    fn finish<Q: Query>(&self, caller: &Caller, query: &Q, found: Found<Q::Response>) -> Q::Response {
         let replica = &self.replica;
         // Like etcd, count each compare as a range, and count a transaction only if it has more than one compare or range.
         replica.metrics.store.ranges.increment(found.lookups);
@@ -172,10 +173,10 @@ impl Keys {
                 caller.note_list(&range.key, &range.range_end);
             }
             if !range.serializable && range.range_end.is_empty() {
-                self.watches.on_get(&range.key, view.kv.revision);
+                self.watches.on_get(&range.key, found.revision);
             }
         }
-        Ok(found.response)
+        found.response
     }
 }
 
@@ -188,12 +189,61 @@ fn short_limits(request: KeyRequest<'_>, delivery: Delivery) -> ReadLimits {
     }
 }
 
-/// A result of [`execute`].
-type Attempt<Q> = ReadResult<Found<<Q as Query>::Response>>;
+/// Returns the newest view for a read that has waited, if the caller still has the permission.
+fn newest_view(replica: &Replica, caller: &Caller, request: KeyRequest<'_>) -> Result<Arc<View>, Error> {
+    let view = replica.view.load_full();
+    replica.check_again(caller, &view, |access| request.check_permission(access))?;
+    Ok(view)
+}
 
-fn execute<Q: Query>(replica: &Replica, view: &Arc<View>, query: &Q, limits: ReadLimits, fetch: Fetch) -> Attempt<Q> {
-    replica
-        .read(view.clone(), |view| query.execute(&view.kv, &*replica.storage, limits, fetch, replica.header_of(view)))
+/// Like [`Replica::read`], for a view with which the caller's permission was checked. The outer error means that the read had to be
+/// repeated with a newer view, in which the caller lacks it.
+fn read_permitted<T>(
+    replica: &Replica,
+    caller: &Caller,
+    request: KeyRequest<'_>,
+    view: Arc<View>,
+    read: impl FnMut(&View) -> Result<T, mvcc::Error>,
+) -> Result<Result<T, mvcc::Error>, Error> {
+    let checked_index = view.applied_index;
+    let (view, found) = match replica.read(view, read) {
+        Ok(read) => read,
+        Err(e) => return Ok(Err(e)),
+    };
+    if view.applied_index != checked_index {
+        replica.check_again(caller, &view, |access| request.check_permission(access))?;
+    }
+    Ok(Ok(found))
+}
+
+/// Some of its errors only say that the read needs the disk, or is long.
+type Attempt<Q> = Result<Found<<Q as Query>::Response>, mvcc::Error>;
+
+fn execute<Q: Query>(
+    replica: &Replica,
+    caller: &Caller,
+    view: Arc<View>,
+    query: &Q,
+    limits: ReadLimits,
+    fetch: Fetch,
+) -> Result<Attempt<Q>, Error> {
+    read_permitted(replica, caller, query.request(), view, |view| {
+        query.execute(&view.kv, &*replica.storage, limits, fetch, replica.header_of(view))
+    })
+}
+
+/// The memory that a whole response needs at one revision.
+#[derive(Clone, Copy)]
+struct Estimate {
+    revision: i64,
+    bytes: usize,
+}
+
+/// The result of [`Read::execute_whole`].
+enum WholeAttempt<R> {
+    Found(Found<R>),
+    /// The response has grown while the read waited.
+    Grown(Estimate),
 }
 
 impl<Q: Query> Read<Q> {
@@ -202,7 +252,7 @@ impl<Q: Query> Read<Q> {
         let Self { keys, caller, query, .. } = &*self;
         let limits = short_limits(query.request(), self.delivery);
         let mut found = self.complete(attempt, limits, ReadKind::Short, 0).await?;
-        let bytes = found.as_ref().map(|(_, found)| found.bytes);
+        let bytes = found.as_ref().map(|found| found.bytes);
         if bytes.is_none_or(|bytes| bytes >= LARGE_BYTES) {
             keys.replica.admit_large_response(caller, query.request()).await?;
         }
@@ -212,50 +262,97 @@ impl<Q: Query> Read<Q> {
             // A response that waits must not be in memory.
             drop(found);
             let _reserved = caller.reserve_unread(bytes).await?;
-            found = self.complete(self.execute(limits, Fetch::Memory), limits, ReadKind::Short, 0).await?;
+            found = self.complete(self.execute(limits, Fetch::Memory)?, limits, ReadKind::Short, 0).await?;
         }
         match found {
-            Some(found) => keys.finish(caller, query, &self.view, found).map(Answer::Short),
+            Some(found) => Ok(Answer::Short(keys.finish(caller, query, found))),
             None => self.read_long().await,
         }
     }
 
     async fn read_long(self: Arc<Self>) -> Result<Answer<Q::Response>, Error> {
-        let Self { keys, caller, query, view, .. } = &*self;
+        let Self { keys, caller, query, .. } = &*self;
         let replica = &keys.replica;
         let mut has_few_rows = false;
         if let KeyRequest::Range(range) = query.request() {
             caller.note_list(&range.key, &range.range_end);
             if RangeCursor::supports(range) {
-                return List::begin(replica, caller, view, range, self.delivery).await.map(Answer::Chunks);
+                return List::begin(replica, caller, range, self.delivery).await.map(Answer::Chunks);
             }
             has_few_rows = (1..=FEW_ROWS_MAX).contains(&range.limit);
         }
-        let rows = query.count_visited_keys(&view.kv) as usize;
+        let rows = query.count_visited_keys(&replica.view.load().kv) as usize;
         replica.accounts.prefixes.count(
             caller.runtime_number(),
             query.request().first_key(),
             [(Count::ScannedRows, rows)],
         );
-        let finish = |(read_view, found)| keys.finish(caller, query, view, (read_view, Found { rows, ..found }));
+        let finish = |found| keys.finish(caller, query, Found { rows, ..found });
         let cost = rows * ROW_COST;
         if has_few_rows {
             let limits = ReadLimits { keys: usize::MAX, bytes: LARGE_BYTES };
             let attempt =
-                self.on_reader(ReadKind::Search, cost, move |read| read.execute(limits, Fetch::Memory)).await?;
+                self.on_reader(ReadKind::Search, cost, move |read| read.execute(limits, Fetch::Memory)).await??;
             if let Some(found) = self.complete(attempt, limits, ReadKind::List, cost).await? {
-                return finish(found).map(Answer::Short);
+                return Ok(Answer::Short(finish(found)));
             }
         }
-        let bytes = self.on_reader(ReadKind::Search, cost, |read| read.query.estimate_bytes(&read.view.kv)).await?;
-        let memory = replica.reserve_whole(caller, bytes).await?;
-        let read_all = |read: &Self| (read.execute(ReadLimits::NONE, Fetch::DiskInBulk), memory);
-        let (attempt, memory) = self.on_reader(ReadKind::List, cost + bytes, read_all).await?;
-        Ok(Answer::Whole(finish(attempt?)?, memory))
+        let (found, memory) = self.read_whole(cost).await?;
+        Ok(Answer::Whole(finish(found), memory))
     }
 
-    fn execute(&self, limits: ReadLimits, fetch: Fetch) -> Attempt<Q> {
-        execute(&self.keys.replica, &self.view, &self.query, limits, fetch)
+    /// Waits for the memory of the whole response, and reads it.
+    async fn read_whole(self: &Arc<Self>, cost: usize) -> Result<(Found<Q::Response>, WholeMemory), Error> {
+        let estimate_now = |read: &Self| read.newest_view().map(|view| read.estimate(&view));
+        let mut estimate = self.on_reader(ReadKind::Search, cost, estimate_now).await??;
+        loop {
+            let memory = self.reserve(estimate.bytes).await?;
+            let read_all = move |read: &Self| (read.execute_whole(estimate), memory);
+            let (attempt, memory) = self.on_reader(ReadKind::List, cost + estimate.bytes, read_all).await?;
+            match attempt? {
+                WholeAttempt::Found(found) => return Ok((found, memory)),
+                WholeAttempt::Grown(grown) => estimate = grown,
+            }
+        }
+    }
+
+    async fn reserve(&self, bytes: usize) -> Result<WholeMemory, Error> {
+        let replica = &self.keys.replica;
+        let free_memory = &replica.limits.free_memory;
+        // At the gate, a hopeless read would delay all that come after it.
+        free_memory.check_limit(bytes as u64).map_err(Error::NoMemoryForRead)?;
+        let permit = replica.reserve_whole(&self.caller, bytes).await?;
+        let timeout = replica.settings.request_timeout;
+        let reserving = tokio::time::timeout(timeout, free_memory.reserve(bytes as u64));
+        let reserved = reserving.await.map_err(|_| Error::TooManyLongResponses { timeout })?;
+        Ok(WholeMemory { permit, reservation: reserved.map_err(Error::NoMemoryForRead)? })
+    }
+
+    fn execute_whole(&self, reserved: Estimate) -> Result<WholeAttempt<Q::Response>, Error> {
+        let view = self.newest_view()?;
+        if view.kv.revision != reserved.revision {
+            let estimate = self.estimate(&view);
+            // Without this tolerance, steady writes to the range would make the read begin again for ever.
+            let tolerance = (reserved.bytes / 16).max(SMALL_REQUEST_BYTES as usize);
+            if estimate.bytes > reserved.bytes + tolerance {
+                return Ok(WholeAttempt::Grown(estimate));
+            }
+        }
+        let attempt =
+            execute(&self.keys.replica, &self.caller, view, &self.query, ReadLimits::NONE, Fetch::DiskInBulk)?;
+        Ok(WholeAttempt::Found(attempt?))
+    }
+
+    fn estimate(&self, view: &View) -> Estimate {
+        Estimate { revision: view.kv.revision, bytes: self.query.estimate_bytes(&view.kv) }
+    }
+
+    fn newest_view(&self) -> Result<Arc<View>, Error> {
+        newest_view(&self.keys.replica, &self.caller, self.query.request())
+    }
+
+    fn execute(&self, limits: ReadLimits, fetch: Fetch) -> Result<Attempt<Q>, Error> {
+        execute(&self.keys.replica, &self.caller, self.newest_view()?, &self.query, limits, fetch)
     }
 
     /// Repeats an attempt that lacked rows in memory, as a read of `kind`. Returns `None` if the read exceeds `limits`.
@@ -265,9 +362,9 @@ impl<Q: Query> Read<Q> {
         limits: ReadLimits,
         kind: ReadKind,
         cost: usize,
-    ) -> Result<Option<(Arc<View>, Found<Q::Response>)>, Error> {
+    ) -> Result<Option<Found<Q::Response>>, Error> {
         if matches!(attempt, Err(mvcc::Error::NotInMemory)) {
-            attempt = self.on_reader(kind, cost, move |read| read.execute(limits, Fetch::Disk)).await?;
+            attempt = self.on_reader(kind, cost, move |read| read.execute(limits, Fetch::Disk)).await??;
         }
         match attempt {
             Err(mvcc::Error::TooLong) => Ok(None),
@@ -298,5 +395,35 @@ impl<Q: Query> Read<Q> {
         };
         let read = self.clone();
         Ok(queued.run(move || (job(&read), permit).0).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use actd_kit::web::clients::Clients;
+    use actd_store::{auth, mvcc::test_support};
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::node::{permissions::tests::enable_authentication, test_support::test_node};
+
+    #[tokio::test]
+    async fn a_get_that_waits_for_memory_keeps_no_view_and_is_checked_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, _mailbox) = test_node(dir.path());
+        node.has_joined.set(()).unwrap();
+        let connection = Clients::new(10, 1_000_000).open(None, true).await.unwrap();
+        let unread = connection.client.hold_transfer(600_000);
+        let mut stranger = Caller::client(1);
+        stranger.memory = Some(connection.client.clone());
+        let request = RangeRequest { serializable: true, ..test_support::range("secret", "") };
+        let mut get = std::pin::pin!(node.keys.range(&stranger, &request));
+        assert!((&mut get).now_or_never().is_none());
+
+        let first_view = Arc::downgrade(&node.replica.view.load_full());
+        enable_authentication(&node.replica);
+        assert!(first_view.upgrade().is_none(), "the waiting get keeps its view");
+        drop(unread);
+        assert_eq!(get.await.err(), Some(auth::Error::UserEmpty.into()));
     }
 }

@@ -22,6 +22,8 @@ use crate::node::{Caller, key_request::KeyRequest, span_attributes};
 /// A response, with the numbers for budgets and metrics.
 pub(in crate::node) struct Found<R> {
     pub response: R,
+    /// The revision of the view that was read.
+    pub revision: i64,
     pub rows: usize,
     pub bytes: usize,
     /// The number of ranges and compares that were executed.
@@ -84,7 +86,7 @@ impl Query for RangeRequest {
         let response =
             RangeResponse { header: Some(header), ..range::range_with_limits(view, storage, limits, fetch, self)? };
         let bytes = response.kvs.iter().map(|row| row.0.len()).sum();
-        Ok(Found { rows: response.kvs.len(), bytes, lookups: 1, response })
+        Ok(Found { rows: response.kvs.len(), bytes, lookups: 1, revision: view.revision, response })
     }
 }
 
@@ -113,7 +115,15 @@ impl Query for TxnRequest {
     }
 
     fn estimate_bytes(&self, view: &View) -> usize {
-        txn::estimate_bytes(view, self)
+        let branch_bytes = |operations: &[RequestOp]| {
+            let ranges = operations.iter().filter_map(|operation| match &operation.request {
+                Some(RequestRange(range)) => Some(range),
+                _ => None,
+            });
+            ranges.map(|range| range::estimate_bytes(view, range)).sum::<usize>()
+        };
+        // The compares may have another result with the view that is read.
+        branch_bytes(&self.success).max(branch_bytes(&self.failure))
     }
 
     fn execute(
@@ -130,6 +140,7 @@ impl Query for TxnRequest {
             Some(ResponseRange(range)) => range.kvs.len(),
             _ => 0,
         };
-        Ok(Found { rows: response.responses.iter().map(rows).sum(), bytes: response.encoded_len(), lookups, response })
+        let rows = response.responses.iter().map(rows).sum();
+        Ok(Found { rows, bytes: response.encoded_len(), lookups, revision: view.revision, response })
     }
 }

@@ -22,7 +22,7 @@ use crate::{
 
 fn loader() -> Arc<Loader> {
     let gate = || Gate::new("test", usize::MAX, usize::MAX);
-    Arc::new(Loader::new(Reader::new(), gate(), gate(), 1 << 20))
+    Arc::new(Loader::new(Reader::new(), gate(), gate(), actd_kit::memory::FreeMemory::of_process(), 1 << 20))
 }
 
 fn any_client() -> StreamClient {
@@ -51,7 +51,7 @@ async fn busy_hub_yields_to_other_tasks() {
         let _stream = client.open(any_client()).await.expect("the hub is running");
         let view = cell.load().kv.clone();
         for _ in 0..QUEUED_VIEWS_MAX {
-            sender.publish(PublishedView { view: view.clone(), changes: [].into(), raft_term: 1 });
+            sender.publish(PublishedView::without_changes(view.clone(), 1));
         }
         let mut turns = 0;
         while client.sender.queued_count() > 0 {

@@ -1,0 +1,131 @@
+//! A revision whose [`Change`]s would need too much memory, such as the deletion of a prefix with 20,000 keys.
+//!
+//! Neither the applier nor a watcher that catches up creates these changes all at once. Both pin a view instead. Its index has
+//! the key and the size of each change, so the size of the events is known before any row is read. Then the events are encoded one
+//! at a time.
+
+use actd_client::pb::record::RawKeyValue;
+use actd_kit::sim;
+use bytes::Bytes;
+
+use super::{
+    Error, KeyRange,
+    change::{Change, PrevRow},
+    key_revisions::Row,
+    rows::{RowReader, WantedRow},
+    store::tombstone_record,
+    view::PinnedView,
+};
+
+/// A revision is large if its changes need more memory than this.
+pub(crate) const CHANGES_BYTES_MAX: usize = 4 << 20;
+
+/// The memory that the changes of one revision need.
+#[derive(Clone, Copy, Default)]
+pub(super) struct ChangesSize(usize);
+
+#[derive(Debug)]
+pub struct LargeRevision {
+    pub revision: i64,
+    pinned: PinnedView,
+}
+
+/// A change as the index knows it.
+#[derive(Clone, Copy)]
+pub(crate) struct IndexedChange<'a> {
+    pub key: &'a [u8],
+    pub row: Row,
+}
+
+impl ChangesSize {
+    pub(super) fn add(&mut self, row_bytes: u32) {
+        self.0 += size_of::<Change>() + row_bytes as usize;
+    }
+
+    pub(super) fn is_large(self) -> bool {
+        self.0 > sim::constant("changes_bytes", CHANGES_BYTES_MAX)
+    }
+}
+
+impl LargeRevision {
+    /// `pinned` must contain `revision`, and no compaction in it may have passed that revision.
+    pub(crate) fn new(revision: i64, pinned: PinnedView) -> Self {
+        debug_assert!((pinned.view.compact_revision..=pinned.view.revision).contains(&revision));
+        Self { revision, pinned }
+    }
+
+    /// Returns false if no key of `range` has changed in this revision or later. Takes O(log n).
+    pub(crate) fn may_change(&self, range: KeyRange<'_>) -> bool {
+        self.pinned.view.index.summary(range).newest_revision >= self.revision
+    }
+
+    /// Calls `visit` for each change of `range`, in the order of their keys.
+    pub(crate) fn visit_by_key(&self, range: KeyRange<'_>, mut visit: impl FnMut(IndexedChange<'_>)) {
+        self.pinned.view.index.visit_changes(range, self.revision, &mut |key, row| {
+            let is_wanted = row.revision.main == self.revision;
+            if is_wanted {
+                visit(IndexedChange { key, row });
+            }
+            is_wanted
+        });
+    }
+
+    /// Returns the memory that [`Self::visit_in_order`] needs. That is 0 for the deletion of one range or of one lease, which goes
+    /// through its keys in ascending order.
+    pub(crate) fn bytes_to_sort(&self, range: KeyRange<'_>) -> usize {
+        let mut bytes = 0;
+        let mut last_sub = -1;
+        let mut is_sorted = true;
+        self.visit_by_key(range, |IndexedChange { key, row }| {
+            // The list may grow to twice its length.
+            bytes += 2 * size_of::<(Row, Vec<u8>)>() + key.len();
+            is_sorted &= last_sub < row.revision.sub;
+            last_sub = row.revision.sub;
+        });
+        if is_sorted { 0 } else { bytes }
+    }
+
+    /// Calls `visit` for each change of `range`, in the order in which they were made, until it fails.
+    pub(crate) fn visit_in_order(
+        &self,
+        range: KeyRange<'_>,
+        mut visit: impl FnMut(IndexedChange<'_>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        if self.bytes_to_sort(range) > 0 {
+            let mut changes = Vec::new();
+            self.visit_by_key(range, |change| changes.push((change.row, change.key.to_vec())));
+            changes.sort_unstable_by_key(|(row, _)| row.revision);
+            return changes.iter().try_for_each(|(row, key)| visit(IndexedChange { key, row: *row }));
+        }
+        let mut result = Ok(());
+        self.visit_by_key(range, |change| {
+            if result.is_ok() {
+                result = visit(change);
+            }
+        });
+        result
+    }
+
+    /// See [`Change::kv`].
+    pub(crate) fn record(&self, change: IndexedChange<'_>) -> Result<RawKeyValue, Error> {
+        if change.row.tombstone {
+            return Ok(tombstone_record(Bytes::copy_from_slice(change.key), self.revision));
+        }
+        self.pinned.row(WantedRow::new(change.key, change.row.revision))
+    }
+
+    /// See [`Change::prev`].
+    pub(crate) fn previous_row(&self, change: IndexedChange<'_>) -> Option<PrevRow> {
+        let view = &self.pinned.view;
+        let creates_key = change.row.created == self.revision;
+        if creates_key || self.revision <= view.compact_revision {
+            return None;
+        }
+        view.index.get(change.key, self.revision - 1).map(PrevRow::from)
+    }
+
+    pub(crate) fn previous_record(&self, change: IndexedChange<'_>) -> Result<Option<RawKeyValue>, Error> {
+        let Some(previous) = self.previous_row(change) else { return Ok(None) };
+        self.pinned.row(WantedRow::new(change.key, previous.revision)).map(Some)
+    }
+}

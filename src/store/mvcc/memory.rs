@@ -1,0 +1,135 @@
+//! Estimates the memory that a request needs, from the key index alone. The member that receives the request refuses it if that
+//! memory is not free. No result of the applier depends on these estimates.
+//!
+//! [`Cost`](super::cost::Cost) has a quick upper bound for writes. The functions here visit each key, so they run on the reader.
+
+use actd_client::pb::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
+};
+
+use super::{KeyRange, Revision, View, cost, range};
+
+/// What a deletion needs for each key, besides the key itself: two rows in the index, a copy of its leaf, and the tombstone.
+const DELETED_KEY_BYTES: u64 = 280;
+/// While a row is read, it is in several lists.
+const LISTED_ROW_BYTES: usize = 224;
+/// A smaller row is copied when its response is encoded. A larger one is shared.
+const SHARED_ROW_BYTES_MIN: usize = 1 << 10;
+/// The size of a row without its key and value.
+const ROW_OVERHEAD_BYTES: usize = 64;
+
+/// The memory of the rows of a response, by the power of two of their sizes.
+pub(super) struct RowMemory([SizeClass; usize::BITS as usize]);
+
+#[derive(Clone, Copy, Default)]
+struct SizeClass {
+    rows: usize,
+    bytes: usize,
+    largest_bytes: usize,
+}
+
+impl Default for RowMemory {
+    fn default() -> Self {
+        Self([SizeClass::default(); usize::BITS as usize])
+    }
+}
+
+impl RowMemory {
+    pub(super) fn add(&mut self, row_bytes: usize) {
+        // The lists are freed before the copy is made.
+        let copied_bytes = if row_bytes < SHARED_ROW_BYTES_MIN { row_bytes + size_of::<bytes::Bytes>() } else { 0 };
+        let bytes = with_rounding(row_bytes as u64) as usize + copied_bytes.max(LISTED_ROW_BYTES);
+        let class = &mut self.0[bytes.ilog2() as usize];
+        class.rows += 1;
+        class.bytes += bytes;
+        class.largest_bytes = class.largest_bytes.max(bytes);
+    }
+
+    /// Returns an upper bound for the memory of any `count` of the rows.
+    pub(super) fn of_largest(&self, mut count: usize) -> usize {
+        let mut bytes = 0;
+        for class in self.0.iter().rev() {
+            let rows = class.rows.min(count);
+            bytes += class.bytes.min(rows * class.largest_bytes);
+            count -= rows;
+        }
+        bytes
+    }
+}
+
+/// The allocator rounds sizes up, by an eighth on average.
+fn with_rounding(bytes: u64) -> u64 {
+    bytes + bytes / 8
+}
+
+/// Like [`RowMemory`], if only the number and the total size of the rows are known.
+pub(super) fn of_rows(count: u64, bytes: u64) -> u64 {
+    with_rounding(bytes) + bytes + count * LISTED_ROW_BYTES as u64
+}
+
+/// Returns what each member needs to delete `count` keys of `range`.
+pub(super) fn of_deleted_keys(view: &View, range: KeyRange<'_>, count: u64) -> u64 {
+    // Deleted keys are in this sum, too. The average would be too low if they are the shorter ones.
+    count * DELETED_KEY_BYTES + view.index.summary(range).key_bytes as u64
+}
+
+pub fn of_put(view: &View, put: &PutRequest) -> u64 {
+    // With `ignore_value`, the old row and its copy are in memory together.
+    let copies = u64::from(put.prev_kv || put.ignore_value) + u64::from(put.ignore_value);
+    with_rounding(copies * cost::row_bytes(view, &put.key))
+}
+
+pub fn of_delete(view: &View, delete: &DeleteRangeRequest) -> u64 {
+    let mut bytes = 0;
+    view.index.visit(KeyRange::new(&delete.key, &delete.range_end), view.revision, &mut |key, _| {
+        bytes += DELETED_KEY_BYTES + key.len() as u64;
+        true
+    });
+    if delete.prev_kv {
+        let previous =
+            RangeRequest { key: delete.key.clone(), range_end: delete.range_end.clone(), ..Default::default() };
+        bytes += range::estimate_bytes(view, &previous) as u64;
+    }
+    bytes
+}
+
+/// Counts the branch that needs more, because other writes may change the result of the compares. Stops above `bytes_max`.
+pub fn of_txn(view: &View, txn: &TxnRequest, bytes_max: u64) -> u64 {
+    of_branches(&mut view.clone(), txn, bytes_max)
+}
+
+/// Adds the puts of both branches to `view`, because later ranges may return them.
+fn of_branches(view: &mut View, txn: &TxnRequest, bytes_max: u64) -> u64 {
+    let success = of_branch(view, &txn.success, bytes_max);
+    let failure = of_branch(view, &txn.failure, bytes_max);
+    success.max(failure)
+}
+
+fn of_branch(view: &mut View, operations: &[RequestOp], bytes_max: u64) -> u64 {
+    let mut bytes = 0;
+    for operation in operations {
+        bytes += match &operation.request {
+            Some(Request::RequestRange(range)) => range::estimate_bytes(view, range) as u64,
+            Some(Request::RequestDeleteRange(delete)) => of_delete(view, delete),
+            Some(Request::RequestTxn(txn)) => of_branches(view, txn, bytes_max),
+            Some(Request::RequestPut(put)) => {
+                let put_bytes = of_put(view, put);
+                add_put(view, put);
+                put_bytes
+            }
+            None => 0,
+        };
+        if bytes > bytes_max {
+            break;
+        }
+    }
+    bytes
+}
+
+/// The key keeps at least its old size, because this put may not be executed.
+fn add_put(view: &mut View, put: &PutRequest) {
+    let new_bytes = (ROW_OVERHEAD_BYTES + put.key.len() + put.value.len()) as u64;
+    let row_bytes = new_bytes.max(cost::row_bytes(view, &put.key));
+    view.revision += 1;
+    view.index.put(&put.key, Revision::new(view.revision, 0), u32::try_from(row_bytes).unwrap_or(u32::MAX));
+}

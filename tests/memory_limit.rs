@@ -1,0 +1,217 @@
+//! No single request ends a member that has a small memory limit. These tests need root, and optimised programs.
+
+use actd_client::pb::etcdserverpb::{
+    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest,
+    range_request::{SortOrder, SortTarget},
+};
+use bytes::Bytes;
+use common::{
+    Client, MemoryLimit, Server,
+    calls::{Op, WatchStream, delete_range, get_range, keys, put, refusal, unconditional_txn},
+    eventually_async,
+    frames::resident_bytes,
+    raw::channel,
+};
+use tonic::Code;
+
+use crate::{
+    large_revisions::{key, put_keys, watch},
+    long_lists::{read_range, start_range},
+};
+
+const LIMIT_MIB: u64 = 128;
+/// So many objects do not fit into the limit.
+const OBJECTS: usize = 7_500;
+const OBJECT_BYTES: usize = 20_000;
+
+/// The fields are dropped in this order.
+struct Member {
+    client: Client,
+    server: Server,
+    _limit: MemoryLimit,
+}
+
+impl Member {
+    async fn start() -> Self {
+        Self::restart_with_limit(Server::prepare_in(&std::env::temp_dir(), common::actd(), &[])).await
+    }
+
+    async fn restart_with_limit(mut server: Server) -> Self {
+        let limit = MemoryLimit::prepare(&mut server, LIMIT_MIB);
+        server.restart();
+        Self { client: connect(&server).await, server, _limit: limit }
+    }
+
+    async fn with_objects() -> Self {
+        let mut member = Self::start().await;
+        put_keys(&mut member.client, 0..OBJECTS, &vec![7; OBJECT_BYTES].into(), 0).await;
+        member
+    }
+
+    async fn key_count(&mut self) -> usize {
+        self.client.range(RangeRequest { count_only: true, ..all_keys() }).await.unwrap().count as usize
+    }
+}
+
+async fn connect(server: &Server) -> Client {
+    let mut client = Client::connect(server).await;
+    client.kv = client.kv.max_decoding_message_size(usize::MAX);
+    client.watch = client.watch.max_decoding_message_size(usize::MAX);
+    client
+}
+
+fn all_keys() -> RangeRequest {
+    get_range("/registry/", "/registry0")
+}
+
+fn delete_all() -> DeleteRangeRequest {
+    delete_range("/registry/", "/registry0")
+}
+
+fn descending(target: SortTarget, limit: i64) -> RangeRequest {
+    RangeRequest { sort_order: SortOrder::Descend.into(), sort_target: target.into(), limit, ..all_keys() }
+}
+
+#[track_caller]
+fn assert_too_large((code, text): (Code, String), advice: &str) {
+    assert_eq!(code, Code::ResourceExhausted, "{text}");
+    assert!(["it needs about", "limit of 128 MiB", advice].iter().all(|part| text.contains(part)), "{text}");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn reads_that_cannot_fit_are_refused_and_the_others_are_served() {
+    let mut member = Member::with_objects().await;
+    let client = &mut member.client;
+    let filtered = RangeRequest { min_mod_revision: 2, ..all_keys() };
+    for read in [descending(SortTarget::Key, 0), descending(SortTarget::Value, 7_000), filtered] {
+        assert_too_large(refusal(client.range(read).await), "use a limit");
+    }
+    assert_too_large(refusal(client.txn(unconditional_txn([all_keys().op()])).await), "use a limit");
+
+    client.set(key(5), vec![8; OBJECT_BYTES]).await;
+    let by_value = client.range(descending(SortTarget::Value, 3)).await.unwrap();
+    assert_eq!(keys(&by_value), [key(5), key(0), key(1)], "ties keep the order of the keys");
+    // Each of these takes most of the free memory, so the previous one must have given it back.
+    for target in [SortTarget::Key, SortTarget::Mod, SortTarget::Key, SortTarget::Version] {
+        assert_eq!(client.range(descending(target, 2_000)).await.unwrap().kvs.len(), 2_000);
+    }
+    assert_eq!(read_range(channel(&member.server).await, &all_keys()).await.unwrap().kvs.len(), OBJECTS);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn writes_that_cannot_fit_are_refused_and_change_nothing() {
+    let mut member = Member::start().await;
+    let client = &mut member.client;
+    put_keys(client, 0..120, &vec![7; 1_200_000].into(), 0).await;
+    let revision = client.revision().await;
+    let with_previous = DeleteRangeRequest { prev_kv: true, ..delete_all() };
+    assert_too_large(refusal(client.delete(with_previous).await), "nothing was changed");
+    let copies = (0..120).map(|n| PutRequest { ignore_value: true, ..put(key(n), "") }.op());
+    for operations in [vec![put("a", "").op(), all_keys().op()], copies.collect()] {
+        assert_too_large(refusal(client.txn(unconditional_txn(operations)).await), "nothing was changed");
+    }
+    assert_eq!(client.revision().await, revision);
+    let newest = descending(SortTarget::Value, 1);
+    client.txn(unconditional_txn([put("a", "").op(), newest.op()])).await.unwrap();
+    assert_eq!(client.delete(delete_all()).await.unwrap().deleted, 120);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_watcher_whose_events_cannot_fit_ends_as_compacted() {
+    let mut member = Member::with_objects().await;
+    let client = &mut member.client;
+    let mut too_large = WatchStream::with_watcher(client, watch(0..OBJECTS)).await;
+    let without_previous = WatchCreateRequest { prev_kv: false, ..watch(0..OBJECTS) };
+    let mut without_previous = WatchStream::with_watcher(client, without_previous).await;
+    let mut small_part = WatchStream::with_watcher(client, watch(0..100)).await;
+    let revision = client.delete(delete_all()).await.unwrap().header.unwrap().revision;
+    let late = WatchCreateRequest { start_revision: revision, ..watch(0..OBJECTS) };
+    let mut late = WatchStream::with_watcher(client, late).await;
+    for stream in [&mut too_large, &mut late] {
+        let end = stream.next().await;
+        assert_eq!((end.canceled, end.compact_revision, end.events.len()), (true, revision + 1, 0));
+    }
+    without_previous.events(OBJECTS).await;
+    small_part.events(100).await;
+    assert!(member.server.log().contains("cannot send the events of a revision: it needs about"));
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_deletion_that_cannot_fit_is_refused_and_its_advice_works() {
+    const KEYS: usize = 400_000;
+    let mut member = Member::start().await;
+    put_keys(&mut member.client, 0..KEYS, &"v".into(), 0).await;
+    assert_too_large(refusal(member.client.delete(delete_all()).await), "use smaller ranges");
+    for first in (0..KEYS).step_by(KEYS / 4) {
+        // The rows of the previous part stay in memory for a moment.
+        eventually_async(async || member.client.delete(delete_range(key(first), key(first + KEYS / 4))).await).await;
+        let revision = member.client.set("other", "").await;
+        member.client.compact(revision, true).await.unwrap();
+    }
+    assert_eq!(member.key_count().await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_member_starts_with_a_deletion_in_its_log() {
+    const KEYS: usize = 160_000;
+    let mut server = Server::start(common::actd(), &[]);
+    let mut client = connect(&server).await;
+    // This also leaves 50 MB in the log.
+    put_keys(&mut client, 0..KEYS, &vec![7; 256].into(), 0).await;
+    server.terminate();
+    server.restart();
+    connect(&server).await.delete(delete_all()).await.unwrap();
+    server.kill();
+    assert_eq!(Member::restart_with_limit(server).await.key_count().await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn large_puts_and_compactions_fit_beside_stalled_lists() {
+    let mut member = Member::start().await;
+    put_keys(&mut member.client, 0..500, &vec![7; OBJECT_BYTES].into(), 0).await;
+    let value = Bytes::from(vec![7; 1 << 20]);
+    let mut lists = Vec::new();
+    for _ in 0..20 {
+        lists.push(start_range(channel(&member.server).await, &all_keys()).await.unwrap());
+        for n in 0..10 {
+            member.client.set(format!("large{n}"), value.clone()).await;
+        }
+        let revision = member.client.revision().await;
+        member.client.compact(revision, false).await.unwrap();
+    }
+    assert_eq!(member.key_count().await, 500);
+}
+
+#[tokio::test]
+#[ignore = "needs optimised programs"]
+async fn a_deletion_needs_at_most_400_bytes_for_each_key() {
+    const KEYS: usize = 300_000;
+    for has_lease in [false, true] {
+        let mut server = Server::start(common::actd(), &[]);
+        let mut client = connect(&server).await;
+        let lease = if has_lease { client.grant(600).await } else { 0 };
+        put_keys(&mut client, 0..KEYS, &"v".into(), lease).await;
+        // A new process has no freed memory that the deletion could use.
+        server.terminate();
+        server.restart();
+        let mut client = connect(&server).await;
+        let before = resident_bytes(server.pid());
+        if has_lease {
+            client.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap();
+        } else {
+            client.delete(delete_all()).await.unwrap();
+        }
+        let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid())).unwrap();
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let peak: u64 = peak.trim().trim_end_matches(" kB").parse().unwrap();
+        let bytes_per_key = ((peak << 10) - before) as usize / KEYS;
+        println!("{bytes_per_key} bytes for each key");
+        assert!(bytes_per_key <= 400 + key(0).len(), "{bytes_per_key} bytes for each key");
+    }
+}
