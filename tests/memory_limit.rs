@@ -1,17 +1,22 @@
 //! No single request ends a member that has a small memory limit. These tests need root, and optimised programs.
 
 use actd_client::pb::etcdserverpb::{
-    DeleteRangeRequest, LeaseRevokeRequest, PutRequest, RangeRequest, WatchCreateRequest,
+    DeleteRangeRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    WatchCreateRequest,
+    compare::{CompareResult, TargetUnion},
     range_request::{SortOrder, SortTarget},
 };
 use bytes::Bytes;
 use common::{
     Client, MemoryLimit, Server,
-    calls::{Op, WatchStream, delete_range, get_range, keys, put, refusal, unconditional_txn},
+    calls::{
+        Op, WatchStream, compare, conditional_txn, delete_range, get_range, keys, put, refusal, unconditional_txn,
+    },
     eventually_async,
     frames::resident_bytes,
     raw::channel,
 };
+use futures_util::future::join_all;
 use tonic::Code;
 
 use crate::{
@@ -89,6 +94,10 @@ async fn reads_that_cannot_fit_are_refused_and_the_others_are_served() {
     }
     assert_too_large(refusal(client.txn(unconditional_txn([all_keys().op()])).await), "use a limit");
 
+    let never = compare("none", CompareResult::Greater, TargetUnion::Version(0));
+    let not_taken = conditional_txn([never], [all_keys().op()], [descending(SortTarget::Key, 100).op()]);
+    assert!(!client.txn(not_taken).await.unwrap().succeeded);
+
     client.set(key(5), vec![8; OBJECT_BYTES]).await;
     let by_value = client.range(descending(SortTarget::Value, 3)).await.unwrap();
     assert_eq!(keys(&by_value), [key(5), key(0), key(1)], "ties keep the order of the keys");
@@ -113,9 +122,11 @@ async fn writes_that_cannot_fit_are_refused_and_change_nothing() {
         assert_too_large(refusal(client.txn(unconditional_txn(operations)).await), "nothing was changed");
     }
     assert_eq!(client.revision().await, revision);
+    put_keys(client, 1_000..1_400, &"v".into(), 0).await;
+    assert_eq!(client.range(descending(SortTarget::Create, 300)).await.unwrap().kvs.len(), 300);
     let newest = descending(SortTarget::Value, 1);
     client.txn(unconditional_txn([put("a", "").op(), newest.op()])).await.unwrap();
-    assert_eq!(client.delete(delete_all()).await.unwrap().deleted, 120);
+    assert_eq!(client.delete(delete_all()).await.unwrap().deleted, 520);
 }
 
 #[tokio::test]
@@ -153,6 +164,79 @@ async fn a_deletion_that_cannot_fit_is_refused_and_its_advice_works() {
         member.client.compact(revision, true).await.unwrap();
     }
     assert_eq!(member.key_count().await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_series_of_deletions_stops_before_the_memory_is_full() {
+    const STEP: usize = 10_000;
+    let mut member = Member::start().await;
+    put_keys(&mut member.client, 0..60 * STEP, &"v".into(), 0).await;
+    for first in (0..).step_by(STEP) {
+        match member.client.delete(delete_range(key(first), key(first + STEP))).await {
+            Ok(response) => assert_eq!(response.deleted, STEP as i64, "all keys were deleted without a refusal"),
+            refused => return assert_too_large(refusal(refused), "compaction"),
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_deletion_of_long_keys_needs_each_key_only_once_more() {
+    let mut member = Member::start().await;
+    let client = &mut member.client;
+    for n in 0..350 {
+        client.set(format!("/registry/{n:<100000}"), "").await;
+    }
+    eventually_async(async || client.delete(delete_all()).await).await;
+    assert_eq!(member.key_count().await, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn members_do_not_admit_large_deletions_at_the_same_time() {
+    const KEYS_EACH: usize = 160_000;
+    let mut servers = [(); 3].map(|()| Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]));
+    let member = |(n, server): (usize, &Server)| format!("m{n}=http://127.0.0.1:{}", server.peer_port);
+    let cluster = Vec::from_iter(servers.iter().enumerate().map(member)).join(",");
+    let mut limits = Vec::new();
+    for (n, server) in servers.iter_mut().enumerate() {
+        server.add_flags(&[format!("--name=m{n}"), format!("--initial-cluster={cluster}")]);
+        limits.push(MemoryLimit::prepare(server, LIMIT_MIB + LIMIT_MIB / 4));
+        server.spawn();
+    }
+    servers.iter_mut().for_each(Server::wait_until_healthy);
+    let mut clients = join_all(servers.iter().map(connect)).await;
+    put_keys(&mut clients[0], 0..3 * KEYS_EACH, &"v".into(), 0).await;
+    let delete_part = async |(n, client): (usize, &mut Client)| {
+        let outcome = client.delete(delete_range(key(n * KEYS_EACH), key((n + 1) * KEYS_EACH))).await;
+        outcome.map_or_else(|status| status.code(), |_| Code::Ok)
+    };
+    let codes = join_all(clients.iter_mut().enumerate().map(delete_part)).await;
+    assert!(codes.contains(&Code::Ok) && codes.contains(&Code::ResourceExhausted), "{codes:?}");
+    for client in &mut clients {
+        client.set("still", "alive").await;
+        let leases =
+            async || client.lease.clone().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
+        eventually_async(async || leases().await.is_empty()).await;
+    }
+    // A cgroup can be removed only when it is empty.
+    drop(servers);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_keys_of_a_lease_are_listed_only_if_they_fit() {
+    let mut member = Member::start().await;
+    let client = &mut member.client;
+    let id = client.grant(600).await;
+    // The index and the lease each keep these 30 MB, and the response would need them twice more.
+    for n in 0..300 {
+        client.put(PutRequest { lease: id, ..put(format!("{n:<100000}"), "") }).await.unwrap();
+    }
+    let with_keys = client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await;
+    assert_too_large(refusal(with_keys), "without the keys");
+    client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await.unwrap();
 }
 
 #[tokio::test]

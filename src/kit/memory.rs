@@ -21,7 +21,7 @@ const CLIENT_MEMORY_MAX: u64 = 512 << 20;
 const FULL_BUFFERS_LIMIT: u64 = 1 << 30;
 /// Below this limit, buffers shrink no further, because they must hold a few requests.
 const SMALLEST_BUFFERS_LIMIT: u64 = 64 << 20;
-/// A request up to this size always fits. Otherwise a full member could not delete any keys.
+/// A request up to this size needs no reservation. Gates limit how many of them run at a time.
 pub const SMALL_REQUEST_BYTES: u64 = 4 << 20;
 /// Interval at which a request checks whether other large requests have ended.
 const RESERVATION_POLL: Duration = Duration::from_millis(10);
@@ -101,12 +101,7 @@ impl FreeMemory {
             self.check_limit(bytes)?;
             let (permit, reserved_by_others) = self.reservations.reserve(bytes);
             if reserved_by_others == 0 {
-                // The allocator may still keep the memory of an earlier request.
-                purge(true);
-                let free = self.free_bytes();
-                if bytes > free {
-                    return Err(OutOfMemory { needed: bytes, free, limit: self.limit });
-                }
+                self.check_free(bytes)?;
                 return Ok(Reservation(Some(permit)));
             }
             // What the others have allocated so far counts twice, so only their end shows what is free.
@@ -127,6 +122,15 @@ impl FreeMemory {
         fits.then_some(Reservation(Some(permit)))
     }
 
+    /// Like [`Self::reserve`], but fails instead of waiting.
+    pub fn reserve_now(&self, bytes: u64) -> Result<Reservation, OutOfMemory> {
+        if let Some(reservation) = self.try_reserve(bytes) {
+            return Ok(reservation);
+        }
+        purge(true);
+        self.try_reserve(bytes).ok_or_else(|| self.refusal(bytes))
+    }
+
     /// Reserves memory for work that cannot be refused anymore.
     pub fn take(&self, bytes: u64) -> Reservation {
         let (permit, _) = self.reservations.reserve(bytes);
@@ -136,18 +140,35 @@ impl FreeMemory {
     /// Fails if `bytes` can never fit, so that waiting is useless.
     pub fn check_limit(&self, bytes: u64) -> Result<(), OutOfMemory> {
         if bytes > self.usable_bytes() {
-            return Err(OutOfMemory { needed: bytes, free: self.free_bytes(), limit: self.limit });
+            return Err(self.refusal(bytes));
+        }
+        Ok(())
+    }
+
+    /// Fails if `bytes` are not free now, however few they are. Ignores the reservations.
+    pub fn check_free(&self, bytes: u64) -> Result<(), OutOfMemory> {
+        if bytes > self.free_bytes() {
+            // The allocator may still keep the memory of an earlier request.
+            purge(true);
+            if bytes > self.free_bytes() {
+                return Err(self.refusal(bytes));
+            }
         }
         Ok(())
     }
 
     /// Returns whether the process has begun to use the last eighth of its limit.
     pub fn is_short(&self) -> bool {
-        if self.free_bytes() > 0 {
-            return false;
-        }
-        purge(true);
-        self.free_bytes() == 0
+        self.check_free(1).is_err()
+    }
+
+    /// Returns the last eighth of the limit, which no large request may use.
+    pub fn spare_bytes(&self) -> u64 {
+        self.limit - self.usable_bytes()
+    }
+
+    fn refusal(&self, needed: u64) -> OutOfMemory {
+        OutOfMemory { needed, free: self.free_bytes(), limit: self.limit }
     }
 
     fn usable_bytes(&self) -> u64 {

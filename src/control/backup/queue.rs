@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use actd_kit::memory::buffer_bytes;
 use actd_replica::backup::Position;
 use bytes::Bytes;
 
@@ -66,7 +67,7 @@ pub struct Queue {
 
 impl Queue {
     pub fn push(&mut self, mut changes: Changes) {
-        if self.memory_bytes >= MEMORY_BYTES_MAX {
+        if self.memory_bytes >= buffer_bytes(MEMORY_BYTES_MAX) {
             changes.drop_blocks();
         }
         self.memory_bytes += changes.memory_bytes();
@@ -80,7 +81,8 @@ impl Queue {
     /// Returns the blocks that must be moved to the file. They stay in the queue until [`Self::on_spilled`].
     pub(crate) fn blocks_to_spill(&self) -> Option<BlocksByIndex> {
         let in_memory = self.entries.iter().filter(|changes| changes.memory_bytes() > 0);
-        (self.memory_bytes >= SPILL_BYTES).then(|| in_memory.map(|c| (c.to.index, c.blocks.clone())).collect())
+        (self.memory_bytes >= buffer_bytes(SPILL_BYTES))
+            .then(|| in_memory.map(|c| (c.to.index, c.blocks.clone())).collect())
     }
 
     pub(crate) fn on_spilled(&mut self, mut spilled: BlocksByIndex) {

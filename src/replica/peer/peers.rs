@@ -21,6 +21,7 @@ use actd_client::pb::raftpb;
 use actd_kit::{
     actor::{self, Actor, Environment, Mailbox, Registry, Sender, Turn, shell, shell::Flow, turn::NO_TIMEOUT},
     go::Url,
+    memory::buffer_bytes,
 };
 use actd_store::cluster::{Member, ids::hex};
 use arc_swap::ArcSwap;
@@ -141,7 +142,7 @@ pub(super) struct PeersEffects {
 
 /// Starts the actor, without connections.
 pub(super) fn start(effects: PeersEffects, metrics: Metrics) -> PeersSender {
-    let (sender, mailbox) = Mailbox::new("peers", MAILBOX_MESSAGES_MAX, MAILBOX_BYTES_MAX);
+    let (sender, mailbox) = Mailbox::new("peers", MAILBOX_MESSAGES_MAX, buffer_bytes(MAILBOX_BYTES_MAX));
     effects.registry.add_actor(&mailbox.stats, mailbox.wake_callback());
     let peers = Peers {
         shared: effects.shared.clone(),
@@ -226,7 +227,7 @@ impl Peers {
         // The registry needs static names, so the memory of the name is never freed. The leak is small, because
         // clusters are small and the number of senders outside the member list is limited.
         let name: &'static str = Box::leak(format!("peer-{}", hex(id)).into_boxed_str());
-        let (actor, mailbox) = Mailbox::new(name, PEER_MAILBOX_MESSAGES_MAX, MAILBOX_BYTES_MAX);
+        let (actor, mailbox) = Mailbox::new(name, PEER_MAILBOX_MESSAGES_MAX, buffer_bytes(MAILBOX_BYTES_MAX));
         if self.labels.len() < LABELS_MAX {
             self.labels.insert(id);
         }

@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use actd_kit::memory::buffer_bytes;
 use bytes::{Buf, Bytes};
 use futures_util::{
     FutureExt, StreamExt,
@@ -45,6 +46,7 @@ pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const IDLE_TIMEOUT: Duration = wire::POST_WRITE_TIMEOUT.saturating_mul(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The sender keeps this many sent bytes. It is more than the socket buffers of a connection, which grow to 10 MiB on Linux.
+/// With a very small memory limit it is less, so a broken transfer may have to begin again.
 const KEPT_BYTES_MIN: u64 = 32 << 20;
 
 /// The value of [`HEADER`].
@@ -108,7 +110,7 @@ impl SentChunks {
     fn keep(&mut self, chunk: Bytes) {
         self.end += chunk.len() as u64;
         self.kept.push_back(chunk);
-        let kept_min = if self.can_resume { KEPT_BYTES_MIN } else { 0 };
+        let kept_min = if self.can_resume { buffer_bytes(KEPT_BYTES_MIN as usize) as u64 } else { 0 };
         while let Some(next_start) = self.kept.front().map(|oldest| self.start + oldest.len() as u64)
             && self.end - next_start >= kept_min
         {

@@ -15,6 +15,7 @@ use std::{
 };
 
 use actd_client::pb::raftpb::Message;
+use actd_kit::memory::buffer_bytes;
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 use tokio::{
@@ -69,7 +70,7 @@ impl StreamQueue {
         }
         let bytes = message_bytes(&message);
         let queued = self.state.queued_bytes.fetch_add(bytes, Relaxed);
-        let has_room = queued == 0 || queued + bytes <= QUEUE_BYTES_MAX;
+        let has_room = queued == 0 || queued + bytes <= buffer_bytes(QUEUE_BYTES_MAX);
         let accepted = has_room && self.messages.try_send(message).is_ok();
         if !accepted {
             self.state.queued_bytes.fetch_sub(bytes, Relaxed);

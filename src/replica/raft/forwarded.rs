@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::{
+    memory::buffer_bytes,
+    sim::{self, Bug},
+};
 use raft::eraftpb as rs;
 
 /// Maximum number of queued messages. Further messages are dropped, which the raft protocol allows.
@@ -29,7 +32,7 @@ struct ForwardedRequest {
 impl ForwardedRequests {
     /// Returns false if the queue is full and the message was dropped.
     pub(crate) fn push(&mut self, message: rs::Message, bytes: usize, tick: u64) -> bool {
-        let has_room = self.queue.is_empty() || self.bytes + bytes <= BYTES_MAX;
+        let has_room = self.queue.is_empty() || self.bytes + bytes <= buffer_bytes(BYTES_MAX);
         if self.queue.len() >= MESSAGES_MAX || !has_room {
             return false;
         }

@@ -44,7 +44,7 @@ fn kind_of_error(error: &node::Error) -> Option<CallError> {
     use node::Error::*;
     use request::Error::*;
     Some(match error {
-        Request(TooManyRequests) | TooManyLongResponses { .. } => CallError::Overload,
+        Request(TooManyRequests) | TooManyLongResponses { .. } | OtherLargeWrite => CallError::Overload,
         Shed => CallError::Shed,
         Request(Timeout) | TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost => CallError::Timeout,
         Request(LeaderChanged | ProposalDropped) | NoLeader => CallError::NoLeader,
@@ -156,9 +156,13 @@ fn node_status(e: node::Error) -> Status {
         Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
         // etcd does not assign a code to this error (G-2).
         NotEnoughStarted => Code::Unknown,
-        NotCaughtUp => return Status::unavailable(e.to_string()),
+        NotCaughtUp | OtherLargeWrite => return Status::unavailable(e.to_string()),
         NotPrimaryLessor => return Status::unknown(e.to_string()),
-        TooManyKeys { .. } | NoRoomForDeletion { .. } | NoMemoryForRead(_) | NoMemoryForWrite(_) => {
+        TooManyKeys { .. }
+        | NoRoomForDeletion { .. }
+        | NoMemoryForRead(_)
+        | NoMemoryForWrite(_)
+        | NoMemoryForLeaseKeys(_) => {
             return Status::resource_exhausted(e.to_string());
         }
     };

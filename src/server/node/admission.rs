@@ -46,6 +46,9 @@ const SHORT_COST_MAX: u64 = 256 << 10;
 /// or if the rows that it reads are larger than this. The update of a single large value is not long.
 const SHORT_READ_BYTES_MAX: u64 = 4 << 20;
 
+/// A deletion of so many keys passes even if the memory is short. Otherwise a full member could never be freed.
+const UNCHECKED_DELETED_KEYS_MAX: u64 = 1_000;
+
 /// Interval at which a write checks whether others still reserve the rest of a budget.
 const RESERVATION_POLL: Duration = Duration::from_millis(5);
 
@@ -222,7 +225,9 @@ impl Replica {
         // The applier cannot refuse a branch that was not predicted, so both must fit.
         let reserving = tokio::time::timeout_at(deadline.into(), self.reserve_memory(caller, request, &cost));
         admission.memory = reserving.await.map_err(|_| request::Error::DeadlineExceeded)??;
-        admission.memory.shrink_to(likely.memory_bytes);
+        if predicted.is_some() {
+            admission.memory.shrink_to(likely.memory_bytes);
+        }
         // A long response has its memory from another gate.
         let response_bytes = likely.response_bytes as usize;
         let proposal_bytes =
@@ -255,7 +260,14 @@ impl Replica {
     /// Reserves the memory that this member needs to apply a write. The other members need at most as much.
     async fn reserve_memory(&self, caller: &Caller, request: &Request, cost: &Cost) -> Result<Reservation, Error> {
         let limits = &self.limits;
-        if let Some(reservation) = limits.free_memory.try_reserve(cost.memory_bytes) {
+        // The backup holds the new rows as records, as a block, and compressed.
+        let backup_bytes = if self.backup.target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
+        let bytes_bound = cost.memory_bytes + backup_bytes;
+        // Deleted keys stay in the index until a compaction, so a series of deletions must stop in time, too.
+        if cost.deleted_keys > UNCHECKED_DELETED_KEYS_MAX && bytes_bound <= SMALL_REQUEST_BYTES {
+            limits.free_memory.check_free(bytes_bound).map_err(Error::NoMemoryForWrite)?;
+        }
+        if let Some(reservation) = limits.free_memory.try_reserve(bytes_bound) {
             return Ok(reservation);
         }
         // That bound can be much too high, so it is no reason to refuse the write.
@@ -264,7 +276,7 @@ impl Replica {
         let (request, views) = (request.clone(), self.view.clone());
         let bytes_max = limits.free_memory.limit();
         let estimate = move || (memory_bytes(&request, &views.load_full().kv, bytes_max), permit).0;
-        let bytes = queued.run(estimate).await?;
+        let bytes = queued.run(estimate).await? + backup_bytes;
         limits.free_memory.reserve(bytes).await.map_err(Error::NoMemoryForWrite)
     }
 

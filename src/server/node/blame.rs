@@ -147,7 +147,7 @@ fn newest_changes(index: &Index, range: KeyRange<'_>, newest: i64, limit: usize)
     let mut revisions = FIRST_SEARCH;
     let found = loop {
         let first = newest.saturating_sub(revisions).max(0);
-        let found = index.changes(range, first, newest);
+        let found = index.newest_changes(range, first, newest, limit);
         if found.len() >= limit || first == 0 {
             break found;
         }
@@ -162,7 +162,7 @@ fn newest_changes(index: &Index, range: KeyRange<'_>, newest: i64, limit: usize)
         };
         Change { revision: revision.main, key, kind, author: None }
     };
-    let mut changes: Vec<Change> = found.into_iter().rev().take(limit).map(change).collect();
+    let mut changes: Vec<Change> = found.into_iter().rev().map(change).collect();
     // A compaction keeps only the last change of a key, but the index still knows when it was created.
     if range.is_single()
         && let Some(oldest) = changes.last().filter(|oldest| oldest.kind == ChangeKind::Changed).cloned()

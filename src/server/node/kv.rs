@@ -30,6 +30,7 @@ use prost::Message;
 use super::{
     Answer, Caller, Error, Replica, Watches, WholeMemory,
     key_request::{KeyRequest, Permission},
+    large_write_lock::LargeWriteLock,
     load::{Branches, KeyUse},
     pending_write::OnLateResponse,
     propose::ProposalOptions,
@@ -53,6 +54,7 @@ pub(super) struct PlannedWrite<'a> {
     caller: Cow<'a, Caller>,
     /// The memory for a large response. It must be kept until the response exists.
     memory: Option<Permit>,
+    _lock: Option<LargeWriteLock>,
 }
 
 impl Keys {
@@ -138,12 +140,17 @@ impl Keys {
             KeyRequest::Txn(txn) => Cost::of_txn(&replica.view.load().kv, txn),
             KeyRequest::Put(_) | KeyRequest::Range(_) => Cost::default(),
         };
+        // The lock comes first, so that nobody waits for it with a permit that its holder needs.
+        let mut lock = None;
+        if LargeWriteLock::is_needed(replica, &cost) && permission.is_granted().await {
+            lock = Box::pin(LargeWriteLock::acquire(replica, caller)).await?;
+        }
         let memory = match cost.response_bytes >= LARGE_BYTES as u64 && permission.is_granted().await {
             true => Box::pin(self.reserve_response(caller, request, cost)).await?,
             false => None,
         };
         request.for_each_use(Branches::Expected, &mut |operation| replica.count_use(caller, operation));
-        Ok(PlannedWrite { caller: planned_caller, memory })
+        Ok(PlannedWrite { caller: planned_caller, memory, _lock: lock })
     }
 
     /// Returns a prefix whose budget a request would exceed.

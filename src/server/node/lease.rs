@@ -14,7 +14,10 @@ use actd_client::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use actd_kit::sim::{self, Bug};
+use actd_kit::{
+    memory::Reservation,
+    sim::{self, Bug},
+};
 use actd_replica::raft;
 use actd_store::{
     lease::{
@@ -307,6 +310,7 @@ impl Leases {
         LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.replica.require_user(caller).await?;
+        let _memory = if keys { self.reserve_for_keys(id).await? } else { Reservation::default() };
         let response = self.time_to_live_unchecked(id, keys).await?;
         if !response.keys.is_empty() {
             // Check the permission for the keys in the response, not for those in this member's view: the leader may
@@ -316,6 +320,14 @@ impl Leases {
                 .await?;
         }
         Ok(response)
+    }
+
+    /// Reserves the memory for a response with all keys of a lease.
+    async fn reserve_for_keys(&self, id: i64) -> Result<Reservation, Error> {
+        // Each key is in a list, and then in the encoded response.
+        let memory_of = |key: &[u8]| (2 * (size_of::<Bytes>() + key.len())) as u64;
+        let bytes = self.replica.view.load().leases.keys(id).map(memory_of).sum();
+        self.replica.limits.free_memory.reserve(bytes).await.map_err(Error::NoMemoryForLeaseKeys)
     }
 
     /// Like [`Self::lease_time_to_live`], but checks no permissions.

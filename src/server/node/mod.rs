@@ -25,6 +25,7 @@ mod key_request;
 mod key_sizes;
 pub(crate) mod knobs;
 mod kv;
+mod large_write_lock;
 mod leader;
 pub(crate) mod lease;
 mod leave;

@@ -76,9 +76,13 @@ impl Replica {
     }
 
     /// Passes a proposal to raft and returns without waiting for the result. All later proposals follow this one in the
-    /// log. Fails if too many proposals are in progress. Raft rejects the proposal if this member no longer leads in
-    /// `term`.
-    pub(crate) fn propose_without_waiting(&self, term: u64, request: impl Into<Request>) -> Result<(), Error> {
+    /// log. Fails if too many proposals are in progress. If `required_leader_term` is set, raft rejects the proposal
+    /// unless this member leads in that term.
+    pub(crate) fn propose_without_waiting(
+        &self,
+        required_leader_term: Option<u64>,
+        request: impl Into<Request>,
+    ) -> Result<(), Error> {
         let logged = self.logged_request(&root_user(), request.into());
         let id = logged.header.id;
         let data = Bytes::from(logged.encode(Version::RELEASE_3_5));
@@ -87,7 +91,7 @@ impl Replica {
         let (reply, _) = Caller::MEMBER.reply_channel(permit);
         let deadline = Instant::now() + self.settings.request_timeout;
         let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
-        let proposal = Proposal { data, is_conf_change: false, id, required_leader_term: Some(term), ticket };
+        let proposal = Proposal { data, is_conf_change: false, id, required_leader_term, ticket };
         self.raft.send_unlimited(Input::Propose(proposal)).map_err(|_| request::Error::Stopped)?;
         Ok(())
     }
@@ -293,7 +297,7 @@ mod tests {
         let (node, mailbox) = test_node(dir.path());
         // The mailbox of the test node has 10 slots.
         for _ in 0..20 {
-            node.replica.propose_without_waiting(1, LeaseCheckpointRequest::default()).unwrap();
+            node.replica.propose_without_waiting(Some(1), LeaseCheckpointRequest::default()).unwrap();
         }
         assert_eq!(std::iter::from_fn(|| mailbox.try_recv()).count(), 20);
     }

@@ -2,7 +2,10 @@
 
 use std::{convert::Infallible, sync::Arc};
 
-use actd_kit::web::{self, Response};
+use actd_kit::{
+    memory::FreeMemory,
+    web::{self, Response},
+};
 use actd_store::{
     apply::View,
     cluster::json,
@@ -125,12 +128,38 @@ fn children(store: &Store, dir: &Path, request: &v2::Request, includes_hidden: b
     store.children(dir, includes_hidden).map(to_json).collect()
 }
 
+/// Returns an upper bound for the memory that [`children`] and their JSON need.
+fn estimate_bytes(store: &Store, dir: &Path, request: &v2::Request, includes_hidden: bool) -> usize {
+    /// The names and numbers of one node.
+    const FIELD_BYTES: usize = 150;
+    /// A byte can become an escape such as `\u003c`.
+    fn json_bytes(text: &[u8]) -> usize {
+        let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !b"\"\\<>&".contains(byte);
+        text.iter().map(|byte| if is_plain(byte) { 1 } else { 6 }).sum()
+    }
+    let mut bytes = 0;
+    for (path, node) in store.children(dir, includes_hidden) {
+        let value = node.value.as_deref().unwrap_or_default();
+        let json = FIELD_BYTES + json_bytes(path.as_str().as_bytes()) + json_bytes(value);
+        // While a buffer grows, the old one and the new one of twice its size are both in memory.
+        bytes += 3 * (size_of::<NodeJson>() + json) + path.as_str().len() + value.len();
+        if request.recursive && node.dir {
+            bytes += estimate_bytes(store, &path, request, includes_hidden);
+        }
+    }
+    bytes
+}
+
 /// Reads a key or a directory. Returns the body of the response.
-fn get(store: &Store, request: &v2::Request, includes_hidden: bool) -> Result<Vec<u8>, Error> {
+fn get(store: &Store, request: &v2::Request, includes_hidden: bool, memory: &FreeMemory) -> Result<Vec<u8>, Error> {
     let (path, now) = (path_of(request), unix_nanos());
     let node = store.get(&path)?;
     let mut node_json = NodeJson::new(path.as_str(), &node, now);
+    let mut _reservation = None;
     if node.dir {
+        let bytes = estimate_bytes(store, &path, request, includes_hidden) as u64;
+        let too_large = |e| Error::new(ErrorCode::Raft, format!("cannot list the directory: {e}; list a smaller one"));
+        _reservation = Some(memory.reserve_now(bytes).map_err(too_large)?);
         node_json.nodes = children(store, &path, request, includes_hidden, now);
     }
     Ok(json_line(&EventJson { action: Action::Get.name(), node: Some(node_json), prev_node: None }))
@@ -200,12 +229,15 @@ pub(crate) async fn respond(
                 false => node.replica.view().load_full(),
             };
             let (keys, recursive) = (view.v2.clone(), key_request.recursive);
+            let memory = node.replica.limits().free_memory.clone();
             let body = if recursive && keys.bytes() > QUICK_READ_BYTES_MAX {
                 // This thread also serves other clients, which a long read would delay.
-                let read = tokio::task::spawn_blocking(move || get(&keys, &key_request, options.includes_hidden)).await;
+                let read =
+                    tokio::task::spawn_blocking(move || get(&keys, &key_request, options.includes_hidden, &memory))
+                        .await;
                 read.unwrap_or_else(|e| Err(Error::new(ErrorCode::Raft, e.to_string())))
             } else {
-                get(&keys, &key_request, options.includes_hidden)
+                get(&keys, &key_request, options.includes_hidden, &memory)
             };
             node.v2.counts.count_get(body.is_ok(), recursive);
             let mut response = web::ok("application/json", body?);

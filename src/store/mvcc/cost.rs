@@ -57,6 +57,16 @@ impl Cost {
         estimator.compares(txn).plus(estimator.branch(if succeeded { &txn.success } else { &txn.failure }))
     }
 
+    /// Returns about how much memory each member needs to apply the write. That leaves out the response.
+    pub fn replicated_memory_bytes(&self) -> u64 {
+        self.deleted_keys * memory::DELETED_KEY_BYTES + self.new_row_bytes()
+    }
+
+    /// Returns the size of the new rows that are not part of the request: tombstones, and copies of values.
+    pub fn new_row_bytes(&self) -> u64 {
+        self.tombstone_bytes + self.copied_bytes
+    }
+
     fn combine(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
             visited_keys: combine(self.visited_keys, other.visited_keys),

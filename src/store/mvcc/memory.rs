@@ -7,10 +7,10 @@ use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
 
-use super::{KeyRange, Revision, View, cost, range};
+use super::{KeyRange, KeySet, Revision, View, cost, range};
 
 /// What a deletion needs for each key, besides the key itself: two rows in the index, a copy of its leaf, and the tombstone.
-const DELETED_KEY_BYTES: u64 = 280;
+pub(super) const DELETED_KEY_BYTES: u64 = 300;
 /// While a row is read, it is in several lists.
 const LISTED_ROW_BYTES: usize = 224;
 /// A smaller row is copied when its response is encoded. A larger one is shared.
@@ -70,7 +70,7 @@ pub(super) fn of_rows(count: u64, bytes: u64) -> u64 {
 /// Returns what each member needs to delete `count` keys of `range`.
 pub(super) fn of_deleted_keys(view: &View, range: KeyRange<'_>, count: u64) -> u64 {
     // Deleted keys are in this sum, too. The average would be too low if they are the shorter ones.
-    count * DELETED_KEY_BYTES + view.index.summary(range).key_bytes as u64
+    count * DELETED_KEY_BYTES + with_rounding(view.index.summary(range).key_bytes as u64)
 }
 
 pub fn of_put(view: &View, put: &PutRequest) -> u64 {
@@ -80,9 +80,16 @@ pub fn of_put(view: &View, put: &PutRequest) -> u64 {
 }
 
 pub fn of_delete(view: &View, delete: &DeleteRangeRequest) -> u64 {
+    of_delete_after(view, delete, &KeySet::default())
+}
+
+/// `deleted` has the ranges that the same transaction has deleted before.
+fn of_delete_after(view: &View, delete: &DeleteRangeRequest, deleted: &KeySet) -> u64 {
     let mut bytes = 0;
     view.index.visit(KeyRange::new(&delete.key, &delete.range_end), view.revision, &mut |key, _| {
-        bytes += DELETED_KEY_BYTES + key.len() as u64;
+        if !deleted.contains(key) {
+            bytes += DELETED_KEY_BYTES + with_rounding(key.len() as u64);
+        }
         true
     });
     if delete.prev_kv {
@@ -107,10 +114,15 @@ fn of_branches(view: &mut View, txn: &TxnRequest, bytes_max: u64) -> u64 {
 
 fn of_branch(view: &mut View, operations: &[RequestOp], bytes_max: u64) -> u64 {
     let mut bytes = 0;
+    let mut deleted = KeySet::default();
     for operation in operations {
         bytes += match &operation.request {
             Some(Request::RequestRange(range)) => range::estimate_bytes(view, range) as u64,
-            Some(Request::RequestDeleteRange(delete)) => of_delete(view, delete),
+            Some(Request::RequestDeleteRange(delete)) => {
+                let delete_bytes = of_delete_after(view, delete, &deleted);
+                deleted.add(KeyRange::new(&delete.key, &delete.range_end));
+                delete_bytes
+            }
             Some(Request::RequestTxn(txn)) => of_branches(view, txn, bytes_max),
             Some(Request::RequestPut(put)) => {
                 let put_bytes = of_put(view, put);

@@ -1,6 +1,6 @@
 //! Reads a range of keys at one revision, either completely or in chunks.
 
-use std::{cell::Cell, cmp::Ordering};
+use std::{cell::Cell, cmp::Ordering, collections::BinaryHeap};
 
 use actd_client::pb::{
     etcdserverpb::{
@@ -62,24 +62,31 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
     let plan = RangePlan::new(req);
     let mut matching = 0;
     let mut rows = RowMemory::default();
+    // The rank, the position and the size of the best rows so far, if the index decides which of them are read.
+    let mut best = BinaryHeap::new();
     view.index.walk(range, &plan.walk(req, revision), &mut |key, meta| {
         if matches_filters(req, &meta) {
             matching += 1;
-            rows.add(record_bytes_max(req, key, &meta));
+            let row_bytes = record_bytes_max(req, key, &meta);
+            if plan.drops_keys() {
+                best.push((plan.rank(&meta), matching, row_bytes));
+                if best.len() > plan.limit {
+                    best.pop();
+                }
+            } else {
+                rows.add(row_bytes);
+            }
         }
         !plan.has_enough(matching)
     });
-    // Which rows a sort will select is not known yet, so assume the largest.
-    match plan.target {
-        SortTarget::Key => rows.of_largest(plan.limit),
-        SortTarget::Value => {
-            let batch_bytes = matching.min(value_batch_keys()) * size_of::<(WantedRow, usize, WantedRow)>();
-            rows.of_largest(plan.sorted_values_max()) + batch_bytes
-        }
-        _ => {
-            rows.of_largest(plan.limit) + matching.saturating_sub(plan.limit).min(plan.limit) * size_of::<SelectedKey>()
-        }
+    if plan.target == SortTarget::Value {
+        // Only the values show which rows win, so assume the largest.
+        let batch_bytes = matching.min(value_batch_keys()) * size_of::<(WantedRow, usize, WantedRow)>();
+        return rows.of_largest(plan.sorted_values_max()) + batch_bytes;
     }
+    best.into_iter().for_each(|(_, _, row_bytes)| rows.add(row_bytes));
+    let dropped_keys_max = matching.saturating_sub(plan.limit).min(plan.limit);
+    rows.of_largest(plan.limit) + dropped_keys_max * size_of::<SelectedKey>()
 }
 
 /// A sort by value reads the rows of so many keys together, in their order on the disk. Their list needs about 5 MiB.

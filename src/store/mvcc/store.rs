@@ -3,7 +3,7 @@
 //! Requests add rows to the current batch. The caller takes the batch with [`Store::take_batch`] and commits it to
 //! storage. After that it may publish [`Store::view`] to readers. Transactions are in `txn.rs`.
 //!
-//! A deletion needs about 250 bytes for each key: in the index, and for its tombstone until the next checkpoint. So it keeps no
+//! A deletion needs about 300 bytes for each key: in the index, and for its tombstone until the next checkpoint. So it keeps no
 //! list of its keys, and if it is [large](super::large_revision), no [`Change`]s either.
 //!
 //! Callers must validate requests first. For example, they must reject empty keys, and transactions that put the same

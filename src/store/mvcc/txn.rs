@@ -45,6 +45,24 @@ pub fn txn_read_only(
     execute_read_only(&KeySpaceState::for_view(view, &rows).with_limits(limits), req)
 }
 
+/// Like [`range::estimate_bytes`], for [`txn_read_only`]. Executes the compares, to learn which branch counts.
+pub fn estimate_bytes(view: &View, storage: &dyn Storage, req: &TxnRequest) -> usize {
+    let branch_bytes = |ops: &[RequestOp]| -> usize {
+        ops.iter()
+            .map(|op| match &op.request {
+                Some(Request::RequestRange(req)) => range::estimate_bytes(view, req),
+                _ => 0,
+            })
+            .sum()
+    };
+    let rows = StorageRows::new(view, storage, Fetch::DiskInBulk);
+    match Branch::select(&KeySpaceState::for_view(view, &rows), req) {
+        Ok(branch) => branch_bytes(branch.ops(req)),
+        // The read itself reports the error, or is repeated with a newer view.
+        Err(_) => branch_bytes(&req.success).max(branch_bytes(&req.failure)),
+    }
+}
+
 /// A comparison of values or leases reads the row of each key. This takes about 20 times as long as to find the key in
 /// the index, so such a key counts 20 times.
 const COMPARED_ROW_COST: u64 = 20;

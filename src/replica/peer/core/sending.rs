@@ -11,6 +11,7 @@ use actd_client::pb::raftpb::{Message, MessageType};
 use actd_kit::{
     actor::{Turn, stats::Refusal},
     go::Url,
+    memory::buffer_bytes,
     sim::{self, Bug},
 };
 use actd_store::cluster::ids::hex;
@@ -53,7 +54,7 @@ struct Post {
 impl Posts {
     fn try_push(&mut self, message: Message) -> bool {
         let bytes = self.queued_bytes + message_bytes(&message);
-        let is_within_limits = self.queue.len() < QUEUE_MAX && bytes <= QUEUE_BYTES_MAX;
+        let is_within_limits = self.queue.len() < QUEUE_MAX && bytes <= buffer_bytes(QUEUE_BYTES_MAX);
         let has_room = self.queue.is_empty() || is_within_limits;
         if has_room {
             self.queue.push_back(message);

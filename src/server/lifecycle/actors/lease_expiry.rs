@@ -49,7 +49,7 @@ impl Host for NodeHost {
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {
         // If the proposal is refused, the leases are checkpointed at the next interval.
-        if let Err(e) = self.0.replica.propose_without_waiting(term, LeaseCheckpointRequest { checkpoints }) {
+        if let Err(e) = self.0.replica.propose_without_waiting(Some(term), LeaseCheckpointRequest { checkpoints }) {
             tracing::debug!("cannot propose lease checkpoints: {e}");
         }
     }

@@ -8,7 +8,10 @@ use std::{
 
 use actd_client::pb::raftpb::{Message, MessageType};
 use actd_control::membership::{self, MembershipSender};
-use actd_kit::actor::{Gate, Registry};
+use actd_kit::{
+    actor::{Gate, Registry},
+    memory::buffer_bytes,
+};
 use actd_replica::{
     peer::{self, ANNOUNCED_PREFIXES_MAX, PeerEvents, identity::Contact},
     raft::{self, Input, RaftSender, message_bytes},
@@ -56,7 +59,7 @@ impl RaftForwarder {
         hubs: Vec<HubClient>,
         registry: &Registry,
     ) -> Self {
-        let message_gate = Gate::new("peer_messages", QUEUED_MESSAGES_MAX, QUEUED_BYTES_MAX);
+        let message_gate = Gate::new("peer_messages", QUEUED_MESSAGES_MAX, buffer_bytes(QUEUED_BYTES_MAX));
         let control_gate = Gate::new("peer_control", QUEUED_MESSAGES_MAX, QUEUED_CONTROL_BYTES_MAX);
         registry.add_gate(&message_gate);
         registry.add_gate(&control_gate);

@@ -344,7 +344,7 @@ impl<Q: Query> Read<Q> {
     }
 
     fn estimate(&self, view: &View) -> Estimate {
-        Estimate { revision: view.kv.revision, bytes: self.query.estimate_bytes(&view.kv) }
+        Estimate { revision: view.kv.revision, bytes: self.query.estimate_bytes(&view.kv, &*self.keys.replica.storage) }
     }
 
     fn newest_view(&self) -> Result<Arc<View>, Error> {

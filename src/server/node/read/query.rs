@@ -37,9 +37,9 @@ pub(in crate::node) trait Query: Clone + Send + Sync + 'static {
     fn request(&self) -> KeyRequest<'_>;
     fn begin_span<'a>(&self, caller: &'a Caller) -> Cow<'a, Caller>;
     fn is_serializable(&self) -> bool;
-    /// These two are upper bounds, from the index alone.
+    /// These two are upper bounds.
     fn count_visited_keys(&self, view: &View) -> u64;
-    fn estimate_bytes(&self, view: &View) -> usize;
+    fn estimate_bytes(&self, view: &View, storage: &dyn Storage) -> usize;
 
     fn execute(
         &self,
@@ -71,7 +71,7 @@ impl Query for RangeRequest {
         range::count_visited_keys(view, self)
     }
 
-    fn estimate_bytes(&self, view: &View) -> usize {
+    fn estimate_bytes(&self, view: &View, _: &dyn Storage) -> usize {
         range::estimate_bytes(view, self)
     }
 
@@ -114,16 +114,8 @@ impl Query for TxnRequest {
         txn::count_visited_keys(view, self, u32::MAX.into())
     }
 
-    fn estimate_bytes(&self, view: &View) -> usize {
-        let branch_bytes = |operations: &[RequestOp]| {
-            let ranges = operations.iter().filter_map(|operation| match &operation.request {
-                Some(RequestRange(range)) => Some(range),
-                _ => None,
-            });
-            ranges.map(|range| range::estimate_bytes(view, range)).sum::<usize>()
-        };
-        // The compares may have another result with the view that is read.
-        branch_bytes(&self.success).max(branch_bytes(&self.failure))
+    fn estimate_bytes(&self, view: &View, storage: &dyn Storage) -> usize {
+        txn::estimate_bytes(view, storage, self)
     }
 
     fn execute(

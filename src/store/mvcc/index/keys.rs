@@ -6,11 +6,12 @@
 //! The "head" of a key is the first four bytes of its suffix. A binary search compares only the heads, which are stored
 //! separately. Usually only one key has the same head as the searched key, and only this key is compared completely.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, sync::Arc};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyBuffer {
-    bytes: Vec<u8>,
+    /// Copies of a node share this. Otherwise a large deletion would copy each key, because a view has the old leaves.
+    bytes: Arc<[u8]>,
     slots: Vec<KeySlot>,
     /// Length of the prefix. If there is only one key, this is the length of the key.
     prefix_len: usize,
@@ -63,7 +64,7 @@ impl KeyBuffer {
             bytes.extend_from_slice(&rest[prefix_len - skipped..]);
             slots.push(KeySlot { head: head(&bytes[suffix_start..]), end: to_u32(bytes.len()) });
         }
-        Self { bytes, slots, prefix_len }
+        Self { bytes: bytes.into(), slots, prefix_len }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -149,13 +150,8 @@ impl KeyBuffer {
             return;
         };
         let start = self.suffix_start(i);
-        let old_len = self.bytes.len();
-        if self.bytes.capacity() - old_len < suffix.len() {
-            self.bytes.reserve_exact(suffix.len() * super::spare_elements());
-        }
-        self.bytes.resize(old_len + suffix.len(), 0);
-        self.bytes.copy_within(start..old_len, start + suffix.len());
-        self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
+        let (before, after) = self.bytes.split_at(start);
+        self.bytes = [before, suffix, after].concat().into();
         super::insert_with_small_growth(&mut self.slots, i, KeySlot { head: head(suffix), end: to_u32(start) });
         for slot in &mut self.slots[i..] {
             slot.end += to_u32(suffix.len());

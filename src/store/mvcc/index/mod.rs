@@ -184,15 +184,33 @@ impl Index {
     /// Returns all changes in `range` with a main revision from `first_revision` to `last_revision`, in ascending
     /// order. Skips sub-trees without a change since `first_revision`.
     pub fn changes(&self, range: KeyRange<'_>, first_revision: i64, last_revision: i64) -> Vec<KeyChange> {
+        self.newest_changes(range, first_revision, last_revision, usize::MAX)
+    }
+
+    /// Like [`Self::changes`], but returns only the last `limit` of them, and holds at most twice as many.
+    pub fn newest_changes(
+        &self,
+        range: KeyRange<'_>,
+        first_revision: i64,
+        last_revision: i64,
+        limit: usize,
+    ) -> Vec<KeyChange> {
+        let keep_newest = |found: &mut Vec<KeyChange>| {
+            found.sort_unstable_by_key(|change| change.revision);
+            found.drain(..found.len().saturating_sub(limit));
+        };
         let mut found = Vec::new();
         self.visit_changes(range, first_revision, &mut |key, row| {
-            let is_wanted = row.revision.main <= last_revision;
-            if is_wanted {
-                found.push(KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.to_vec().into() });
+            if row.revision.main > last_revision {
+                return false;
             }
-            is_wanted
+            found.push(KeyChange { revision: row.revision, is_delete: row.tombstone, key: key.to_vec().into() });
+            if found.len() / 2 >= limit {
+                keep_newest(&mut found);
+            }
+            true
         });
-        found.sort_unstable_by_key(|change| change.revision);
+        keep_newest(&mut found);
         found
     }
 

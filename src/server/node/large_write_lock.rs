@@ -1,0 +1,67 @@
+//! Lets only one member at a time admit a write that needs much memory on all members, such as the deletion of a large prefix.
+//!
+//! A member admits a write by its own free memory, and does not know what the others are admitting. Two such writes could each fit,
+//! and together kill all members, again at each start.
+//!
+//! The lock is a lease with a fixed id. Only one grant succeeds, it changes no revision, it ends by itself if its holder dies, and
+//! etcd members understand it. When a member has applied its grant, it has applied all earlier large writes, too. So its measurement
+//! of the free memory includes them.
+
+use std::{sync::Arc, time::Instant};
+
+use actd_client::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
+use actd_store::{mvcc::cost::Cost, request};
+
+use super::{Caller, Error, Replica};
+
+/// The text `actdlock`. Clients see it as `616374646c6f636b`.
+const LEASE_ID: i64 = i64::from_be_bytes(*b"actdlock");
+
+/// Keep this until the write is proposed.
+pub(super) struct LargeWriteLock {
+    replica: Arc<Replica>,
+    /// The lease lives at least until then.
+    held_until: Instant,
+}
+
+impl LargeWriteLock {
+    /// Without the lock, the writes of all members together must fit into the memory that large requests leave free.
+    pub(super) fn is_needed(replica: &Replica, cost: &Cost) -> bool {
+        let bytes = cost.replicated_memory_bytes();
+        if bytes == 0 {
+            return false;
+        }
+        let members = replica.view.load().members.len() as u64;
+        members > 1 && bytes * members > replica.limits.free_memory.spare_bytes()
+    }
+
+    /// Returns `None` if the store is full. It then grants no lease, but needs deletions most.
+    pub(super) async fn acquire(replica: &Arc<Replica>, caller: &Caller) -> Result<Option<Self>, Error> {
+        let timeout = replica.settings.request_timeout;
+        let deadline = caller.deadline_within(timeout);
+        // The write waits for the memory of its response and for its admission, each for at most the timeout.
+        let time_to_live = 2 * timeout;
+        loop {
+            let held_until = Instant::now() + time_to_live;
+            let grant = LeaseGrantRequest { id: LEASE_ID, ttl: time_to_live.as_secs() as i64 + 1 };
+            match replica.propose(&caller.as_member(), grant).await {
+                Ok(_) => return Ok(Some(Self { replica: replica.clone(), held_until })),
+                Err(Error::Request(request::Error::NoSpace)) => return Ok(None),
+                Err(Error::Request(request::Error::LeaseExists)) => {}
+                Err(e) => return Err(e),
+            }
+            let released = replica.view.until(|view| !view.leases.contains(LEASE_ID));
+            tokio::time::timeout_at(deadline.into(), released).await.map_err(|_| Error::OtherLargeWrite)?;
+        }
+    }
+}
+
+impl Drop for LargeWriteLock {
+    fn drop(&mut self) {
+        // Later, the lease could be that of another member.
+        if Instant::now() < self.held_until {
+            // If this fails, the lease expires.
+            let _ = self.replica.propose_without_waiting(None, LeaseRevokeRequest { id: LEASE_ID });
+        }
+    }
+}
