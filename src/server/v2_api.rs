@@ -105,8 +105,7 @@ pub(crate) fn basic_login(header: &str) -> Option<(String, String)> {
     login.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }
 
-async fn read_body(handler: &Handler, body: impl web::AnyBody) -> Result<Bytes, Error> {
-    let (body, _memory) = handler.client.hold_body(body);
+async fn read_body(body: impl web::AnyBody) -> Result<Bytes, Error> {
     web::read_body(body, BODY_BYTES_MAX, RECEIVE_TIMEOUT).await.map_err(|e| match e {
         BodyError::TooLarge => Error::new(ErrorCode::InvalidForm, "http: POST too large"),
         e => Error::new(ErrorCode::InvalidForm, e.to_string()),

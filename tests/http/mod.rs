@@ -6,6 +6,7 @@ mod endpoints;
 pub mod gateway;
 mod history;
 mod listeners;
+mod memory;
 pub mod proxy;
 mod reflection;
 mod starting;

@@ -5,9 +5,10 @@
 //! calls have a faster way in [`super::unary`].
 
 use actd_client::pb::codec::{Codec, Outgoing, UntypedCodec, decode, outgoing};
-use bytes::Bytes;
+use actd_kit::web::clients::{Client, HeldMemory};
+use bytes::{Buf, Bytes};
 use futures_util::{
-    Stream, StreamExt,
+    FutureExt, Stream, StreamExt,
     future::{BoxFuture, ready},
     stream::BoxStream,
 };
@@ -15,10 +16,12 @@ use prost::Message;
 use tonic::{
     Request, Response, Status, Streaming,
     body::Body,
-    codec::{self, CompressionEncoding},
+    codec::{self, BufferSettings, CompressionEncoding, DecodeBuf, Decoder},
     server::Grpc,
 };
 use tower::service_fn;
+
+use super::body;
 
 pub(crate) type ResponseFuture<'a> = BoxFuture<'a, http::Response<Body>>;
 pub(crate) type ResponseStream<M> = BoxStream<'static, Result<M, Status>>;
@@ -33,6 +36,7 @@ pub(super) const MISSING_MESSAGE: &str = "Missing request message.";
 /// A call whose messages have not been read yet.
 pub(crate) struct IncomingCall {
     pub request: http::Request<Body>,
+    pub client: Client,
     /// Size limit for received messages.
     pub receive_bytes_max: usize,
     pub allows_gzip: bool,
@@ -88,7 +92,8 @@ impl IncomingCall {
         R: Message + 'static,
         F: Future<Output = Result<Response<ResponseStream<R>>, Status>> + Send,
     {
-        Box::pin(async move { self.grpc(Codec::default()).streaming(service_fn(handle), self.request).await })
+        let codec = CountingCodec { codec: Codec::default(), client: self.client.clone() };
+        Box::pin(async move { self.grpc(codec).streaming(service_fn(handle), self.request).await })
     }
 
     /// Answers a call of a method that the service does not have. The status has no text, as in tonic's own servers.
@@ -99,12 +104,22 @@ impl IncomingCall {
     fn run_untyped(self, decode_and_handle: UntypedHandler<'_>) -> ResponseFuture<'_> {
         Box::pin(async move {
             let decode_and_handle = &decode_and_handle;
+            let client = &self.client;
             let run = move |request: Request<Streaming<Bytes>>| async move {
+                let is_compressed = body::is_compressed(&request);
                 let (metadata, extensions, mut messages) = request.into_parts();
                 let message = messages.message().await?.ok_or_else(|| Status::internal(MISSING_MESSAGE))?;
-                // Like etcd, reject an invalid request at once. A valid one waits for the end of the client's stream.
+                // The body has counted only the compressed bytes.
+                let _memory = is_compressed.then(|| client.hold(message.len()));
+                let mut end = messages.trailers().now_or_never();
+                if end.is_none() {
+                    // Like etcd, reject an invalid request at once. A valid one waits for the end of the client's stream. It
+                    // waits encoded, because a decoded message can need a hundred times the memory.
+                    drop(decode_and_handle(Request::new(message.clone()))?);
+                    end = Some(messages.trailers().await);
+                }
                 let response = decode_and_handle(Request::from_parts(metadata, extensions, message))?;
-                messages.trailers().await?;
+                end.transpose()?;
                 drop(messages);
                 response.await
             };
@@ -119,6 +134,46 @@ impl IncomingCall {
             true => grpc.accept_compressed(CompressionEncoding::Gzip).send_compressed(CompressionEncoding::Gzip),
             false => grpc,
         }
+    }
+}
+
+/// Counts the longest message of a stream of requests, because tonic keeps a buffer of that size until the stream ends.
+struct CountingCodec<C> {
+    codec: C,
+    client: Client,
+}
+
+struct CountingDecoder<D> {
+    decoder: D,
+    memory: HeldMemory,
+}
+
+impl<C: codec::Codec> codec::Codec for CountingCodec<C> {
+    type Encode = C::Encode;
+    type Decode = C::Decode;
+    type Encoder = C::Encoder;
+    type Decoder = CountingDecoder<C::Decoder>;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        self.codec.encoder()
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        CountingDecoder { decoder: self.codec.decoder(), memory: self.client.hold(0) }
+    }
+}
+
+impl<D: Decoder> Decoder for CountingDecoder<D> {
+    type Item = D::Item;
+    type Error = D::Error;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<D::Item>, D::Error> {
+        self.memory.resize(self.memory.bytes().max(message.remaining()));
+        self.decoder.decode(message)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.decoder.buffer_settings()
     }
 }
 

@@ -20,14 +20,15 @@ use std::{
 
 use actd_kit::{
     actor::CallError,
-    web::clients::{Client, HeldMemory, LongCall},
+    web::clients::{Client, HeldMemory, LongCall, SMALL_BYTES},
 };
 use bytes::Bytes;
-use http_body::{Frame, SizeHint};
+use http_body::{Body as _, Frame, SizeHint};
 use tokio::{task::AbortHandle, time::Sleep};
 use tonic::{Code, Status, body::Body};
 
 use super::{
+    RECEIVE_TIMEOUT,
     body::{self, CountedBody, FRAME_BYTES_MAX},
     headers,
     outcome::Origin,
@@ -220,6 +221,10 @@ impl<'a> PendingCall<'a> {
             Box::pin(async move { Status::unavailable(client.sent_away().await) }) as Interrupt
         });
         let client = response.extensions().get::<CountedBody>().is_none().then_some(client);
+        // Nobody counts a short response, so most calls need not pay for the extension.
+        if response.body().size_hint().upper().is_none_or(|bytes| bytes > SMALL_BYTES as u64) {
+            response.extensions_mut().insert(CountedBody);
+        }
         response.map(|body| {
             let body = ResponseBody {
                 body,
@@ -273,6 +278,8 @@ pub(crate) struct RequestBody<B> {
     body: B,
     message_counter: MessageCounter,
     call: Option<Call>,
+    /// Whether the client can send several requests in this call.
+    is_request_stream: bool,
     progress: Arc<RequestProgress>,
     /// Number of bytes that have arrived. If the client can send several requests, only the current request counts.
     bytes: usize,
@@ -293,6 +300,7 @@ impl<B> RequestBody<B> {
             first_data: None,
             body,
             message_counter: MessageCounter::default(),
+            is_request_stream: call.as_ref().is_some_and(|call| call.method().kind == "bidi_stream"),
             call,
             progress,
             bytes: 0,
@@ -300,6 +308,13 @@ impl<B> RequestBody<B> {
             timer: None,
             frames_put_back: Vec::new().into_iter(),
         }
+    }
+
+    /// For a stream of requests that has no metrics.
+    pub(crate) fn of_stream(body: B, client: &Client) -> Self {
+        let mut body = Self::new(body, None, Arc::new(RequestProgress::new(client)), RECEIVE_TIMEOUT);
+        body.is_request_stream = true;
+        body
     }
 
     pub(crate) fn with_first_data(mut self, first_data: Option<Bytes>) -> Self {
@@ -312,18 +327,15 @@ impl<B> RequestBody<B> {
         self.frames_put_back = frames.into_iter();
     }
 
-    /// Returns whether the client can send several requests in this call.
-    fn is_request_stream(&self) -> bool {
-        self.call.as_ref().is_some_and(|call| call.method().kind == "bidi_stream")
-    }
-
     /// Fails if the client must not use more memory.
     fn on_data(&mut self, data: &[u8]) -> Result<(), Status> {
-        let Some(call) = &self.call else { return Ok(()) };
-        let messages = self.message_counter.add(data, &call.method().received);
+        let messages = match &self.call {
+            Some(call) => self.message_counter.add(data, &call.method().received),
+            None => self.message_counter.count(data).messages,
+        };
         self.progress.messages.fetch_add(messages, Relaxed);
         self.bytes += data.len();
-        if self.is_request_stream() && messages > 0 {
+        if self.is_request_stream && messages > 0 {
             self.bytes = self.message_counter.partial_bytes();
             self.timer = None;
         }
@@ -336,7 +348,9 @@ impl<B> RequestBody<B> {
         let is_new_large_message = bytes > LARGE_MESSAGE_BYTES && memory.bytes() == 0;
         if is_new_large_message && memory.client().must_refuse() {
             let text = "etcdserver: too many requests: this client already uses more than its share of the memory";
-            return Err(status::with_kind(CallError::AboveShare, Status::resource_exhausted(text)));
+            let refusal = Status::resource_exhausted(text);
+            // The kind is for the metrics, and only they remove it before the client gets the status.
+            return Err(if self.call.is_some() { status::with_kind(CallError::AboveShare, refusal) } else { refusal });
         }
         memory.resize(bytes);
         Ok(())
@@ -344,7 +358,7 @@ impl<B> RequestBody<B> {
 
     /// Called when more data is expected but has not arrived yet. Fails if the call must not wait any longer.
     fn on_wait(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        if self.is_request_stream() && self.bytes == 0 {
+        if self.is_request_stream && self.bytes == 0 {
             return Ok(()); // the client may pause between two requests
         }
         let timeout = self.timeout;
@@ -409,7 +423,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
 impl<B> Drop for RequestBody<B> {
     fn drop(&mut self) {
         // Like etcd, count the end of the client's stream as one more received message.
-        if self.is_request_stream()
+        if self.is_request_stream
             && let Some(call) = &self.call
         {
             call.method().received.add(1, 0);

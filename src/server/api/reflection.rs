@@ -1,51 +1,77 @@
 //! Server reflection: describes all services to tools such as `grpcurl`.
+//!
+//! The library's service answers ahead of its client, and queues the answers where nobody counts them. So it gets one request at a
+//! time, when the connection asks for the next answer.
 
-use std::{pin::Pin, sync::LazyLock};
+use std::sync::LazyLock;
 
 use actd_client::pb::DESCRIPTORS;
-use http::{Request, Response};
-use tonic::{body::Body, codegen::Service};
-use tonic_reflection::server::Builder;
+use actd_kit::web::clients::Client;
+use futures_util::{TryStreamExt, future::BoxFuture};
+use prost::Message;
+use tonic::{Request, Response, Status, Streaming};
+use tonic_reflection::{
+    pb::{
+        v1::{
+            self, ServerReflectionRequest, ServerReflectionResponse, server_reflection_client::ServerReflectionClient,
+        },
+        v1alpha,
+    },
+    server::Builder,
+};
 
-type ResponseFuture = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
-type ReflectionHandler = Box<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
+use super::{body, incoming::ResponseStream};
 
-/// The handlers for both versions of the reflection protocol, which differ only in their names. They are created when a
-/// client uses them for the first time.
-static V1: LazyLock<ReflectionHandler> =
-    LazyLock::new(|| reflection_handler(builder().build_v1().expect("the build has compiled the descriptors")));
-static V1_ALPHA: LazyLock<ReflectionHandler> =
-    LazyLock::new(|| reflection_handler(builder().build_v1alpha().expect("the build has compiled the descriptors")));
+type AnswerFuture = BoxFuture<'static, Result<ServerReflectionResponse, Status>>;
 
-fn builder() -> Builder<'static> {
-    Builder::configure().register_encoded_file_descriptor_set(DESCRIPTORS)
-}
+/// Answers the requests of one version of the protocol. The versions differ only in their names, so both use the messages of v1.
+pub(super) struct Reflection(Box<dyn Fn(ServerReflectionRequest) -> AnswerFuture + Send + Sync>);
 
-fn reflection_handler<S>(server: S) -> ReflectionHandler
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = std::convert::Infallible>
-        + Clone
-        + Send
-        + Sync
-        + 'static,
-    S::Future: Send + 'static,
-{
-    Box::new(move |request| {
-        let response = server.clone().call(request);
-        Box::pin(async {
-            match response.await {
-                Ok(response) => response,
-                Err(never) => match never {},
-            }
-        })
-    })
-}
+static V1: LazyLock<Reflection> = LazyLock::new(|| Reflection::new(v1::FILE_DESCRIPTOR_SET));
+static V1_ALPHA: LazyLock<Reflection> = LazyLock::new(|| Reflection::new(v1alpha::FILE_DESCRIPTOR_SET));
 
-/// Returns the handler of a reflection service, or `None` if `service` is another service.
-pub(crate) fn find(service: &str) -> Option<&'static ReflectionHandler> {
-    match service {
-        "grpc.reflection.v1.ServerReflection" => Some(&V1),
-        "grpc.reflection.v1alpha.ServerReflection" => Some(&V1_ALPHA),
+/// Returns `None` if `path` is another method.
+pub(super) fn find(path: &str) -> Option<&'static Reflection> {
+    match path {
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo" => Some(&V1),
+        "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => Some(&V1_ALPHA),
         _ => None,
+    }
+}
+
+impl Reflection {
+    /// `own_descriptors` describes the reflection service itself.
+    fn new(own_descriptors: &'static [u8]) -> Self {
+        let service = Builder::configure()
+            .include_reflection_service(false)
+            .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(own_descriptors)
+            .build_v1()
+            .expect("the build has compiled the descriptors");
+        Self(Box::new(move |request| {
+            let mut library = ServerReflectionClient::new(service.clone());
+            Box::pin(async move {
+                let mut answers = library.server_reflection_info(tokio_stream::once(request)).await?.into_inner();
+                answers.message().await?.ok_or_else(|| Status::internal("the reflection service has no answer"))
+            })
+        }))
+    }
+
+    pub(super) fn respond(
+        &'static self,
+        request: Request<Streaming<ServerReflectionRequest>>,
+        client: &Client,
+    ) -> Response<ResponseStream<ServerReflectionResponse>> {
+        let waiting_client = client.clone();
+        let answers = request.into_inner().and_then(move |request| {
+            let client = waiting_client.clone();
+            Box::pin(async move {
+                client.wait_for_memory().await;
+                // The library answers in another task. Until then, all streams would find free memory.
+                let _memory = client.hold_transfer(DESCRIPTORS.len() + request.encoded_len());
+                self.0(request).await
+            })
+        });
+        body::stream_response(answers, client.clone(), |answer, out| out.push_message(&answer, false))
     }
 }

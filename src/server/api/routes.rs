@@ -2,6 +2,7 @@
 //! converts errors of tonic and updates the metrics.
 
 use std::{
+    future::ready,
     net::SocketAddr,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
@@ -76,8 +77,12 @@ impl Routes {
         let Some((service, method)) = uri.path().strip_prefix('/').and_then(|p| p.split_once('/')) else {
             return Status::unimplemented(format!("malformed method name: {:?}", uri.path())).into_http();
         };
-        if let Some(reflection) = reflection::find(service) {
-            return reflection(request.map(Body::new)).await;
+        if let Some(reflection) = reflection::find(uri.path()) {
+            // Any member answers this, also a learner. Tools need it before they can call anything else.
+            let client = &self.handler.client;
+            let request = request.map(|body| Body::new(RequestBody::of_stream(body, client)));
+            let response = self.incoming(request).stream(|request| ready(Ok(reflection.respond(request, client))));
+            return body::replace_body(response.await);
         }
         let metrics = self.handler.node.replica.metrics();
         // `None` if the method does not exist.
@@ -163,8 +168,12 @@ impl Routes {
     }
 
     fn dispatch(&self, service: &str, method: &str, request: Request<Body>) -> ResponseFuture<'_> {
-        let call = IncomingCall { request, receive_bytes_max: self.receive_bytes_max, allows_gzip: true };
-        services::dispatch(&self.handler, service, method, call)
+        services::dispatch(&self.handler, service, method, self.incoming(request))
+    }
+
+    fn incoming(&self, request: Request<Body>) -> IncomingCall {
+        let client = self.handler.client.clone();
+        IncomingCall { request, client, receive_bytes_max: self.receive_bytes_max, allows_gzip: true }
     }
 
     /// Handles a frequent call of the KV service without the overhead of tonic, if possible.

@@ -43,7 +43,7 @@ pub async fn respond(routes: &Routes, path: &str, request: &mut Request<()>, bod
     if websocket::is_upgrade(request) {
         return websocket::accept(routes.clone(), path.to_owned(), request);
     }
-    let response = call(routes, path, request.method(), request.headers(), body);
+    let response = call(routes, path, request.method(), request.headers(), body.counted_by_reader());
     // The extension `Connection` reports when the client disconnects. Only HTTP/1.1 requests have this extension. For
     // HTTP/2, the HTTP library itself cancels the calls of disconnected clients.
     let Some(connection) = request.extensions().get::<Connection>().cloned() else { return response.await };

@@ -2,7 +2,7 @@
 
 use std::{fmt, mem, sync::Arc};
 
-use actd_kit::web::clients::HeldMemory;
+use actd_kit::web::clients::{HeldMemory, SMALL_BYTES};
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
@@ -83,10 +83,15 @@ where
             let next = objects.next()?;
             memory.resize(objects.pending.capacity() + next.as_ref().map_or(0, BytesMut::len));
             if let Some(json) = next {
+                let is_small = json.len() <= SMALL_BYTES;
                 let message = match json.len() <= SHORT_JSON_BYTES {
                     true => encode(&message_type, &json)?,
                     false => encode_on_other_thread(message_type.clone(), json).await?,
                 };
+                if !is_small {
+                    // The rest shares its buffer with the object, and would keep it as long as the stream is idle.
+                    objects.pending = BytesMut::from(&objects.pending[..]);
+                }
                 memory.resize(objects.pending.capacity());
                 return Ok(Some((message, (body, objects, memory, message_type))));
             }

@@ -31,7 +31,7 @@ use tonic::{Status, body::Body};
 
 use crate::{
     api::Routes,
-    http::connection::{Connection, hold_response},
+    http::connection::{Connection, HeldBody, hold_response},
 };
 
 /// The only version of the WebSocket protocol.
@@ -134,7 +134,7 @@ async fn serve(socket: Upgraded, connection: &Connection, routes: &Routes, path:
     let respond = async {
         let body = StreamBody::new(ReceiverStream::new(body));
         let response = super::call(routes, path, &Method::POST, headers, body).await;
-        send_lines(hold_response(connection.client(), response, None).into_body(), &mut to_client).await
+        send_lines(hold_response(connection.client(), response).into_body(), &mut to_client).await
     };
     let (code, error) = tokio::select! {
         received = &mut receive => match received {
@@ -152,7 +152,10 @@ async fn serve(socket: Upgraded, connection: &Connection, routes: &Routes, path:
 }
 
 /// Sends each line as a message. A long line is sent in several frames while it arrives.
-async fn send_lines(mut body: Body, to_client: &mut (impl Sink<Message, Error = Error> + Unpin)) -> Result<(), Status> {
+async fn send_lines(
+    mut body: HeldBody,
+    to_client: &mut (impl Sink<Message, Error = Error> + Unpin),
+) -> Result<(), Status> {
     let mut is_continued = false;
     loop {
         let frame = body.frame().await.transpose()?;

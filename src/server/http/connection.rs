@@ -12,11 +12,12 @@ use std::{
 
 use actd_kit::web::clients::{CallInProgress, Client, SMALL_BYTES, attach};
 use bytes::Bytes;
-use http::Response;
+use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Frame, SizeHint};
 use tokio::sync::{Notify, oneshot};
 use tonic::{Status, body::Body};
 
+use super::request_body::RequestMemory;
 use crate::api::body::CountedBody;
 
 /// The state of a client's connection. It is kept until the socket is closed, even if the connection is upgraded to a
@@ -33,23 +34,41 @@ struct ConnectionState {
     is_websocket: AtomicBool,
     /// Bytes that a WebSocket has received since its last complete message.
     partial_message_bytes: AtomicUsize,
+    /// A handler that keeps this counter must not keep the permit, too.
+    read_bytes: Arc<AtomicUsize>,
 }
 
 /// The body of a response. Counts its memory until the client has read it.
-struct HeldBody {
+pub(crate) struct HeldBody {
     body: Body,
     client: Client,
+    /// Whether `body` counts its frames itself.
+    is_counted: bool,
     /// Ends when the last large frame has been sent.
     last_frame: Option<oneshot::Receiver<()>>,
-    _call: Option<CallInProgress>,
+    request: Option<(Arc<RequestMemory>, Option<CallInProgress>)>,
 }
 
-/// Counts the memory of a response until the client has read it. `call` ends at the same time.
-pub(crate) fn hold_response(client: &Client, response: Response<Body>, call: Option<CallInProgress>) -> Response<Body> {
-    if call.is_none() && response.extensions().get::<CountedBody>().is_some() {
-        return response;
+/// Counts the memory of a response until the client has read it.
+pub(crate) fn hold_response(client: &Client, mut response: Response<Body>) -> Response<HeldBody> {
+    hold_headers(client, response.headers_mut());
+    let is_counted = response.extensions().get::<CountedBody>().is_some();
+    response.map(|body| HeldBody { body, client: client.clone(), is_counted, last_frame: None, request: None })
+}
+
+/// Counts long headers or trailers until they are sent. The text of an error may repeat much of its request.
+fn hold_headers(client: &Client, headers: &mut HeaderMap) {
+    for value in headers.values_mut().filter(|value| value.len() > SMALL_BYTES) {
+        let held = client.hold_data(Bytes::copy_from_slice(value.as_bytes()));
+        *value = HeaderValue::from_maybe_shared(held).expect("these bytes were a header before");
     }
-    response.map(|body| Body::new(HeldBody { body, client: client.clone(), last_frame: None, _call: call }))
+}
+
+impl HeldBody {
+    /// Lets the memory of the request, and `call`, end together with this body.
+    pub(super) fn keep_request(&mut self, memory: Arc<RequestMemory>, call: Option<CallInProgress>) {
+        self.request = Some((memory, call));
+    }
 }
 
 impl http_body::Body for HeldBody {
@@ -63,7 +82,15 @@ impl http_body::Body for HeldBody {
             let _ = ready!(Pin::new(last_frame).poll(cx));
             this.last_frame = None;
         }
-        let polled = Pin::new(&mut this.body).poll_frame(cx);
+        let mut polled = Pin::new(&mut this.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &mut polled
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            hold_headers(&this.client, trailers);
+        }
+        if this.is_counted {
+            return polled;
+        }
         let hold = |data: Bytes| {
             let data = this.client.hold_data(data);
             if data.len() <= SMALL_BYTES || this.client.all().spare_response_bytes() > 0 {
@@ -94,11 +121,17 @@ impl Connection {
             disconnected: Notify::new(),
             is_websocket: false.into(),
             partial_message_bytes: 0.into(),
+            read_bytes: Arc::default(),
         }))
     }
 
     pub(crate) fn client(&self) -> &Client {
         &self.0.client
+    }
+
+    /// What handlers have read from the bodies of the requests in progress. The rest of them waits in the HTTP library.
+    pub(super) fn read_bytes(&self) -> &Arc<AtomicUsize> {
+        &self.0.read_bytes
     }
 
     /// Waits until the client closes its side of the connection.

@@ -6,11 +6,12 @@
 //!
 //! The socket also replaces invalid authorities, joins small frames, closes connections whose client pings too often,
 //! detects clients that disconnect while they wait for a response, and counts the memory of the HTTP library for the
-//! client: calls in progress, and requests that have arrived only in part. And it keeps the connection's [`Backlog`].
+//! client: calls in progress, and requests that no handler has read yet. And it keeps the connection's [`Backlog`].
 
 use std::{
     io,
     pin::Pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::{Duration, Instant},
 };
@@ -25,7 +26,10 @@ use tokio::{
     time::Sleep,
 };
 
-use super::{authority::AuthorityFilter, backlog::Backlog, connection::Connection, data_frames, pings::PingLimiter};
+use super::{
+    authority::AuthorityFilter, backlog::Backlog, connection::Connection, data_frames, pings::PingLimiter,
+    runtime::CONNECTION_WINDOW_BYTES,
+};
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
 /// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
@@ -69,6 +73,10 @@ pub(crate) struct HttpSocket<S> {
     /// Size of the longest head of an HTTP/1.1 request. The HTTP library keeps a buffer of this size as long as the
     /// connection is open.
     longest_head: usize,
+    /// The same for the messages of a WebSocket.
+    longest_message: usize,
+    /// Bytes of HTTP/2 requests that wait in the library for their handlers.
+    unread_bytes: usize,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
@@ -86,6 +94,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             memory,
             unparsed_bytes: 0,
             longest_head: 0,
+            longest_message: 0,
+            unread_bytes: 0,
         }
     }
 
@@ -159,9 +169,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             let is_receiving_head = calls == 0 && received > 0;
             self.unparsed_bytes = if is_receiving_head { self.unparsed_bytes + received } else { 0 };
             self.longest_head = self.longest_head.max(self.unparsed_bytes).min(HEAD_BYTES_MAX);
-            bytes += self.longest_head + self.connection.partial_message_bytes(received);
-        } else if self.pings.has_partial_headers {
-            bytes += PARTIAL_HEADERS_BYTES;
+            self.longest_message = self.longest_message.max(self.connection.partial_message_bytes(received));
+            bytes += self.longest_head + self.longest_message;
+        } else {
+            // A client can send a whole window to handlers that do not read, for example while their responses are unread.
+            let difference = self.pings.request_bytes.saturating_sub(self.connection.read_bytes().load(Relaxed));
+            // The difference is too high between the end of a handler and the last frame of its response. But only new bytes
+            // can add to the unread ones.
+            self.unread_bytes = difference.min(self.unread_bytes + received).min(CONNECTION_WINDOW_BYTES as usize);
+            bytes += self.unread_bytes;
+            if self.pings.has_partial_headers {
+                bytes += PARTIAL_HEADERS_BYTES;
+            }
         }
         if bytes.abs_diff(self.memory.bytes()) >= MEMORY_STEP {
             self.memory.resize(bytes);

@@ -1,4 +1,14 @@
 //! The client port: listeners, connections and the RPC runtimes. Passes each request to the module that serves it.
+//!
+//! The memory of all routes is counted here, in [`runtime::serve_with_handler`], so a handler cannot forget it:
+//!
+//! | memory | counted by |
+//! |---|---|
+//! | calls in progress, and requests that wait in the HTTP library | [`http_socket`] |
+//! | the head of a request, and what its handler has read | [`request_body`] |
+//! | a response that its client has not read | [`connection::hold_response`] |
+//!
+//! gRPC and the gateway have streams without an end, so they take over, and count each message (`api::metered`).
 
 pub(crate) mod allow_lists;
 mod authority;
@@ -17,7 +27,6 @@ use actd_kit::web;
 use allow_lists::AllowLists;
 use http::{Method, Request, StatusCode};
 pub use http_socket::filtered_socket;
-use hyper::body::Incoming;
 use request_body::RequestBody;
 use runtime::ServedEndpoints;
 use tonic::body::Body;
@@ -37,10 +46,12 @@ pub(crate) async fn respond(
     routes: &Routes,
     allow_lists: &AllowLists,
     endpoints: ServedEndpoints,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> http::Response<Body> {
-    let (head, body) = request.into_parts();
-    let body = RequestBody::new(body, head.version);
+    let (head, mut body) = request.into_parts();
+    if head.version == http::Version::HTTP_2 {
+        body.discard_rest_when_dropped();
+    }
     let mut request = Request::from_parts(head, ());
     let handler = routes.handler();
     let is_about_actors = actors::handles_path(request.uri().path(), endpoints);

@@ -1,4 +1,4 @@
-//! Detects clients that ping too often, by gRPC's rules for servers. Also counts the calls in progress.
+//! Detects clients that ping too often, by gRPC's rules for servers. Also counts the calls in progress, and their bytes.
 //!
 //! A ping is early if the time since the previous ping is shorter than the minimum interval. While no call is open, the
 //! minimum interval is two hours. The third early ping closes the connection. A response resets the number of early
@@ -8,7 +8,7 @@
 //! acknowledgements from the library.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
@@ -82,7 +82,10 @@ pub(crate) struct PingLimiter {
     preface_left: Option<usize>,
     incoming: FrameParser,
     outgoing: FrameParser,
-    open_streams: BTreeSet<u32>,
+    /// For each open stream, the bytes in the DATA frames of its client.
+    open_streams: BTreeMap<u32, usize>,
+    /// The sum of the values in `open_streams`.
+    pub request_bytes: usize,
     newest_stream: u32,
     /// The number of calls since the start of the connection.
     pub begun_calls: usize,
@@ -103,7 +106,8 @@ impl PingLimiter {
             preface_left: Some(PREFACE.len()),
             incoming: FrameParser::default(),
             outgoing: FrameParser::default(),
-            open_streams: BTreeSet::new(),
+            open_streams: BTreeMap::new(),
+            request_bytes: 0,
             newest_stream: 0,
             begun_calls: 0,
             has_settings: false,
@@ -176,11 +180,12 @@ impl PingLimiter {
             match head.kind {
                 HEADERS if head.stream > self.newest_stream => {
                     self.newest_stream = head.stream;
-                    self.open_streams.insert(head.stream);
+                    self.open_streams.insert(head.stream, 0);
                     self.begun_calls += 1;
                 }
                 SETTINGS if head.flags & ACK != 0 => self.has_settings = true,
-                RST_STREAM => drop(self.open_streams.remove(&head.stream)),
+                DATA => self.on_data(head.stream, self.incoming.payload_left),
+                RST_STREAM => self.close_stream(head.stream),
                 PING if head.flags & ACK == 0 => is_allowed &= self.on_ping(now()),
                 _ => {}
             }
@@ -198,9 +203,21 @@ impl PingLimiter {
             self.has_responded |= is_response;
             let ends_response = is_response && head.flags & END_STREAM != 0;
             if ends_response || head.kind == RST_STREAM {
-                self.open_streams.remove(&head.stream);
+                self.close_stream(head.stream);
             }
         }
+    }
+
+    fn on_data(&mut self, stream: u32, bytes: usize) {
+        // The library discards the data of other streams.
+        if let Some(stream_bytes) = self.open_streams.get_mut(&stream) {
+            *stream_bytes += bytes;
+            self.request_bytes += bytes;
+        }
+    }
+
+    fn close_stream(&mut self, stream: u32) {
+        self.request_bytes -= self.open_streams.remove(&stream).unwrap_or(0);
     }
 
     fn on_ping(&mut self, now: Instant) -> bool {

@@ -30,7 +30,7 @@ use actd_kit::{
 };
 use actd_store::{request::AnswerReceiver, watch};
 use futures_util::{FutureExt, future::join};
-use http::{HeaderMap, Request, Response};
+use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
@@ -44,6 +44,7 @@ use super::{
     connection::{Connection, hold_response},
     http_socket::HttpSocket,
     pings::PingLimiter,
+    request_body::{RequestBody, hold_request},
     step_aside,
     write_buffer::BufferedSocket,
 };
@@ -125,7 +126,7 @@ pub(crate) struct Http2Limits {
 /// HTTP/2 flow control: how many bytes a client may send on a stream, and on a connection, before the server has read
 /// them.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Size of the send buffer of one response. A short response waits until the buffers of other responses are sent, so
 /// the buffer is small.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
@@ -423,7 +424,7 @@ where
         }
     };
     let routes = Arc::new(routes);
-    let handle = move |mut request: Request<Incoming>, sent_at| {
+    let handle = move |mut request: Request<RequestBody>, sent_at| {
         if request.version() == http::Version::HTTP_2
             && endpoints.has_grpc()
             && let Some(rejection) = routes.handler().shed_early(&mut request, sent_at)
@@ -439,13 +440,15 @@ where
 
 /// Serves an HTTP/1.1 or HTTP/2 connection. `handle` gets each request, and for HTTP/2 the time at which its client has
 /// sent it. The handshake of HTTP/2 is completed only when `may_serve` has ended.
+///
+/// Counts the memory of each request and each response for the client.
 pub(crate) async fn serve_with_handler<S, F>(
     socket: S,
     connection: Connection,
     endpoints: ServedEndpoints,
     limits: &Http2Limits,
     may_serve: impl Future<Output = ()> + Send,
-    handle: impl Fn(Request<Incoming>, Instant) -> F + Send + 'static,
+    handle: impl Fn(Request<RequestBody>, Instant) -> F + Send + 'static,
 ) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -489,17 +492,16 @@ where
     let buffered_socket = BufferedSocket::new(http_socket, endpoints == ServedEndpoints::Grpc);
     let request_socket = buffered_socket.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
-        let headers = connection.client().hold_large(headers_bytes(request.headers()));
+        let client = connection.client().clone();
         let http1_call = (request.version() < http::Version::HTTP_2).then(|| {
             request.extensions_mut().insert(connection.clone());
-            connection.client().begin_call()
+            client.begin_call()
         });
+        let (request, memory) = hold_request(&connection, request);
         handle(request, request_socket.sent_at()).map(move |response| {
-            drop(headers);
-            Ok::<_, Infallible>(match http1_call {
-                Some(call) => hold_response(&call.client().clone(), response, Some(call)),
-                None => response,
-            })
+            let mut response = hold_response(&client, response);
+            response.body_mut().keep_request(memory, http1_call);
+            Ok::<_, Infallible>(response)
         })
     });
     let socket = TokioIo::new(buffered_socket.clone());
@@ -533,12 +535,6 @@ where
         }
     })
     .await
-}
-
-/// Returns the approximate memory use of a request's headers.
-fn headers_bytes(headers: &HeaderMap) -> usize {
-    const FIELD_BYTES: usize = 100;
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + FIELD_BYTES).sum()
 }
 
 /// Returns whether a request is about the state of this member. Such requests are answered even before the member has
@@ -579,7 +575,7 @@ async fn handle(
     allow_lists: &AllowLists,
     endpoints: ServedEndpoints,
     is_tls: bool,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     sent_at: Instant,
 ) -> Response<Body> {
     let waited = sent_at.elapsed();
@@ -598,12 +594,12 @@ async fn handle(
                 let authority = request.uri().authority().map_or("", |authority| authority.as_str());
                 eprintln!("http2: decoded hpack field header field \":authority\" = {authority:?}");
             }
-            return routes.call(request, waited).await;
+            return routes.call(request.map(RequestBody::counted_by_reader), waited).await;
         }
         // With TLS, clients such as curl use HTTP/2 for all requests, so HTTP/2 requests that are not gRPC calls are
         // accepted, too. Without TLS, such requests are refused below, as in etcd.
         if is_tls && endpoints == ServedEndpoints::GrpcAndHttp {
-            return respond(routes, allow_lists, endpoints, request).await;
+            return Box::pin(super::respond(routes, allow_lists, endpoints, request)).await;
         }
         let text =
             format!("invalid gRPC request content-type {:?}", content_type.map_or("", |v| v.to_str().unwrap_or("")));
@@ -611,19 +607,7 @@ async fn handle(
         *response.status_mut() = http::StatusCode::UNSUPPORTED_MEDIA_TYPE;
         return response;
     }
-    respond(routes, allow_lists, endpoints, request).await
-}
-
-async fn respond(
-    routes: &Routes,
-    allow_lists: &AllowLists,
-    endpoints: ServedEndpoints,
-    request: Request<Incoming>,
-) -> Response<Body> {
-    let is_http2 = request.version() == http::Version::HTTP_2;
-    let response = Box::pin(super::respond(routes, allow_lists, endpoints, request)).await;
-    // Count the response's memory. [`serve_with_handler`] does this for HTTP/1.1, and [`Routes`] for gRPC.
-    if is_http2 { hold_response(&routes.handler().client, response, None) } else { response }
+    Box::pin(super::respond(routes, allow_lists, endpoints, request)).await
 }
 
 #[cfg(test)]
@@ -636,7 +620,6 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
-    use crate::http::request_body::RequestBody;
 
     const DATA: u8 = 0;
     const HEADERS: u8 = 1;
@@ -695,7 +678,7 @@ mod tests {
                 min_ping_interval: Duration::ZERO,
             };
             tokio::spawn(async move {
-                let handle = async |request: Request<Incoming>, _| match request.uri().path() {
+                let handle = async |request: Request<RequestBody>, _| match request.uri().path() {
                     LONG_RESPONSE_PATH => {
                         let chunk = Bytes::from(vec![0; 16 << 10]);
                         let chunks = futures_util::stream::repeat(chunk).map(http_body::Frame::data);
@@ -757,9 +740,8 @@ mod tests {
             min_ping_interval: Duration::ZERO,
         };
         tokio::spawn(async move {
-            let handle = async |request: Request<Incoming>, _| {
-                let version = request.version();
-                drop(RequestBody::new(request.into_body(), version));
+            let handle = async |request: Request<RequestBody>, _| {
+                request.into_body().discard_rest_when_dropped();
                 Response::new(Body::empty())
             };
             let connection = Connection::new(Client::unlimited(), ());

@@ -25,7 +25,6 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::future::{Either, ready};
 use http::StatusCode;
-use hyper::body::Incoming;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::mpsc;
 use tonic::{Status, body::Body, metadata::AsciiMetadataValue};
@@ -42,7 +41,8 @@ use super::{
 use crate::{
     api::{body, headers::FORWARDED_FOR, incoming::IncomingCall},
     http::{
-        connection::{Connection, hold_response},
+        connection::Connection,
+        request_body::RequestBody,
         runtime::{Http2Limits, ServedEndpoints, serve_with_handler},
     },
 };
@@ -170,15 +170,12 @@ impl Proxy {
         (self.client.with_token(found.cloned()).with_forwarded_for(address), token)
     }
 
-    /// Responds to a request. Counts the memory of the request, except if the client can send several messages in it.
-    async fn respond(self, client: clients::Client, request: http::Request<Incoming>) -> http::Response<Body> {
+    async fn respond(self, client: clients::Client, request: http::Request<RequestBody>) -> http::Response<Body> {
         if ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"].contains(&request.uri().path()) {
-            return self.respond_to(&client, request).await;
+            return self.respond_to(&client, request.map(RequestBody::counted_by_reader)).await;
         }
         client.wait_for_memory().await;
-        let (head, body) = request.into_parts();
-        let (body, _memory) = client.hold_body(body);
-        self.respond_to(&client, http::Request::from_parts(head, body)).await
+        self.respond_to(&client, request).await
     }
 
     async fn respond_to<B>(self, client: &clients::Client, request: http::Request<B>) -> http::Response<Body>
@@ -191,7 +188,9 @@ impl Proxy {
         }
         let (path, request) = (request.uri().path().to_owned(), request.map(Body::new));
         let (service, method) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
-        let (proxy, call) = (&self, IncomingCall { request, receive_bytes_max: REQUEST_BYTES_MAX, allows_gzip: false });
+        let proxy = &self;
+        let call =
+            IncomingCall { request, client: client.clone(), receive_bytes_max: REQUEST_BYTES_MAX, allows_gzip: false };
         /// A handler that only calls the client. Unlike [`Self::forward`], this uses the namespace and repeats the call.
         macro_rules! ask_cluster {
             ($method:ident) => {
@@ -472,7 +471,7 @@ async fn sync_endpoints(client: Client, interval: Duration) {
 async fn accept<F>(
     listener: Listener,
     acceptor: Option<Arc<Acceptor>>,
-    handle: impl Fn(clients::Client, http::Request<Incoming>) -> F + Clone + Send + Sync + 'static,
+    handle: impl Fn(clients::Client, http::Request<RequestBody>) -> F + Clone + Send + Sync + 'static,
     limits: Http2Limits,
     clients: Clients,
 ) where
@@ -494,7 +493,7 @@ async fn accept<F>(
         let Some(open) = clients.open(from.map(|from| from.ip()), true).await else { continue };
         let (acceptor, handle, limits) = (acceptor.clone(), handle.clone(), limits.clone());
         let address = from.and_then(|from| http::HeaderValue::try_from(from.ip().to_canonical().to_string()).ok());
-        let handle = move |client, mut request: http::Request<Incoming>| {
+        let handle = move |client, mut request: http::Request<RequestBody>| {
             // Members that trust this proxy believe this header, so a client must not choose it.
             request.headers_mut().remove(FORWARDED_FOR);
             request.headers_mut().extend(address.clone().map(|address| (FORWARDED_FOR, address)));
@@ -514,15 +513,7 @@ async fn accept<F>(
             };
             let client = open.client.clone();
             let connection = Connection::new(client.clone(), open);
-            let handle = move |request: http::Request<Incoming>, _| {
-                let is_http2 = request.version() == http::Version::HTTP_2;
-                let (response, client) = (handle(client.clone(), request), client.clone());
-                async move {
-                    let response = response.await;
-                    // Count the response's memory. `serve_with_handler` does this for HTTP/1.1.
-                    if is_http2 { hold_response(&client, response, None) } else { response }
-                }
-            };
+            let handle = move |request, _| handle(client.clone(), request);
             let endpoints = ServedEndpoints::GrpcAndHttp;
             if let Err(e) = serve_with_handler(socket, connection, endpoints, &limits, async {}, handle).await {
                 tracing::debug!("connection ended: {e}");

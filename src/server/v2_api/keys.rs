@@ -216,7 +216,7 @@ pub(crate) async fn respond(
     let auth_revision = || node.replica.view().load().auth.revision_if_enabled();
     let checked_auth_revision = auth_revision();
     authorize().await?;
-    let form = read_form(handler, request, body).await?;
+    let form = read_form(request, body).await?;
     let (key_request, options) = form.to_request(method.as_str(), key, unix_nanos())?;
     if auth_revision() != checked_auth_revision {
         authorize().await?;
@@ -262,14 +262,14 @@ fn add_raft_headers(handler: &Handler, headers: &mut http::HeaderMap) {
     headers.insert("x-raft-term", raft.term.into());
 }
 
-async fn read_form(handler: &Handler, request: &Request<()>, body: impl web::AnyBody) -> Result<Form, Error> {
+async fn read_form(request: &Request<()>, body: impl web::AnyBody) -> Result<Form, Error> {
     let mut form = Form::default();
     let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = content_type.and_then(|value| value.split(';').next()).unwrap_or_default().trim();
     let has_body = [Method::PUT, Method::POST].contains(request.method());
     let mut body_result = Ok(());
     if has_body && content_type.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
-        body_result = form.add(&String::from_utf8_lossy(&read_body(handler, body).await?));
+        body_result = form.add(&String::from_utf8_lossy(&read_body(body).await?));
     }
     let query_result = form.add(request.uri().query().unwrap_or_default());
     body_result.and(query_result)?;

@@ -115,11 +115,7 @@ fn no_member(id: &str) -> Response {
 /// An error response. Boxed, because it is large.
 type ErrorResponse = Box<Response>;
 
-async fn read_urls(
-    handler: &Handler,
-    request: &Request<()>,
-    body: impl web::AnyBody,
-) -> Result<Vec<String>, ErrorResponse> {
+async fn read_urls(request: &Request<()>, body: impl web::AnyBody) -> Result<Vec<String>, ErrorResponse> {
     let content_type = request.headers().get(http::header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = content_type.unwrap_or_default();
     let media_type = content_type
@@ -130,7 +126,7 @@ async fn read_urls(
         return Err(Box::new(error(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text)));
     }
     let invalid = |text: String| Box::new(error(StatusCode::BAD_REQUEST, &text));
-    let body = read_body(handler, body).await.map_err(|e| invalid(e.cause))?;
+    let body = read_body(body).await.map_err(|e| invalid(e.cause))?;
     let change: PeerUrlsRequest = serde_json::from_slice(&body).map_err(|e| invalid(e.to_string()))?;
     if change.peer_urls.is_empty() {
         return Err(invalid("no valid URLs given".to_owned()));
@@ -159,7 +155,7 @@ fn failed_change_response(e: &node::Error, id: u64) -> ErrorResponse {
 }
 
 async fn add(handler: &Handler, request: &Request<()>, body: impl web::AnyBody) -> Result<Response, ErrorResponse> {
-    let peer_urls = read_urls(handler, request, body).await?;
+    let peer_urls = read_urls(request, body).await?;
     let request = MemberAddRequest { peer_urls, is_learner: false };
     let added = handler
         .node
@@ -192,7 +188,7 @@ async fn update(
     id: u64,
     body: impl web::AnyBody,
 ) -> Result<Response, ErrorResponse> {
-    let request = MemberUpdateRequest { id, peer_urls: read_urls(handler, request, body).await? };
+    let request = MemberUpdateRequest { id, peer_urls: read_urls(request, body).await? };
     let updated = handler.node.members.member_update(&handler.caller.as_member(), request).await;
     updated.map(|_| no_content()).map_err(|e| failed_change_response(&e, id))
 }

@@ -31,9 +31,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Buf;
-use http_body::Body;
-use http_body_util::BodyExt;
 use tokio::{
     sync::{Notify, SetOnce},
     task::AbortHandle,
@@ -584,23 +581,6 @@ impl Client {
     /// Like [`Self::hold`], but returns `None` if the memory is too small to be counted.
     pub fn hold_large(&self, bytes: usize) -> Option<HeldMemory> {
         (bytes > SMALL_BYTES).then(|| self.hold(bytes))
-    }
-
-    /// Counts the memory of everything that is read from `body`, until both the body and the returned [`HeldMemory`]
-    /// are dropped.
-    pub fn hold_body<B: Body>(
-        &self,
-        body: B,
-    ) -> (impl Body<Data = B::Data, Error = B::Error> + use<B>, Arc<HeldMemory>) {
-        let held = Arc::new(self.hold(0));
-        let held_by_body = held.clone();
-        let mut bytes = 0;
-        let body = body.map_frame(move |frame| {
-            bytes += frame.data_ref().map_or(0, Buf::remaining);
-            held_by_body.resize(bytes);
-            frame
-        });
-        (body, held)
     }
 }
 
