@@ -9,8 +9,9 @@
 //!
 //! Responses alone do not reach the limit, because large ones wait for memory first. See `unread.rs`.
 //!
-//! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time. A port for
-//! health checks never refuses one, see [`Clients::for_short_requests`].
+//! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time. But an address
+//! that has its share takes none from an address that is within its own. A port for health checks never refuses one, see
+//! [`Clients::for_short_requests`].
 //!
 //! A connection with only a few short requests in progress is not counted, so these requests cost nothing here.
 
@@ -219,7 +220,7 @@ impl Clients {
     }
 
     /// Adds a new connection. If there are too many, first closes others. If none can be closed, logs a warning and
-    /// returns `None`: all connections are in use, and this client already has its share of them.
+    /// returns `None`: this client already has its share of the connections, and uses them all.
     pub async fn open(&self, address: Option<IpAddr>, is_local: bool) -> Option<OpenConnection> {
         if self.0.is_draining.load(Relaxed) {
             return None;
@@ -297,7 +298,8 @@ struct CloseOrder {
 
 /// Makes room for a new connection from `source`. Closes the connections that have been idle for the longest time,
 /// first those of addresses that have more than their share. If no connection is idle, closes one of an address that
-/// has more than its share, unless this is `source` itself. Returns false if nothing can be closed.
+/// has more than its share, unless `source` has its share already. Such a `source` replaces nothing of another
+/// address that is within its share. Returns false if nothing can be closed.
 fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, source: Source) -> bool {
     if connections.values().any(|state| state.is_closing.load(Relaxed)) {
         return true;
@@ -307,8 +309,12 @@ fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, s
     let share = (connections_max / counts.len()).max(1);
     let has_more_than_share = |state: &State| counts[&state.source] > share;
     let is_idle = |state: &State| state.calls.load(Relaxed) == 0;
-    let may_replace_busy = counts[&source] < share;
-    let is_closable = |state: &State| is_idle(state) || (may_replace_busy && has_more_than_share(state));
+    let is_below_share = counts[&source] < share;
+    let is_closable = |state: &State| match is_idle(state) {
+        // A client that pauses between two calls looks idle, too. An address that has its share must not throw it out.
+        true => is_below_share || has_more_than_share(state) || state.source == source,
+        false => is_below_share && has_more_than_share(state),
+    };
     let order = |state: &State| CloseOrder {
         is_busy: !is_idle(state),
         is_within_share: !has_more_than_share(state),
@@ -743,6 +749,19 @@ mod tests {
         let connections = (0..).zip(calls.iter().map(|call| call.client().0.clone())).collect();
         assert!(close_idle(&connections, 2, ADDRESSES[2]));
         assert_eq!(calls.map(|call| call.client().0.is_closing.load(Relaxed)), [true, false, false]);
+    }
+
+    #[test]
+    fn an_address_above_its_share_replaces_no_connection_of_one_below() {
+        let clients = Clients::new(4, usize::MAX);
+        let bystander = clients.new_client(ADDRESSES[0]);
+        let greedy = [(); 3].map(|()| clients.new_client(ADDRESSES[1]));
+        let connections = (0..).zip(greedy.iter().chain([&bystander]).map(|client| client.0.clone())).collect();
+        let mut calls = Vec::from_iter(greedy.iter().map(Client::begin_call));
+        assert!(!close_idle(&connections, 4, ADDRESSES[1]));
+        calls.pop();
+        assert!(close_idle(&connections, 4, ADDRESSES[1]), "it may replace its own idle connection");
+        assert!(!bystander.0.is_closing.load(Relaxed));
     }
 
     #[tokio::test]
