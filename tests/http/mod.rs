@@ -9,5 +9,6 @@ mod listeners;
 mod memory;
 pub mod proxy;
 mod reflection;
+mod settings_frames;
 mod starting;
 mod web_pages;

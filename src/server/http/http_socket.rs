@@ -4,7 +4,7 @@
 //! separate buffer. Without them, it copies the frames into one buffer, which is much cheaper for responses of a few
 //! hundred bytes.
 //!
-//! The socket also replaces invalid authorities, joins small frames, closes connections whose client pings too often,
+//! The socket also replaces invalid authorities, joins small frames, delays SETTINGS, closes connections whose client pings too often,
 //! detects clients that disconnect while they wait for a response, and counts the memory of the HTTP library for the
 //! client: calls in progress, and requests that no handler has read yet. And it keeps the connection's [`Backlog`].
 
@@ -27,8 +27,13 @@ use tokio::{
 };
 
 use super::{
-    authority::AuthorityFilter, backlog::Backlog, connection::Connection, data_frames, pings::PingLimiter,
+    authority::AuthorityFilter,
+    backlog::Backlog,
+    connection::Connection,
+    data_frames,
+    pings::PingLimiter,
     runtime::CONNECTION_WINDOW_BYTES,
+    settings_frames::{self, SettingsLimiter},
 };
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
@@ -53,13 +58,18 @@ fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
 
 /// Puts a socket behind all filters of a client's connection, for tests that run without a server.
 pub fn filtered_socket(socket: impl AsyncRead + AsyncWrite + Unpin) -> impl AsyncRead + AsyncWrite + Unpin {
-    HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), Connection::new(Client::unlimited(), ()), u32::MAX)
+    let connection = Connection::new(Client::unlimited(), ());
+    let mut socket = HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection, u32::MAX);
+    // A pause would need a runtime.
+    socket.settings = SettingsLimiter::new(Duration::ZERO);
+    socket
 }
 
 pub(crate) struct HttpSocket<S> {
     socket: S,
     authority_filter: AuthorityFilter,
     pings: PingLimiter,
+    settings: SettingsLimiter,
     backlog: Backlog,
     /// Runs while the streams are limited, because all calls may wait in the client.
     period_timer: Option<Pin<Box<Sleep>>>,
@@ -86,6 +96,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             socket,
             authority_filter: AuthorityFilter::default(),
             pings,
+            settings: SettingsLimiter::new(settings_frames::INTERVAL),
             backlog: Backlog::new(Instant::now(), streams_max),
             period_timer: None,
             is_closed: false,
@@ -151,6 +162,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
     /// Reads from the socket, and replaces invalid authorities.
     fn poll_receive(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.authority_filter.poll_read(&mut self.socket, cx, buf, usize::MAX)
+    }
+
+    /// Takes back what follows a SETTINGS frame above the rate. The last read begins at `start`.
+    fn limit_settings(&mut self, buf: &mut ReadBuf<'_>, start: usize) {
+        if !self.is_http2() {
+            return;
+        }
+        let received = &buf.filled()[start..];
+        let Some(end) = self.pings.find_settings(received).find(|_| !self.settings.admit()) else { return };
+        self.settings.delay(&received[end..]);
+        buf.set_filled(start + end);
     }
 
     /// Counts the memory that the HTTP library uses for this connection. Called after `received` bytes were read, and
@@ -224,7 +246,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
             return Poll::Ready(Ok(()));
         }
         let filled_before = buf.filled().len();
-        ready!(self.poll_receive_in_turn(cx, buf))?;
+        let has_delayed_bytes = ready!(self.settings.poll_delayed(cx, buf));
+        if has_delayed_bytes {
+            // The pause is no sign of an overload, so it must not add to the age of the backlog.
+            self.backlog.on_empty_socket();
+        } else {
+            ready!(self.poll_receive_in_turn(cx, buf))?;
+        }
+        self.limit_settings(buf, filled_before);
         let received = buf.filled().len() - filled_before;
         let calls_before = self.pings.begun_calls;
         let acknowledged =

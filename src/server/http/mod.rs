@@ -20,6 +20,7 @@ pub(crate) mod listener;
 mod pings;
 pub(crate) mod request_body;
 pub(crate) mod runtime;
+mod settings_frames;
 pub(crate) mod step_aside;
 mod write_buffer;
 

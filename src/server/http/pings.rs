@@ -139,6 +139,21 @@ impl PingLimiter {
         has_frame_start.then(|| parsed_bytes + parser.payload_left)
     }
 
+    /// Returns the position behind the head of each SETTINGS frame in `received`, the next bytes from an HTTP/2 client.
+    /// Acknowledgements are left out.
+    pub(crate) fn find_settings<'a>(&self, received: &'a [u8]) -> impl Iterator<Item = usize> + use<'a> {
+        let mut parser = self.incoming.clone();
+        let mut rest = received;
+        std::iter::from_fn(move || {
+            loop {
+                let head = parser.next(&mut rest)?;
+                if head.kind == SETTINGS && head.flags & ACK == 0 {
+                    return Some(received.len() - rest.len());
+                }
+            }
+        })
+    }
+
     /// Makes the library ignore up to `count_max` acknowledgements of SETTINGS in `received`, the next bytes from the client. Returns
     /// their number.
     pub(crate) fn hide_acknowledgements(&self, received: &mut [u8], count_max: usize) -> usize {
