@@ -347,3 +347,14 @@ fn streams_may_send_more_than_the_limit_in_their_lifetime() {
         }
     });
 }
+
+#[test]
+fn the_proxy_counts_the_unfinished_messages_of_streams() {
+    let server = [start(&[])];
+    let proxy = super::proxy::Proxy::start("grpc-proxy", &server, &[]);
+    for path in [WATCH, "/etcdserverpb.Lease/LeaseKeepAlive"] {
+        // Together they announce more than the highest default of the limit.
+        let stranger = Stranger::grpc(proxy.port).call(300, &encode_call(path), &message_head(false, 2 << 20), 0);
+        assert_not_all_are_kept(path, [stranger]);
+    }
+}

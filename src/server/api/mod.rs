@@ -8,7 +8,7 @@ pub(crate) mod health;
 pub(crate) mod incoming;
 pub(crate) mod kv;
 pub(crate) mod lease;
-mod metered;
+pub(crate) mod metered;
 mod outcome;
 mod overload;
 mod prefixes;

@@ -39,7 +39,7 @@ use super::{
     watch::WatchGroups,
 };
 use crate::{
-    api::{body, headers::FORWARDED_FOR, incoming::IncomingCall},
+    api::{body, headers::FORWARDED_FOR, incoming::IncomingCall, metered},
     http::{
         connection::Connection,
         request_body::RequestBody,
@@ -172,7 +172,9 @@ impl Proxy {
 
     async fn respond(self, client: clients::Client, request: http::Request<RequestBody>) -> http::Response<Body> {
         if ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"].contains(&request.uri().path()) {
-            return self.respond_to(&client, request.map(RequestBody::counted_by_reader)).await;
+            // These streams have no end, so only their current message counts.
+            let request = request.map(|body| metered::RequestBody::of_stream(body.counted_by_reader(), &client));
+            return self.respond_to(&client, request).await;
         }
         client.wait_for_memory().await;
         self.respond_to(&client, request).await

@@ -487,7 +487,10 @@ impl Proxy {
                     }
                     // The client will send no more requests. It receives events until it disconnects.
                     Ok(None) => return stream.responses.queue.closed().await,
-                    Err(_) => return,
+                    Err(status) => {
+                        stream.responses.send(Err(status));
+                        return;
+                    }
                 }
             }
         });
