@@ -249,6 +249,14 @@ impl Owners {
         }
     }
 
+    /// Returns the client that the header of a trusted proxy names.
+    fn by_forwarded_for(&self, header: &str) -> Option<Owner> {
+        // Each proxy appends its client's address. Addresses before the last untrusted one can be forged.
+        let mut addresses = header.rsplit(',').map_while(|address| address.trim().parse::<IpAddr>().ok());
+        let client = addresses.find(|address| !self.trusted_proxies.contains(address))?;
+        Some(self.by_address(Some(client)))
+    }
+
     /// Returns the owner of a new connection. `certificate_name` is the common name in the client's certificate.
     pub fn of_connection(&self, address: Option<IpAddr>, certificate_name: Option<&str>) -> ConnectionOwner {
         let owner = certificate_name.map_or_else(|| self.by_address(address), |name| self.by_name(name));
@@ -472,7 +480,15 @@ pub struct ConnectionOwner {
     last_named: ArcSwapOption<NamedOwner>,
 }
 
+/// A client chooses its token, so a token must never pass for the header of a proxy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NamedBy {
+    Token,
+    Proxy,
+}
+
 struct NamedOwner {
+    by: NamedBy,
     /// The token, or the header of the proxy.
     text: String,
     owner: Owner,
@@ -488,25 +504,31 @@ impl ConnectionOwner {
         forwarded_for: Option<&str>,
         user_of: impl FnOnce(&str) -> Option<Arc<str>>,
     ) -> Owner {
-        let forwarded_for = forwarded_for.filter(|_| self.is_trusted_proxy);
-        let Some(text) = token.or(forwarded_for) else { return self.owner.clone() };
+        if let Some(token) = token
+            && let Some(owner) = self.find_named(NamedBy::Token, token, || Some(owners.by_name(&user_of(token)?)))
+        {
+            return owner;
+        }
+        // An invalid token counts like none. Otherwise its sender would use the budget of the proxy, and not its own.
+        if let Some(header) = forwarded_for.filter(|_| self.is_trusted_proxy)
+            && let Some(owner) = self.find_named(NamedBy::Proxy, header, || owners.by_forwarded_for(header))
+        {
+            return owner;
+        }
+        self.owner.clone()
+    }
+
+    /// Returns the owner that `text` names. Calls `search` only if the previous request had another text.
+    fn find_named(&self, by: NamedBy, text: &str, search: impl FnOnce() -> Option<Owner>) -> Option<Owner> {
         if let Some(last) = &*self.last_named.load()
+            && last.by == by
             && last.text == text
         {
-            return last.owner.clone();
+            return Some(last.owner.clone());
         }
-        let owner = match token {
-            Some(token) => user_of(token).map(|user| owners.by_name(&user)),
-            // Each proxy appends its client's address. Addresses before the last untrusted one can be forged.
-            None => {
-                let mut addresses = text.rsplit(',').map_while(|address| address.trim().parse::<IpAddr>().ok());
-                let client = addresses.find(|address| !owners.trusted_proxies.contains(address));
-                client.map(|address| owners.by_address(Some(address)))
-            }
-        };
-        let Some(owner) = owner else { return self.owner.clone() };
-        self.last_named.store(Some(Arc::new(NamedOwner { text: text.to_owned(), owner: owner.clone() })));
-        owner
+        let owner = search()?;
+        self.last_named.store(Some(Arc::new(NamedOwner { by, text: text.to_owned(), owner: owner.clone() })));
+        Some(owner)
     }
 
     pub fn owner_without_token(&self) -> &Owner {
@@ -547,6 +569,17 @@ mod tests {
         let connection = owners.of_connection(Some(client), None);
         assert_eq!(connection.of_request(&owners, Some("wrong"), None, alice).name, "10.0.0.1");
         assert_eq!(owners.of_connection(None, None).owner.name, LOCAL);
+    }
+
+    #[test]
+    fn behind_a_proxy_a_call_with_an_invalid_token_counts_for_its_sender() {
+        let proxy: IpAddr = "10.0.0.9".parse().unwrap();
+        let owners = Owners::new(vec![proxy]);
+        let connection = owners.of_connection(Some(proxy), None);
+        let name = |token, sender| connection.of_request(&owners, Some(token), Some(sender), |_| None).name.clone();
+        assert_eq!(name("wrong", "10.0.0.7"), "10.0.0.7");
+        assert_eq!(name("wrong", "10.0.0.8"), "10.0.0.8");
+        assert_eq!(name("10.0.0.8", "10.0.0.7"), "10.0.0.7", "a token must not name the previous sender");
     }
 
     #[test]

@@ -30,7 +30,7 @@ use tokio_tungstenite::{
 use tonic::{Status, body::Body};
 
 use crate::{
-    api::Routes,
+    api::{Routes, headers::FORWARDED_FOR},
     http::connection::{Connection, HeldBody, hold_response},
 };
 
@@ -78,7 +78,9 @@ pub(crate) fn accept(routes: Routes, path: String, request: &mut Request<()>) ->
     }
 
     let authorization = authorization(headers).map(|token| (header::AUTHORIZATION, token));
-    let headers = HeaderMap::from_iter(authorization);
+    // Without a valid token, this header names the owner of the call.
+    let senders = headers.get_all(FORWARDED_FOR).iter().map(|sender| (FORWARDED_FOR, sender.clone()));
+    let headers = HeaderMap::from_iter(authorization.into_iter().chain(senders));
     let upgrade = hyper::upgrade::on(request);
     let client = routes.handler().client.clone();
     // The call of the HTTP library has ended, but the connection is not idle.
