@@ -55,7 +55,7 @@ pub struct Wiring {
 
 /// A leader sends a new commit index to its followers together with the next entries. If there are no new entries for
 /// this time, it sends the commit index alone. If only one client writes, this delay halves the number of messages
-/// between members.
+/// between members. There is no delay for compactions, nor if a client of another member waits.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
 /// Starts the raft actor with an existing mailbox. The other actors need the sender of this mailbox before raft starts.

@@ -16,14 +16,14 @@ use std::{
 };
 
 use actd_client::pb::{
-    etcdserverpb::{PutRequest, RequestHeader},
+    etcdserverpb::{CompactionRequest, PutRequest, RequestHeader},
     raftpb,
 };
 use actd_kit::actor::Gate;
 use actd_store::{
     apply::{ConfChanged, Error, Outcome, ReplySender, Response, Ticket},
     cluster::{Change, Member, Version},
-    request::LoggedRequest,
+    request::{LoggedRequest, Request},
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -163,10 +163,13 @@ impl Cluster {
     }
 
     fn propose(&mut self, member: u64, key: &str) -> u64 {
+        self.propose_request(member, PutRequest { key: key.to_owned().into(), ..Default::default() }.into())
+    }
+
+    fn propose_request(&mut self, member: u64, request: Request) -> u64 {
         let (id, ticket) = self.new_ticket();
         let header = RequestHeader { id, ..Default::default() };
-        let put = PutRequest { key: key.to_owned().into(), ..Default::default() };
-        let data = LoggedRequest { header, request: put.into(), mark: None }.encode(Version::own()).into();
+        let data = LoggedRequest { header, request, mark: None }.encode(Version::own()).into();
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term: None, ticket };
         self.node(member).core.propose(proposal);
         id
@@ -362,6 +365,16 @@ fn followers_learn_the_commit_index_with_the_next_entries() {
     cluster.propose(follower, "c");
     cluster.deliver_messages();
     assert_eq!((commit_of(&cluster, leader), commit_of(&cluster, follower)), (old_commit + 3, old_commit + 3));
+}
+
+#[test]
+fn followers_learn_the_commit_index_of_a_compaction_at_once() {
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let old_commit = cluster.node(leader).core.current_state().commit;
+    cluster.propose_request(leader, CompactionRequest { revision: 1, physical: false }.into());
+    cluster.deliver_messages();
+    let commits = Vec::from_iter(cluster.nodes.values().map(|node| node.core.current_state().commit));
+    assert_eq!(commits, [old_commit + 1; 3]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use actd_client::pb::{raftpb, walpb};
 use actd_kit::sim::{self, Bug};
-use actd_store::request::{ConfChanged, Error, ReplySender};
+use actd_store::request::{ConfChanged, Error, ReplySender, log_format};
 use raft::{
     Config, RawNode, ReadState, SnapshotStatus, StateRole,
     eraftpb::{self as rs, MessageType},
@@ -686,7 +686,12 @@ impl Core {
     /// refused.
     fn step_proposal(&mut self, message: rs::Message) -> raft::Result<Vec<usize>> {
         if self.is_leader() {
+            let has_compaction = message.entries.iter().any(|entry| log_format::is_compaction(&entry.data));
             let refused = membership::propose_as_leader(&mut self.node.raft, message)?;
+            // Right after the answer, clients expect that watches of older revisions fail on the other members, too.
+            if has_compaction {
+                self.index_awaited_by_others = self.node.raft.raft_log.last_index();
+            }
             // raft-rs sends the new entries and the commit index to all followers.
             self.sent_commit = self.node.raft.raft_log.committed;
             Ok(refused)

@@ -58,6 +58,7 @@ const ENTRY_TYPE: &str = "etcdserverpb.InternalRaftRequest";
 const ID_FIELD: u32 = 1;
 const HEADER_FIELD: u32 = 100;
 const TXN_FIELD: u32 = 6;
+const COMPACTION_FIELD: u32 = 7;
 /// Only actd has this field. Its number is far above those of etcd.
 const MARK_FIELD: u32 = 30_000;
 /// Only actd has this field, too. etcd would crash at an entry without a known request, so the entry also has
@@ -239,6 +240,11 @@ fn decode_rejected_by_prost(data: &Bytes, number: u32) -> Result<(RequestHeader,
         txn_parts.iter().try_for_each(|part| deep_txn::merge(txn, &part.value))?;
     }
     Ok((header, request))
+}
+
+/// Returns whether an entry that this member has encoded is a compaction. Such an entry begins with its request.
+pub fn is_compaction(mut data: &[u8]) -> bool {
+    decode_key(&mut data).is_ok_and(|(field, _)| field == COMPACTION_FIELD)
 }
 
 /// Returns the request id in an entry, or 0 if there is none. Decodes only the two fields that can contain the id,
