@@ -365,8 +365,15 @@ impl Shared {
     }
 
     fn on_release(&self) {
-        if self.is_memory_short.load(SeqCst) && self.memory_used() < self.shortage_threshold() {
+        if !self.is_memory_short.load(SeqCst) {
+            return;
+        }
+        let used = self.memory_used();
+        if used < self.shortage_threshold() {
             self.divide_memory();
+        } else if used <= self.memory_max {
+            // The last division may have counted connections that were closing. Others must not inherit their memory.
+            self.next_division_bytes.fetch_min(self.memory_max + self.memory_max / 64, SeqCst);
         }
     }
 
@@ -713,6 +720,18 @@ mod tests {
         assert!(connections.remove(1).await.is_err_and(|e| e.is_cancelled()));
         assert_eq!(clients.memory_used(), 650_000);
         assert!(connections.iter().all(|task| !task.is_finished()));
+    }
+
+    #[tokio::test]
+    async fn the_limit_holds_after_a_closed_connection_has_exceeded_it() {
+        let clients = Clients::new(10, 1_000_000);
+        let first = open(&clients, ADDRESSES[0]).await.unwrap();
+        let second = open(&clients, ADDRESSES[1]).await.unwrap();
+        let memory = second.client.hold(600_000);
+        drop(first.client.hold(900_000));
+        assert!(first.client.0.is_closing.load(Relaxed) && !second.client.0.is_closing.load(Relaxed));
+        memory.resize(1_100_000);
+        assert!(second.client.0.is_closing.load(Relaxed));
     }
 
     #[tokio::test]
