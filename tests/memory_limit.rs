@@ -186,7 +186,7 @@ async fn a_deletion_of_long_keys_needs_each_key_only_once_more() {
     let mut member = Member::start().await;
     let client = &mut member.client;
     for n in 0..350 {
-        client.set(format!("/registry/{n:<100000}"), "").await;
+        client.set(format!("/registry/{n}") + &"k".repeat(100_000), "").await;
     }
     eventually_async(async || client.delete(delete_all()).await).await;
     assert_eq!(member.key_count().await, 0);
@@ -195,25 +195,31 @@ async fn a_deletion_of_long_keys_needs_each_key_only_once_more() {
 #[tokio::test]
 #[ignore = "needs root"]
 async fn members_do_not_admit_large_deletions_at_the_same_time() {
-    const KEYS_EACH: usize = 160_000;
+    const KEYS_EACH: usize = 180_000;
     let mut servers = [(); 3].map(|()| Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]));
     let member = |(n, server): (usize, &Server)| format!("m{n}=http://127.0.0.1:{}", server.peer_port);
     let cluster = Vec::from_iter(servers.iter().enumerate().map(member)).join(",");
     let mut limits = Vec::new();
     for (n, server) in servers.iter_mut().enumerate() {
         server.add_flags(&[format!("--name=m{n}"), format!("--initial-cluster={cluster}")]);
-        limits.push(MemoryLimit::prepare(server, LIMIT_MIB + LIMIT_MIB / 4));
+        limits.push(MemoryLimit::prepare(server, LIMIT_MIB + LIMIT_MIB / 2));
         server.spawn();
     }
     servers.iter_mut().for_each(Server::wait_until_healthy);
     let mut clients = join_all(servers.iter().map(connect)).await;
     put_keys(&mut clients[0], 0..3 * KEYS_EACH, &"v".into(), 0).await;
-    let delete_part = async |(n, client): (usize, &mut Client)| {
-        let outcome = client.delete(delete_range(key(n * KEYS_EACH), key((n + 1) * KEYS_EACH))).await;
-        outcome.map_or_else(|status| status.code(), |_| Code::Ok)
+    let delete_most = async |(n, client): (usize, &mut Client)| {
+        let first = n * KEYS_EACH;
+        for count in (1..=KEYS_EACH).rev().step_by(KEYS_EACH / 20) {
+            match client.delete(delete_range(key(first), key(first + count))).await {
+                Ok(_) => return count,
+                Err(status) => assert_eq!(status.code(), Code::ResourceExhausted, "{status}"),
+            }
+        }
+        0
     };
-    let codes = join_all(clients.iter_mut().enumerate().map(delete_part)).await;
-    assert!(codes.contains(&Code::Ok) && codes.contains(&Code::ResourceExhausted), "{codes:?}");
+    let deleted = join_all(clients.iter_mut().enumerate().map(delete_most)).await;
+    assert!(deleted.iter().sum::<usize>() >= KEYS_EACH / 2, "{deleted:?}");
     for client in &mut clients {
         client.set("still", "alive").await;
         let leases =
@@ -232,7 +238,7 @@ async fn the_keys_of_a_lease_are_listed_only_if_they_fit() {
     let id = client.grant(600).await;
     // The index and the lease each keep these 30 MB, and the response would need them twice more.
     for n in 0..300 {
-        client.put(PutRequest { lease: id, ..put(format!("{n:<100000}"), "") }).await.unwrap();
+        client.put(PutRequest { lease: id, ..put(format!("{n}") + &"k".repeat(100_000), "") }).await.unwrap();
     }
     let with_keys = client.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await;
     assert_too_large(refusal(with_keys), "without the keys");

@@ -31,7 +31,7 @@ use actd_store::{
     request::{self, LoggedRequest, Request, durations::RequestKind},
 };
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, Replica, large_write_lock::LargeWriteLock};
 
 /// The applier's work is measured in bytes: it needs a few milliseconds for each MiB. These are the bytes for a visited key, and
 /// for a row that is read, written or deleted.
@@ -262,7 +262,9 @@ impl Replica {
         let limits = &self.limits;
         // The backup holds the new rows as records, as a block, and compressed.
         let backup_bytes = if self.backup.target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
-        let bytes_bound = cost.memory_bytes + backup_bytes;
+        // Other members may use more memory at the moment, for example until they have flushed an earlier deletion.
+        let margin_bytes = if LargeWriteLock::is_needed(self, cost) { limits.free_memory.spare_bytes() } else { 0 };
+        let bytes_bound = cost.memory_bytes + backup_bytes + margin_bytes;
         // Deleted keys stay in the index until a compaction, so a series of deletions must stop in time, too.
         if cost.deleted_keys > UNCHECKED_DELETED_KEYS_MAX && bytes_bound <= SMALL_REQUEST_BYTES {
             limits.free_memory.check_free(bytes_bound).map_err(Error::NoMemoryForWrite)?;
@@ -276,7 +278,7 @@ impl Replica {
         let (request, views) = (request.clone(), self.view.clone());
         let bytes_max = limits.free_memory.limit();
         let estimate = move || (memory_bytes(&request, &views.load_full().kv, bytes_max), permit).0;
-        let bytes = queued.run(estimate).await? + backup_bytes;
+        let bytes = queued.run(estimate).await? + backup_bytes + margin_bytes;
         limits.free_memory.reserve(bytes).await.map_err(Error::NoMemoryForWrite)
     }
 

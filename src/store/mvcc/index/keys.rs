@@ -230,8 +230,9 @@ mod tests {
         for (i, key) in ["/pods/a/1", "/pods/a/2", "/pods/b/1"].into_iter().enumerate() {
             keys.insert(i, key.as_bytes());
         }
-        assert_eq!(keys.bytes, b"/pods/a/1a/2b/1");
-        assert_eq!((keys.split_off(2).bytes, keys.bytes), (b"/pods/b/1".to_vec(), b"/pods/a/12".to_vec()));
+        assert_eq!(&*keys.bytes, b"/pods/a/1a/2b/1");
+        assert_eq!(&*keys.split_off(2).bytes, b"/pods/b/1");
+        assert_eq!(&*keys.bytes, b"/pods/a/12");
     }
 
     // Searches for all strings of up to three letters. The letters include the zero byte, so many strings have equal
