@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use common::{Server, eventually};
+use common::{MemoryLimit, Server, eventually};
 use serde_json::Value;
 
 const V2_FLAG: &str = "--enable-v2";
@@ -700,4 +700,23 @@ fn v2_requests_need_a_root_user_while_authentication_is_enabled() {
     assert_eq!(value_or_error_code(&curl(&format!("{url} -XPUT -d value=1 -u root:secret"))), "1");
     assert_eq!(value_or_error_code(&curl(&format!("{url} -u root:secret"))), "1");
     tool("migrate-v2 --user root:secret");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_directory_is_listed_only_if_it_fits_into_the_memory_limit() {
+    let mut server = Server::prepare_in(&env::temp_dir(), common::actd(), &[V2_FLAG]);
+    let _limit = MemoryLimit::prepare(&mut server, 256);
+    server.restart();
+    let mut http = Http::connect(server.client_port);
+    let form = format!("value={}", "x".repeat(500_000));
+    for n in 0..100 {
+        assert_eq!(http.put(&format!("/v2/keys/all/{}/{n}", n % 10), &form).status, 201);
+    }
+    let refusal = http.get("/v2/keys/all?recursive=true");
+    assert_eq!(refusal.status, 500);
+    assert!(refusal.body.contains("limit of 256 MiB; list a smaller one"), "{}", refusal.body);
+    assert_eq!(http.get("/v2/keys/all/0").status, 200);
+    // A cgroup can be removed only when it is empty.
+    drop(server);
 }
