@@ -349,7 +349,7 @@ impl<B> RequestBody<B> {
         if is_new_large_message && memory.client().must_refuse() {
             let text = "etcdserver: too many requests: this client already uses more than its share of the memory";
             let refusal = Status::resource_exhausted(text);
-            // The kind is for the metrics, and only they remove it before the client gets the status.
+            // The metrics read the error kind and remove it from the status. Without metrics, it would reach the client.
             return Err(if self.call.is_some() { status::with_kind(CallError::AboveShare, refusal) } else { refusal });
         }
         memory.resize(bytes);

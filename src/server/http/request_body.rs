@@ -39,7 +39,7 @@ pub struct RequestBody {
 pub(super) struct RequestMemory {
     _head: Option<HeldMemory>,
     body: HeldMemory,
-    /// What the handler has read from the body.
+    /// The number of bytes that the handler has read from the body.
     read_bytes: AtomicUsize,
     /// See [`Connection::read_bytes`].
     connection_read_bytes: Arc<AtomicUsize>,

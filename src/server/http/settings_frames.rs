@@ -48,7 +48,7 @@ impl SettingsLimiter {
         Poll::Ready(true)
     }
 
-    /// Counts a frame. Returns false if it is above the rate.
+    /// Counts a SETTINGS frame. Returns false if the connection exceeds its rate limit.
     pub(super) fn admit(&mut self) -> bool {
         let now = Instant::now();
         self.busy_until = self.busy_until.max(now) + self.interval;

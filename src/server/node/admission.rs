@@ -272,7 +272,7 @@ impl Replica {
         if let Some(reservation) = limits.free_memory.try_reserve(bytes_bound) {
             return Ok(reservation);
         }
-        // That bound can be much too high, so it is no reason to refuse the write.
+        // The quick upper bound can be much too high. Estimate the write key by key before refusing it.
         let queued = limits.reader.queue(ReadKind::Search);
         let permit = limits.searches.enter_from(caller.source(), search_bytes(cost) as usize).await?;
         let (request, views) = (request.clone(), self.view.clone());

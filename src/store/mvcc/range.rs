@@ -388,7 +388,7 @@ impl<'a> KeySpaceState<'a> {
 /// A row during a sort by value.
 struct RowWithValue {
     value: Bytes,
-    /// Its place in the order of the keys, which decides a tie.
+    /// The row's position in key order. It breaks ties between equal values.
     position: usize,
     record: RawKeyValue,
 }

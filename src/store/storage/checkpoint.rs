@@ -254,7 +254,7 @@ impl Manifests {
     }
 }
 
-/// Returns the size that divides `total_bytes` into equal pieces of at least `piece_bytes`, or into one.
+/// Returns the size of equal pieces that each have at least `piece_bytes`. A smaller total stays in one piece.
 fn equal_piece_bytes(total_bytes: u64, piece_bytes: u64) -> u64 {
     total_bytes.div_ceil((total_bytes / piece_bytes).max(1))
 }

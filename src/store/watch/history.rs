@@ -226,7 +226,7 @@ impl StoreHistory {
     fn large_page(&self, revision: i64) -> Result<HistoryPage, mvcc::Error> {
         let view = self.current_view();
         let pinned = PinnedView::new(view.clone(), self.storage.clone());
-        // A compaction stores its revision before it deletes rows. So this check must follow the pin.
+        // A compaction stores its revision before it deletes rows. So if none is stored after the pin, the pin has all rows.
         if newest_compaction(&*self.storage)? > view.compact_revision {
             return Err(mvcc::Error::ViewOutdated);
         }

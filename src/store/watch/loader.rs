@@ -64,7 +64,7 @@ struct Resources {
 #[derive(Clone)]
 struct Encoded {
     events: Bytes,
-    /// The gate that counts their memory.
+    /// The gate that counts the memory of `events`.
     gate: Gate,
 }
 
