@@ -78,7 +78,7 @@ type Exception = (&'static str, usize, &'static str);
 #[rustfmt::skip]
 const LOCKS: &[Exception] = &[
     // The kit. Actors are built from it, so it cannot use them.
-    ("kit/actor/gate.rs", 3, "the fair queue and the shedder of a gate, which are locked only while callers wait"),
+    ("kit/actor/gate.rs", 2, "the fair queue of a gate, which is locked only while callers wait"),
     ("kit/actor/jobs.rs", 1, "a worker runs one job at a time"),
     ("kit/actor/owner.rs", 2, "lists and new watchers vote for their owner's main prefix, and failed calls are counted in a map"),
     ("kit/actor/reader.rs", 2, "each read notes when it is queued and when it begins, so that a hanging one shows"),
@@ -107,8 +107,7 @@ const LOCKS: &[Exception] = &[
     ("server/http/write_buffer.rs", 2, "hyper and the connection share a socket within one task, so neither waits"),
     ("server/lifecycle/start/etcd_files.rs", 2, "the import reads through a shared reference, and notes when it last logged its progress"),
     ("server/node/mod.rs", 4, "concurrent requests share one answer about all members; a scrape continues the series of the last one; one member is admitted at a time"),
-    ("server/node/shedding.rs", 1, "each RPC thread locks only its own shedder, and only for calls that have waited"),
-    ("server/node/proposal_window.rs", 1, "only the guard changes the window, but through the shared node"),
+    ("server/admission/shedding.rs", 1, "a shedder is locked only for slow calls, and during an overload"),
     ("server/proxy/kv.rs", 2, "the proxy's cache: a message to an actor would take longer than the lookup"),
     ("server/proxy/watch.rs", 2, "the proxy finds or starts the group for a new watcher"),
     // The client library and the tool, which have no actors.

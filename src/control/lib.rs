@@ -2,7 +2,7 @@
 //! The crate `actd-server` starts them, and carries out their effects.
 //!
 //! - [`membership`]: this member's state in its cluster, replacements of lost voters, versions. Begin here.
-//! - [`guard`]: whether this member can serve and lead; disk space, the window of proposals, hand-overs.
+//! - [`guard`]: whether this member can serve and lead; disk space and hand-overs.
 //! - [`monitor`]: load, problems, incidents, and the history of the load.
 //! - [`accounts`]: owners, limits, budgets, authors of changes, the audit log.
 //! - [`verifier`]: compares the data of members by hashes.

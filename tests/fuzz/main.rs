@@ -123,5 +123,9 @@ fn parser_survives_changed_log_entries() {
 
 #[test]
 fn filters_survive_changed_http2_frames() {
-    run_target(http2::filter_frames, 10_000, &["unchanged", "joined", "authority replaced", "closed"]);
+    run_target(
+        http2::filter_frames,
+        10_000,
+        &["unchanged", "joined", "authority replaced", "acknowledgement hidden", "closed"],
+    );
 }

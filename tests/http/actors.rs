@@ -80,7 +80,7 @@ fn actors_and_gates_are_shown() {
     }
     let apply = get(&server, "/actors/apply");
     assert_eq!((&apply["is_housekeeping"], &apply["is_paused"]), (&json!(false), &json!(false)));
-    assert_eq!(get(&server, "/gates/proposals")["slots"], json!(10_000));
+    assert_eq!(get(&server, "/gates/proposals")["slots"], json!(4_000));
     assert_eq!(get(&server, "/actors/watch_hub-0")["is_paused"], false, "the old name");
     // A single member has no peer.
     for info in actd_kit::actor::knobs::KNOBS.iter().filter(|info| info.name != "peer") {

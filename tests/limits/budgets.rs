@@ -2,7 +2,9 @@
 
 use std::{fs, time::Instant};
 
-use actd_client::pb::etcdserverpb::{LeaseKeepAliveRequest, PutRequest, WatchCreateRequest};
+use actd_client::pb::etcdserverpb::{
+    AuthenticateRequest, LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, auth_client::AuthClient,
+};
 use common::{
     Client, Server,
     calls::{Op, WatchStream, block_on, etcd_error, get, put, refusal, unconditional_txn},
@@ -38,6 +40,59 @@ fn a_full_prefix_refuses_only_its_own_writes() {
     run_successfully(&server, "limit prefix /full/ default");
     assert!(run(&server, "put /full/3 v").status.success());
     assert!(!run(&server, "limit owner alice weight=x").status.success());
+}
+
+/// Returns whether a client is refused if it sends many requests at once.
+async fn is_limited(client: &Client, token: Option<&str>) -> bool {
+    let send = async |_| {
+        let mut request = tonic::Request::new(get("/key"));
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token.parse().expect("a valid header"));
+        }
+        client.clone().kv.range(request).await.err().map(|status| status.message().to_owned())
+    };
+    let errors = Vec::from_iter(futures_util::future::join_all((0..40).map(send)).await.into_iter().flatten());
+    assert!(errors.iter().all(|error| error == "etcdserver: too many requests"), "{errors:?}");
+    !errors.is_empty()
+}
+
+#[test]
+fn the_default_budget_limits_each_owner_that_has_no_value_of_its_own_except_root() {
+    let server = start(&["--bcrypt-cost=4"]);
+    let answer = run_successfully(&server, "limit owner * requests_per_second=5");
+    assert!(answer.contains("Set on") && !answer.contains("Warning"), "{answer}");
+    let answer = run_successfully(&server, "limit owner 127.0.0.3 requests_per_second=unlimited");
+    assert!(answer.contains("Warning: 127.0.0.3 has sent no request"), "{answer}");
+    run_successfully(&server, "limit owner 127.0.0.4 weight=50");
+    block_on(async {
+        let from = async |n| Client::connect_from(&server, std::net::Ipv4Addr::new(127, 0, 0, n)).await;
+        let mut flooder = from(2).await;
+        let id = flooder.grant(600).await;
+        assert!(is_limited(&flooder, None).await && is_limited(&from(4).await, None).await);
+        assert!(!is_limited(&from(3).await, None).await);
+        from(5).await.range(get("/key")).await.expect("each owner has a budget of its own");
+        let renewals = tokio_stream::iter(vec![LeaseKeepAliveRequest { id }; 40]);
+        let mut responses = flooder.lease.lease_keep_alive(renewals).await.unwrap().into_inner();
+        for _ in 0..40 {
+            assert!(responses.message().await.expect("renewals are exempt").expect("a response").ttl > 0);
+        }
+    });
+    let answer = run_successfully(&server, "limit owner 127.0.0.2 weight=50");
+    assert!(!answer.contains("Warning"), "{answer}");
+
+    run_successfully(&server, "limit owner 127.0.0.1 requests_per_second=unlimited");
+    enable_auth(&server);
+    block_on(async {
+        let channel = common::raw::channel(&server).await;
+        let client = Client::from_channel(channel.clone());
+        let log_in = async |name: &str| {
+            let request = AuthenticateRequest { name: name.to_owned(), password: "pw".to_owned() };
+            AuthClient::new(channel.clone()).authenticate(request).await.expect("a login").into_inner().token
+        };
+        let (alice, root) = (log_in("alice").await, log_in("root").await);
+        assert!(is_limited(&client, Some(&alice)).await);
+        common::eventually_async(async || !is_limited(&client, Some(&root)).await).await;
+    });
 }
 
 #[test]

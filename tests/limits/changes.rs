@@ -10,7 +10,7 @@ use tonic::codegen::Service;
 
 use crate::support::{enable_auth, get_json, knob, run, run_successfully, start};
 
-const DEFAULT_SLOTS: u64 = 10_000;
+const DEFAULT_SLOTS: u64 = 4_000;
 
 fn slots(member: &Server) -> Value {
     get_json(member, "/gates/proposals")["slots"].clone()
@@ -59,7 +59,7 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
     let answer = tool("limit gate proposals slots=2000 bytes=32MiB");
     assert_has(
         &answer,
-        &["slots is 2000 (was 10000)", "bytes is 32 MiB (was 64 MiB)", "Set on n1, n2.", "Cannot ask member n0: "],
+        &["slots is 2000 (was 4000)", "bytes is 32 MiB (was 3 MiB)", "Set on n1, n2.", "Cannot ask member n0: "],
     );
     tool("limit gate proposals slots=3000 --member=n2");
     assert_has(&error_of(&members[1], "limit gate proposals slots=1 --member=n0"), &["cannot ask member n0"]);
@@ -81,10 +81,7 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
     }
     let table = eventually("all members", || Some(tool("limit")).filter(|table| !table.contains("Cannot ask")));
     assert_has(&table, &["32 MiB", " n0, n1 │", "member n2", " 127.0.0.1:"]);
-    assert_has(
-        &tool("limit gate proposals default"),
-        &["slots is 10000 (was 2000)", "n2 keeps its own value of slots"],
-    );
+    assert_has(&tool("limit gate proposals default"), &["slots is 4000 (was 2000)", "n2 keeps its own value of slots"]);
     wait_for_slots(&members, &[DEFAULT_SLOTS, DEFAULT_SLOTS, 3000]);
 }
 
@@ -192,7 +189,7 @@ fn a_file_beside_flags_is_overridden_by_stored_values_unless_these_are_ignored()
     run_successfully(&server, "limit gate proposals slots=2");
     write("gates: {proposals: {slots: 3}}");
     kill_process(Pid::from_raw(server.pid() as i32).expect("a process id"), Signal::HUP).expect("the process runs");
-    let expected = json!({ "slots": 2, "bytes": 64 << 20 });
+    let expected = json!({ "slots": 2, "bytes": 3 << 20 });
     eventually("the new file", || gate_limits(&server) == expected);
 
     for (flag, expected) in [("--ignore-stored-limits", 3), ("--ignore-stored-limits=false", 2)] {

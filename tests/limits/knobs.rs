@@ -76,23 +76,32 @@ fn doctor_names_the_limit_that_writes_wait_for() {
     let output = wait_for_advice("Reset it with `actdctl limit actor wal syncs_per_second=default`.");
     assert!(output.contains("syncs_per_second from no limit to 10") && !output.contains("disk"), "{output}");
     run_successfully(&server, "limit actor wal syncs_per_second=50");
-    let output = wait_for_advice("Try: `actdctl limit gate proposals slots=10000 --for=10m`");
-    assert!(output.contains("slots from 10000 to 4") && !output.contains("disk"), "{output}");
+    let output = wait_for_advice("Try: `actdctl limit gate proposals slots=4000 --for=10m`");
+    assert!(output.contains("slots from 4000 to 4") && !output.contains("disk"), "{output}");
 }
 
 #[test]
-fn the_window_of_the_gate_is_shown_as_the_limit_that_binds() {
+fn the_work_in_progress_is_shown_as_the_limit_that_writes_wait_for() {
     let server = start(&[]);
     run_successfully(&server, "limit actor wal syncs_per_second=50");
     block_on(async {
         let client = Client::connect(&server).await;
-        // The window has room for 2 MiB at first.
         join_all((0..40).map(|_| async { client.clone().set("key", vec![0; 200_000]).await })).await;
     });
-    eventually("the wait is counted", || waited(&server, "queue_delay") > 0.0);
-    assert_eq!(waited(&server, "proposals"), 0.0);
+    eventually("the wait is counted", || waited(&server, "proposals") > 0.0);
+    assert_eq!(waited(&server, "queue_delay"), 0.0);
     let table = run_successfully(&server, "gates proposals");
     assert!(table.contains("raft queue_delay") && table.contains("admitted now") && !table.contains("peer"), "{table}");
+}
+
+#[test]
+fn a_queue_delay_lowers_the_writes_in_progress_until_it_is_reset() {
+    let server = start(&[]);
+    let window = || get_json(&server, "/gates/proposals")["window"].as_u64().expect("a number");
+    run_successfully(&server, "limit actor raft queue_delay=1ms");
+    eventually("fewer writes are admitted", || (16..1_000).contains(&window()));
+    run_successfully(&server, "limit actor raft queue_delay=default");
+    eventually("all are admitted again", || window() == 4_000);
 }
 
 #[test]

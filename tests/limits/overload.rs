@@ -11,7 +11,8 @@ use actd_client::pb::{
 };
 use common::{
     Client, Server,
-    calls::{block_on, delete, get_range, keys, put},
+    calls::{block_on, delete, get, get_range, keys, put},
+    disk::SyncTime,
     eventually, eventually_async,
 };
 use futures_util::future::join_all;
@@ -115,6 +116,7 @@ fn an_overloaded_member_rejects_the_excess_and_answers_what_it_applies() {
         let use_quiet_prefix = async {
             for _ in 0..15 {
                 quiet.kv.put(within(DEADLINE, put("/registry/pods/key", ""))).await.expect("a quiet prefix is served");
+                quiet.kv.range(within(DEADLINE, get("/registry/events/0"))).await.expect("a slow disk sheds no read");
             }
         };
         flood.beside(use_quiet_prefix).await;
@@ -205,6 +207,94 @@ fn a_burst_that_fits_gets_no_error() {
 #[ignore = "needs an idle machine"]
 fn a_crowd_that_waits_for_its_answers_gets_no_error() {
     expect_to_fit(3 * CAPACITY / 2, Duration::from_secs(4));
+}
+
+/// Lets `clients` clients put keys until `other` ends. Each waits for its answer, and none may get an error.
+async fn beside_crowd<T>(client: &Client, clients: u32, deadline: Duration, other: impl Future<Output = T>) -> T {
+    let repeat = async |_| {
+        loop {
+            let request = within(deadline, put("/registry/events/crowd", ""));
+            client.clone().kv.put(request).await.expect("the crowd is in no danger");
+        }
+    };
+    tokio::select! {
+        _ = join_all((0..clients).map(repeat)) => unreachable!(),
+        result = other => result,
+    }
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn calls_that_miss_a_short_deadline_do_not_shed_those_with_a_longer_one() {
+    let server = start_with_small_capacity();
+    block_on(async {
+        let client = Client::connect(&server).await;
+        // Each put waits for about 1.2 s.
+        let mut short = Flood::new(&client, 15, Some(DEADLINE));
+        let shed_and_go_on = async {
+            short.until_shed().await;
+            short.for_seconds(2).await;
+        };
+        beside_crowd(&client, 6 * CAPACITY / 5, 2 * DEADLINE, shed_and_go_on).await;
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn shedding_ends_with_the_overload_although_other_calls_keep_missing_a_tiny_deadline() {
+    let server = start_with_small_capacity();
+    block_on(async {
+        let client = Client::connect(&server).await;
+        let mut flood = Flood::new(&client, 2 * CAPACITY, Some(DEADLINE));
+        flood.until_shed().await;
+        flood.results().await;
+        let mut tiny = Flood::new(&client, 20, Some(Duration::from_millis(40)));
+        // The last of these puts waits for over a third of its deadline.
+        let put_one = async |_| client.clone().kv.put(within(DEADLINE, put("/registry/events/burst", ""))).await;
+        let burst_fits = async || join_all((0..CAPACITY / 2).map(put_one)).await.iter().all(Result::is_ok);
+        let bursts = async {
+            eventually_async(burst_fits).await;
+            for _ in 0..6 {
+                assert!(burst_fits().await, "shedding has begun again");
+            }
+        };
+        tiny.beside(bursts).await;
+    });
+}
+
+#[test]
+#[ignore = "needs cc, and an idle machine"]
+fn a_disk_whose_fsync_varies_causes_no_error() {
+    let mut server = start(&[]);
+    server.terminate();
+    let sync_time = SyncTime::preload(&mut server, Duration::ZERO);
+    server.restart();
+    block_on(async {
+        let mut flood = Flood::new(&Client::connect(&server).await, 1_000, Some(DEADLINE));
+        for millis in [2, 2, 250, 300, 2, 300, 280, 300, 250, 300] {
+            sync_time.set(Duration::from_millis(millis));
+            flood.beside(tokio::time::sleep(Duration::from_millis(400))).await;
+        }
+        assert_eq!(flood.results().await.iter().filter(|result| result.is_err()).count(), 0);
+    });
+}
+
+#[test]
+#[ignore = "needs cc, and an idle machine"]
+fn a_disk_that_is_too_slow_for_some_deadlines_causes_no_rejection() {
+    let mut server = start(&[]);
+    server.terminate();
+    let _sync_time = SyncTime::preload(&mut server, Duration::from_millis(200));
+    server.restart();
+    block_on(async {
+        // Each put needs 200 to 400 ms. Rejections would make none faster.
+        let mut flood = Flood::new(&Client::connect(&server).await, 200, Some(Duration::from_millis(330)));
+        flood.for_seconds(4).await;
+        let results = flood.results().await;
+        let rejected = results.iter().filter(|result| is_rejection(result)).count();
+        let failed = results.iter().filter(|result| result.is_err()).count();
+        assert!(failed > results.len() / 10 && rejected < results.len() / 50, "{failed} failed, {rejected} rejected");
+    });
 }
 
 #[test]

@@ -168,40 +168,26 @@ fn only_the_owner_that_fills_the_queue_is_refused_and_others_overtake_it() {
 }
 
 #[test]
-fn small_puts_of_two_owners_share_large_batches() {
-    expect_large_window(|mut client| async move {
-        client.set("key", "").await;
-    });
-}
-
-#[test]
-fn grants_and_revocations_of_two_owners_share_large_batches() {
-    expect_large_window(|mut client| async move {
-        let id = client.grant(600).await;
-        client.lease.lease_revoke(LeaseRevokeRequest { id }).await.expect("the lease is revoked");
-    });
-}
-
-/// Two owners repeat `write` with more clients than the gate admits.
-fn expect_large_window<F: Future<Output = ()> + Send + 'static>(write: fn(Client) -> F) {
-    // Without fsyncs, more writes in flight only add latency. So the window does not grow by itself.
-    let server = start(&["--unsafe-no-fsync"]);
-    let entries = || server.metric("etcd_server_proposals_applied_total");
-    let window = || get_json(&server, "/gates/proposals")["window"].as_u64();
+#[ignore = "slow"]
+fn a_slow_applier_makes_writes_wait_and_not_fail() {
+    /// More than the 5,000 entries at which raft refuses proposals.
+    const PUTS: usize = 7_000;
+    // With this timeout, requests wait for 45 s.
+    let server = start(&["--election-timeout=20000"]);
+    // Not even these limits admit more.
+    run_successfully(&server, "limit gate proposals slots=10000 bytes=64MiB");
     block_on(async {
-        let mut writers = JoinSet::new();
-        for client in [Client::connect(&server).await, Client::connect_from(&server, OTHER_ADDRESS).await] {
-            for client in vec![client; 500] {
-                writers.spawn(async move {
-                    loop {
-                        write(client.clone()).await;
-                    }
-                });
+        eventually("the window", || get_json(&server, "/gates/proposals")["window"] == 4_000);
+        run_successfully(&server, "limit actor apply state=paused");
+        let mut puts = JoinSet::new();
+        for _ in 0..PUTS / 100 {
+            for mut client in vec![Client::connect(&server).await; 100] {
+                puts.spawn(async move { client.put(put("key", "")).await });
             }
         }
-        // The window starts large, until the member has noticed the second owner.
-        common::eventually_async(async || entries() > Some(5_000.0)).await;
-        common::eventually_async(async || window() >= Some(256)).await;
+        wait_for_proposals(&server, "waiting", PUTS as u64 - 4_000).await;
+        run_successfully(&server, "limit actor apply state=running");
+        assert_eq!(puts.join_all().await.iter().filter(|result| result.is_ok()).count(), PUTS);
     });
 }
 

@@ -210,7 +210,7 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     submit(&browser, &[]);
     browser.wait_for_text("#limit-table", "minutes left");
     browser.wait_for_text("#bottleneck", "No bottleneck");
-    assert_eq!(knob(members[1].client_port, "slots")["value"], "10000");
+    assert_eq!(knob(members[1].client_port, "slots")["value"], "4000");
     browser.wait_for_text("#effect-marks", "10000");
     browser.click("#member-choice [data-member=n1]");
     browser.wait_for_text("#effect [data-series=write_p99_seconds]", "highest");
@@ -504,7 +504,7 @@ fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
     browser.open(&format!("http://127.0.0.1:{metrics}/dashboard"));
     browser.click("#tab-actors");
     browser.click("#flow [data-part=proposals]");
-    browser.wait_for_text("#part-proposals [data-name=slots]", "10000");
+    browser.wait_for_text("#part-proposals [data-name=slots]", "4000");
     assert_eq!(browser.run("return document.querySelectorAll('table button, .details button').length"), json!(0));
     assert_eq!(browser.run("return document.querySelector('#tab-keys').hidden"), json!(true));
     assert_nothing_is_cut_off(&browser);

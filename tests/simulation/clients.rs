@@ -150,7 +150,7 @@ pub fn timeout(min: Duration, max: Duration) -> Duration {
     match focus {
         Focus::Failover => LONG_TIMEOUT,
         _ if chance(5) => short_timeout(),
-        Focus::Overload if !is_ending() => time_between(min / 2, min),
+        Focus::Overload if !is_ending() && chance(80) => time_between(min / 2, min),
         _ => time_between(min, max),
     }
 }

@@ -386,6 +386,8 @@ impl Mix {
                 (self.clients, self.think_time) = (rng.random_range(30..=60), ms(one_of(rng, &[50, 200])));
                 self.limit(Kind::Gate, "proposals", "slots", one_of(rng, &[1, 2]));
                 self.limit(Kind::Actor, "wal", "syncs_per_second", 10);
+                // Each fsync takes a random time up to this one.
+                self.delays.sync_time_max = ms(one_of(rng, &[10, 100, 300]));
                 self.fault_interval_max = ms(8000);
                 &[Crash, Isolation, Transfer, SlowActor, StalledLog]
             }

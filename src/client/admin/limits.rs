@@ -99,6 +99,8 @@ pub struct LimitReport {
     /// Whether the member runs with `--ignore-stored-limits`.
     pub ignores_stored: bool,
     pub limits: Vec<Limit>,
+    /// Owners with a budget that have not connected to this member since its start.
+    pub unseen_owners: Vec<String>,
 }
 
 /// The value of one setting from one source.
@@ -200,7 +202,7 @@ pub struct GateLoad {
     pub bytes_used: usize,
     pub waiting: usize,
     pub waits: u64,
-    /// How many requests are admitted at the moment. This follows the load.
+    /// How many requests are admitted at the moment. `queue_delay` can make this less than `slots`.
     pub window: usize,
     /// `None` means no limit.
     pub slots: Option<usize>,

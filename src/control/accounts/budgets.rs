@@ -26,10 +26,33 @@ use super::limits::Limits;
 /// The budgets that are in force on this member.
 #[derive(Debug, Default)]
 pub struct Budgets {
-    pub owners: BTreeMap<String, OwnerBudget>,
+    pub owners: OwnerBudgets,
     pub prefixes: BTreeMap<String, PrefixBudget>,
     /// For each prefix with a budget of keys or bytes.
     in_progress: BTreeMap<String, WritesInProgress>,
+}
+
+/// The name under which the budget for all owners is set. Each of them gets that much for itself.
+pub const ALL_OWNERS: &str = "*";
+
+/// The values that are set for owners, by name and key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OwnerBudgets(pub BTreeMap<String, BTreeMap<String, u64>>);
+
+impl OwnerBudgets {
+    /// Returns the budget of an owner. With `uses_default`, the keys that it has not set come from [`ALL_OWNERS`].
+    pub fn of(&self, owner: &str, uses_default: bool) -> OwnerBudget {
+        let value = |key: &str| {
+            let own = self.0.get(owner).and_then(|values| values.get(key));
+            let default = self.0.get(ALL_OWNERS).filter(|_| uses_default).and_then(|values| values.get(key));
+            own.or(default).copied().filter(|value| *value != UNLIMITED)
+        };
+        OwnerBudget {
+            weight: value("weight").and_then(|weight| weight.try_into().ok()),
+            requests_per_second: value("requests_per_second").and_then(|rate| rate.try_into().ok()),
+            bytes_per_second: value("bytes_per_second"),
+        }
+    }
 }
 
 /// The writes below a prefix that this member has admitted, but not applied yet.
@@ -86,15 +109,9 @@ impl Budgets {
         let mut budgets = Self::default();
         for (Setting { kind, name, key }, value) in limits.values() {
             match (kind, key.as_str(), value) {
+                // An owner's own `unlimited` overrides the budget for all owners.
+                (Kind::Owner, ..) => _ = budgets.owners.0.entry(name).or_default().insert(key, value),
                 (Kind::Actor | Kind::Gate, ..) | (_, _, UNLIMITED) | (_, "show", 0) => {}
-                (Kind::Owner, key, _) => {
-                    let budget = budgets.owners.entry(name).or_default();
-                    match key {
-                        "weight" => budget.weight = value.try_into().ok(),
-                        "requests_per_second" => budget.requests_per_second = value.try_into().ok(),
-                        _ => budget.bytes_per_second = Some(value),
-                    }
-                }
                 (Kind::Prefix, key, _) => {
                     let budget = budgets.prefixes.entry(name).or_default();
                     match key {

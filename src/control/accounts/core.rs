@@ -133,7 +133,8 @@ pub enum Effect {
     /// Calls [`Prefixes::update`](crate::accounts::prefixes::Prefixes::update).
     UpdatePrefixes,
     /// Applies the limits of `peer-NAME` again if the members have changed. A new member gets its name only at its first start.
-    LimitNewPeers,
+    /// Also exempts new users with the role root from the budget for all owners.
+    LimitNewPeersAndUsers,
     RemoveExpiredTokens,
 }
 
@@ -240,7 +241,7 @@ impl Core {
         self.check_authors(turn);
         for (ticks, effect) in [
             (1, Effect::UpdatePrefixes),
-            (1, Effect::LimitNewPeers),
+            (1, Effect::LimitNewPeersAndUsers),
             (SAMPLE_TICKS, Effect::SampleOwners),
             (SAMPLE_TICKS, Effect::TidyMetrics),
             (TOKENS_TICKS, Effect::RemoveExpiredTokens),

@@ -4,7 +4,7 @@
 //! certificate with the same name are the same owner. If the client is a trusted proxy, the address that it names counts.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -21,6 +21,7 @@ use actd_kit::{
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 
+use super::budgets::OwnerBudgets;
 use crate::monitor::bottlenecks::Greedy;
 
 /// The owner of clients with a Unix socket.
@@ -68,7 +69,15 @@ struct Known {
     last_id: u64,
     /// The sum of all owners that were removed.
     forgotten: Totals,
-    budgets: BTreeMap<String, OwnerBudget>,
+    budgets: OwnerBudgets,
+    /// These are exempt from the budget for all owners.
+    root_users: BTreeSet<String>,
+}
+
+impl Known {
+    fn budget_of(&self, name: &str) -> OwnerBudget {
+        self.budgets.of(name, !self.root_users.contains(name))
+    }
 }
 
 /// Rates are computed from the older sample, so that their period is never very short.
@@ -235,9 +244,7 @@ impl Owners {
         }
         known.last_id += 1;
         let owner = Owner::new(known.last_id, name);
-        if let Some(budget) = known.budgets.get(name) {
-            owner.set_budget(budget);
-        }
+        owner.set_budget(&known.budget_of(name));
         known.by_name.insert(name.to_owned(), owner.clone());
         owner
     }
@@ -275,13 +282,22 @@ impl Owners {
         }
     }
 
-    /// Sets the budgets of owners. All others have no limits.
-    pub fn set_budgets(&self, budgets: BTreeMap<String, OwnerBudget>) {
+    /// Sets the budgets of owners, and the users with the role root.
+    pub fn set_budgets(&self, budgets: &OwnerBudgets, root_users: BTreeSet<String>) {
         let mut known = self.known();
-        for (name, owner) in &known.by_name {
-            owner.set_budget(&budgets.get(name).copied().unwrap_or_default());
+        if known.budgets == *budgets && known.root_users == root_users {
+            return;
         }
-        known.budgets = budgets;
+        known.budgets = budgets.clone();
+        known.root_users = root_users;
+        for (name, owner) in &known.by_name {
+            owner.set_budget(&known.budget_of(name));
+        }
+    }
+
+    /// Returns whether this owner has connected or sent a request since the start, and is not forgotten yet.
+    pub fn has_seen(&self, name: &str) -> bool {
+        self.known().by_name.contains_key(name)
     }
 
     /// Copies all counters, so that [`Self::reports`] can compute rates. Must run every few seconds.
@@ -585,7 +601,8 @@ mod tests {
     #[test]
     fn rates_and_ranks_follow_the_counters() {
         let (owners, start) = (Owners::default(), Instant::now());
-        owners.set_budgets([("b".to_owned(), OwnerBudget { weight: Some(7), ..OwnerBudget::default() })].into());
+        let budgets = OwnerBudgets([("b".to_owned(), [("weight".to_owned(), 7)].into())].into());
+        owners.set_budgets(&budgets, BTreeSet::new());
         let (a, b) = (owners.by_name("a"), owners.by_name("b"));
         assert_eq!((a.source(0).weight, b.source(0).weight), (100, 7));
         a.usage.requests.store(1_000, Relaxed);

@@ -83,7 +83,7 @@ impl Member {
                 effect:
                     Effect::SampleOwners
                     | Effect::UpdatePrefixes
-                    | Effect::LimitNewPeers
+                    | Effect::LimitNewPeersAndUsers
                     | Effect::TidyMetrics
                     | Effect::RemoveExpiredTokens
                     | Effect::Read(_),
@@ -100,7 +100,7 @@ impl Member {
     }
 
     fn owners_with_budgets(&self) -> Vec<String> {
-        self.accounts.budgets.current().owners.keys().cloned().collect()
+        self.accounts.budgets.current().owners.0.keys().cloned().collect()
     }
 
     fn audit(&self) {

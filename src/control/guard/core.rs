@@ -15,7 +15,7 @@ use actd_store::apply::ViewCell;
 
 use super::{
     DiskFault, Effect, Handle, Message, Observation, Service, State, Timer,
-    activity::{self, Activity, BUSY_INTERVAL},
+    activity::{self, BUSY_INTERVAL},
     disks::{DiskObservation, LOG_WRITE_TIME_MAX, STORE_SYNC_TIME_MAX, SyncTimes},
     slow_leader::SlowLeader,
     step_aside::StepAside,
@@ -45,7 +45,6 @@ pub struct Guard {
     started_at: Instant,
     state: State,
     observed: Observation,
-    activity: Activity,
     sync_times: SyncTimes,
     is_log_slow: bool,
     /// Whether a quorum of other members has disk space, so that this member need not store log entries.
@@ -65,7 +64,7 @@ impl Actor for Guard {
     type Effect = Effect;
 
     fn on_start(&mut self, turn: &mut Turn<Self>) {
-        for timer in [Timer::Disks, Timer::Window, Timer::Cluster] {
+        for timer in [Timer::Disks, Timer::Cluster] {
             on_timer(timer, turn);
         }
     }
@@ -79,10 +78,6 @@ impl Actor for Guard {
                     self.protect_disks(disks);
                 }
                 turn.at_next_tick(activity::interval(self.state.is_space_short()), Message::Timer(Timer::Disks));
-            }
-            Message::WindowAdapted(work) => {
-                let is_busy = work.is_none_or(|work| self.activity.is_busy(work, turn.now));
-                turn.at_next_tick(activity::interval(is_busy), Message::Timer(Timer::Window));
             }
             Message::Observed(observed) => self.on_observed(*observed, turn.now),
             Message::ReadTried(has_succeeded) => self.step_aside.on_read(has_succeeded, self.disk_fault()),
@@ -110,13 +105,13 @@ impl Actor for Guard {
     }
 }
 
-/// The timers for the disks and the window are set again when the result has arrived, because their intervals depend on it.
+/// The timer for the disks is set again when the result has arrived, because its interval depends on it.
 fn on_timer(timer: Timer, turn: &mut Turn<Guard>) {
     match timer {
         Timer::Disks => turn.run(Effect::ReadDisks, LONG_TIMEOUT, Message::DisksRead(None)),
-        Timer::Window => turn.run(Effect::AdaptWindow, SHORT_TIMEOUT, Message::WindowAdapted(None)),
         Timer::Cluster => {
             turn.at_next_tick(QUIET_INTERVAL, Message::Timer(timer));
+            turn.run(Effect::UpdateQueueDelay, SHORT_TIMEOUT, Message::NoResult);
             turn.run(Effect::Observe, SHORT_TIMEOUT, Message::NoResult);
         }
         // The end of each turn does its work.
@@ -131,7 +126,6 @@ impl Guard {
             started_at: now,
             state: State::default(),
             observed: Observation::default(),
-            activity: Activity::default(),
             sync_times: SyncTimes::default(),
             is_log_slow: false,
             others_have_space: true,

@@ -2,12 +2,11 @@
 
 use actd_kit::actor;
 
-use super::{DiskFault, Observation, activity::Work, disks::DiskObservation};
+use super::{DiskFault, Observation, disks::DiskObservation};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timer {
     Disks,
-    Window,
     Cluster,
     Service,
 }
@@ -17,7 +16,6 @@ pub enum Message {
     Timer(Timer),
     QuotaExceeded,
     DisksRead(Option<Vec<DiskObservation>>),
-    WindowAdapted(Option<Work>),
     Observed(Box<Observation>),
     /// Whether the read has succeeded.
     ReadTried(bool),
@@ -29,21 +27,21 @@ pub enum Message {
 
 impl actor::Message for Message {
     /// Begins with the timers, in their order.
-    const KINDS: &'static [&'static str] = &["disks", "window", "cluster", "service", "quota", "result"];
+    const KINDS: &'static [&'static str] = &["disks", "cluster", "service", "quota", "result"];
 
     fn kind(&self) -> usize {
         match self {
             Self::Timer(timer) => *timer as usize,
-            Self::QuotaExceeded => 4,
-            _ => 5,
+            Self::QuotaExceeded => 3,
+            _ => 4,
         }
     }
 }
 
 pub enum Effect {
     ReadDisks,
-    /// Lets the window of proposals follow the load.
-    AdaptWindow,
+    /// Converts the limit `queue_delay` to a number of writes, by the applier's speed.
+    UpdateQueueDelay,
     Observe,
     /// A linearizable read. It succeeds if this member has a leader, and applies what the others commit.
     TryRead,

@@ -7,8 +7,7 @@
 //! | timer | interval | it decides |
 //! |---|---|---|
 //! | disks | 1 s, or 100 ms while space is short | whether writes and log entries are accepted ([`disks`]) |
-//! | window | 1 s, or 100 ms while busy | how many proposals are in flight |
-//! | cluster | 1 s | this member's [`Obstacle`], and whether it hands over the leadership ([`successor`]) |
+//! | cluster | 1 s | this member's [`Obstacle`], and whether it hands over the leadership ([`successor`]); what `queue_delay` admits |
 //! | service | 100 ms, only while the disk is full or stalls | whether clients are sent away (`step_aside`) |
 //!
 //! - **An effect hangs.** No timer waits for the effects of another one.

@@ -10,7 +10,7 @@ use actd_kit::actor::{Environment, stepped::SteppedActor};
 use actd_replica::raft::{self, CurrentState, RaftMailbox};
 use actd_store::apply::{View, ViewCell};
 
-use super::{activity::Work, *};
+use super::*;
 
 const RESERVE: u64 = 100 << 20;
 
@@ -44,7 +44,7 @@ impl Environment<Guard> for Rc<RefCell<World>> {
     async fn run(&self, effect: Effect) -> Message {
         let (name, result) = match effect {
             Effect::ReadDisks => ("disks", Message::DisksRead(Some(self.borrow().disks()))),
-            Effect::AdaptWindow => ("window", Message::WindowAdapted(Some(Work::default()))),
+            Effect::UpdateQueueDelay => ("queue delay", Message::NoResult),
             Effect::Observe => ("observe", Message::Observed(Box::new(self.borrow().observe()))),
             Effect::TryRead => ("read", Message::ReadTried(true)),
             Effect::AskMembers => ("ask", Message::MembersAnswered(self.borrow().serving.clone())),
@@ -122,7 +122,7 @@ fn a_full_disk_is_protected_before_the_first_turn() {
 #[test]
 fn the_disk_guard_is_fast_while_all_other_effects_hang() {
     let mut run = Run::new(2 * RESERVE);
-    run.world.borrow_mut().hanging = vec!["window", "observe", "read", "ask", "alarm"];
+    run.world.borrow_mut().hanging = vec!["queue delay", "observe", "read", "ask", "alarm"];
     run.handle.report_exceeded_quota();
     run.pass(0);
     run.pass(600_000);

@@ -27,6 +27,7 @@ pub(crate) static LIMIT: Command = Command::new(
      limit actor raft gate_timeout=50ms --for=10m\n  \
      limit actor wal syncs_per_second=100 --member=m1\n  \
      limit owner alice requests_per_second=100\n  \
+     limit owner '*' requests_per_second=500\n  \
      limit prefix /events/ bytes=1GiB keys=50000\n  \
      limit owner alice default\n\n\
      The keys are:\n  \
@@ -35,7 +36,8 @@ pub(crate) static LIMIT: Command = Command::new(
      owner   requests_per_second, bytes_per_second, weight\n  \
      prefix  bytes, keys, requests_per_second, bytes_per_second, show\n\n\
      The value `default` removes one setting, and `default` alone removes all. An owner is a user, the name in a\n\
-     certificate, or an address, as `top` shows them.",
+     certificate, or an address, as `top` shows them. With '*', each owner gets such a budget of its own, for the keys\n\
+     that it has not set. Users with the role root are exempt from it.",
 )
 .remote(|| Task::with_flags(limit));
 
@@ -160,6 +162,14 @@ fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<Li
                 );
             }
         }
+    }
+    let is_unseen = |(_, own): &(String, LimitReport)| own.unseen_owners.contains(&printable(&change.name).into());
+    if change.kind == Kind::Owner && !reached.is_empty() && answers.members.iter().all(is_unseen) {
+        notes += &format!(
+            "Warning: {} has sent no request to {} yet. Check the name with `actdctl top`.\n",
+            printable(&change.name),
+            Vec::from_iter(answers.members.iter().map(|(name, _)| name.as_str())).join(" or ")
+        );
     }
     let time = change.duration.as_ref().map(|time| format!(", for {time}")).unwrap_or_default();
     let set = if reached.is_empty() { String::new() } else { format!("Set on {}{time}.\n", reached.join(", ")) };

@@ -231,12 +231,6 @@ impl<T> Owner<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Returns the oldest queued request that has the same owner, prefix and connection as `source`.
-    pub(crate) fn oldest(&self, source: Source) -> Option<&T> {
-        let prefix = self.owners.get(&source.owner)?.by_prefix.queues.get(&source.prefix)?;
-        Some(&prefix.by_connection.queues.get(&source.connection)?.front()?.request)
-    }
-
     #[cfg(test)]
     fn len(&self) -> usize {
         self.len

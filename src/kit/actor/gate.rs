@@ -4,15 +4,12 @@
 //! is done or the message is lost. While the gate is full, callers wait in a [`FairQueue`]. Code that releases permits
 //! must never wait for one: that could deadlock.
 //!
-//! Under lasting overload, [`Gate::enter_or_shed`] rejects callers that have waited for half of their time ([`super::shedding`]).
-//!
 //! While callers wait, releasing a permit locks the queue and admits the next caller. The applier must not do this work,
 //! so it passes permits on with its answers. [`forbid_locks`] checks this.
 
 use std::{
     cell::Cell,
     io,
-    pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{
@@ -30,7 +27,6 @@ use tokio::sync::oneshot;
 use super::{
     fair_queue::{FairQueue, Source},
     knobs::{self, Reading},
-    shedding::{Queue, QueuedCall, Shedder},
     stopwatch::{LONG_WAIT, Reason, Stopwatch},
     tuning::Setting,
 };
@@ -56,15 +52,13 @@ struct Inner {
     /// Number of cancelled callers that are still in `queue`.
     cancelled: AtomicUsize,
     queue: Mutex<FairQueue<Waiter>>,
-    /// Additional limits on the slots and bytes in use, which follow the load. See [`Gate::set_window`].
-    window_slots: AtomicUsize,
-    window_bytes: AtomicUsize,
+    /// A further limit on the slots in use. See [`Gate::set_window`].
+    window: AtomicUsize,
     /// Runs while callers wait because of the window.
     window_reached: Stopwatch,
     long_waits: Stopwatch,
     /// The sum of the waits of all callers, as far as they have ended.
     wait_nanos: AtomicU64,
-    shedder: Mutex<Shedder>,
 }
 
 /// Number of slots or bytes of a gate that are in use, and their limit.
@@ -72,13 +66,6 @@ struct Inner {
 pub struct Usage {
     pub used: usize,
     pub max: usize,
-}
-
-/// The number and size of requests that a gate admits at a time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
-    pub slots: usize,
-    pub bytes: usize,
 }
 
 /// The slots or the bytes of a gate. The limit can change at any time.
@@ -116,7 +103,6 @@ impl Resource {
 #[derive(Debug)]
 struct Waiter {
     bytes: usize,
-    began: Instant,
     admit: oneshot::Sender<()>,
 }
 
@@ -125,38 +111,11 @@ struct Waiter {
 #[error("too many requests wait")]
 pub struct QueueFull;
 
-/// Why [`Gate::enter_or_shed`] has given no permit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejection {
-    QueueFull,
-    Shed,
-}
-
 /// One slot and some bytes of a gate, released on drop.
 #[derive(Debug)]
 pub struct Permit {
     gate: Gate,
     bytes: usize,
-    /// Set if the caller has a deadline, and has waited long for this permit.
-    deadline: Option<Box<Deadline>>,
-}
-
-/// Tells the gate's shedder if it is dropped too late.
-#[derive(Debug)]
-struct Deadline {
-    gate: Gate,
-    began: Instant,
-    missed_at: Instant,
-    timeout: Duration,
-}
-
-impl Drop for Deadline {
-    fn drop(&mut self) {
-        let now = Instant::now();
-        if now >= self.missed_at {
-            self.gate.shedder().note_miss(now, QueuedCall { waited: now - self.began, timeout: self.timeout });
-        }
-    }
 }
 
 impl Permit {
@@ -276,12 +235,10 @@ impl Gate {
             waiting: 0.into(),
             cancelled: 0.into(),
             queue: Mutex::default(),
-            window_slots: usize::MAX.into(),
-            window_bytes: usize::MAX.into(),
+            window: usize::MAX.into(),
             window_reached: Stopwatch::default(),
             long_waits: Stopwatch::default(),
             wait_nanos: 0.into(),
-            shedder: Shedder::new(Queue::Gate).into(),
         }))
     }
 
@@ -290,13 +247,9 @@ impl Gate {
         self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn shedder(&self) -> MutexGuard<'_, Shedder> {
-        self.0.shedder.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the permit for a slot and `bytes` bytes that are already taken.
     fn permit(&self, bytes: usize) -> Permit {
-        Permit { gate: self.clone(), bytes, deadline: None }
+        Permit { gate: self.clone(), bytes }
     }
 
     fn assert_may_lock(&self) {
@@ -305,14 +258,10 @@ impl Gate {
     }
 
     fn try_take(&self, bytes: usize) -> bool {
-        self.try_take_within(bytes, self.0.window_slots.load(SeqCst), self.0.window_bytes.load(SeqCst))
-    }
-
-    fn try_take_within(&self, bytes: usize, window_slots: usize, window_bytes: usize) -> bool {
-        if !self.0.slots.try_take(1, window_slots) {
+        if !self.0.slots.try_take(1, self.0.window.load(SeqCst)) {
             return false;
         }
-        let taken = self.0.bytes.try_take(bytes, window_bytes);
+        let taken = self.0.bytes.try_take(bytes, usize::MAX);
         if !taken {
             self.0.slots.release(1, self.0.name);
         }
@@ -372,7 +321,7 @@ impl Gate {
             if queue.is_full_for(source, WAITING_MAX) {
                 return Err(QueueFull);
             }
-            queue.push(source, REQUEST_COST + bytes as u64, Waiter { bytes, began, admit });
+            queue.push(source, REQUEST_COST + bytes as u64, Waiter { bytes, admit });
             self.0.waiting.fetch_add(1, SeqCst);
         }
         let mut waiting = WaitGuard { gate: self, bytes, admitted, has_permit: false, began };
@@ -380,60 +329,6 @@ impl Gate {
         (&mut waiting.admitted).await.expect("a caller stays in the queue until it is admitted");
         waiting.has_permit = true;
         Ok(self.permit(bytes))
-    }
-
-    /// Returns whether callers wait here, and have lately missed their deadlines.
-    pub fn is_overloaded(&self) -> bool {
-        self.waiting() > 0 && self.shedder().has_evidence(Instant::now)
-    }
-
-    /// Returns whether [`Self::enter_or_shed`] would reject a call without letting it wait.
-    pub fn sheds_at_once(&self, source: Source, deadline: Instant) -> bool {
-        // Work with steps does not wait in the order of its arrival.
-        let oldest = || self.queue().oldest(source).map(|waiter| waiter.began);
-        let Some(began) = (source.steps_left == 0 && self.is_overloaded()).then(oldest).flatten() else { return false };
-        let now = Instant::now();
-        self.shedder().must_reject_new(now, QueuedCall { waited: now - began, timeout: deadline - now })
-    }
-
-    /// Like [`Self::enter_from`], for a call that may be shed. The caller must stop waiting at `deadline`, and keep the permit until
-    /// the work is done. `progress` returns a number that changes while the work behind this gate gets done.
-    pub async fn enter_or_shed(
-        &self,
-        source: Source,
-        bytes: usize,
-        deadline: Instant,
-        progress: impl Fn() -> u64,
-    ) -> Result<Permit, Rejection> {
-        if self.sheds_at_once(source, deadline) {
-            return Err(Rejection::Shed);
-        }
-        let began = Instant::now();
-        let timeout = deadline.saturating_duration_since(began);
-        // A client cancels its call a little before our deadline.
-        let mut watched = Deadline { gate: self.clone(), began, missed_at: deadline - timeout / 16, timeout };
-        let mut entering = pin!(self.enter_from(source, bytes));
-        let entered = 'wait: {
-            for waited in [Queue::Gate.short_wait(timeout), Queue::Gate.long_wait(timeout)] {
-                if let Ok(entered) = tokio::time::timeout_at((began + waited).into(), &mut entering).await {
-                    break 'wait entered;
-                }
-                let mut shedder = self.shedder();
-                let now = Instant::now();
-                shedder.note_wait(now, timeout, progress());
-                if shedder.must_reject(now, QueuedCall { waited, timeout }) {
-                    return Err(Rejection::Shed);
-                }
-            }
-            entering.await
-        };
-        let mut permit = entered.map_err(|QueueFull| Rejection::QueueFull)?;
-        let now = Instant::now();
-        self.shedder().note_wait(now, timeout, progress());
-        watched.missed_at = deadline;
-        // If a call that has hardly waited here is late, there is another reason.
-        permit.deadline = (now - began >= timeout / 8).then(|| Box::new(watched));
-        Ok(permit)
     }
 
     fn stopwatches(&self) -> [&Stopwatch; 3] {
@@ -450,13 +345,15 @@ impl Gate {
 
     /// Returns the stopwatch of the limit of which the largest part is in use.
     fn tightest_limit(&self) -> &Stopwatch {
-        let Window { slots, bytes } = self.window();
         let inner = &*self.0;
-        let share = |resource: &Resource, limit: usize| resource.usage().used as f64 / limit as f64;
-        let lacks_slots = share(&inner.slots, slots) >= share(&inner.bytes, bytes);
-        let (resource, limit) = if lacks_slots { (&inner.slots, slots) } else { (&inner.bytes, bytes) };
-        let is_limited_by_window = limit < resource.usage().max;
-        if is_limited_by_window { &inner.window_reached } else { &resource.reached }
+        let (slots, bytes, window) = (self.slot_usage(), self.byte_usage(), self.window());
+        if bytes.used as f64 / bytes.max as f64 > slots.used as f64 / window as f64 {
+            &inner.bytes.reached
+        } else if window < slots.max {
+            &inner.window_reached
+        } else {
+            &inner.slots.reached
+        }
     }
 
     /// Takes a permit without waiting. Returns `None` if the gate is full or other callers wait.
@@ -465,9 +362,9 @@ impl Gate {
         is_free.then(|| self.permit(bytes))
     }
 
-    /// Like [`Self::try_enter`], but overtakes waiting callers. For requests of the member itself that cannot wait.
+    /// Like [`Self::try_enter`], but overtakes waiting callers.
     pub fn try_enter_ahead_of_queue(&self, bytes: usize) -> Option<Permit> {
-        self.try_take_within(bytes, usize::MAX, usize::MAX).then(|| self.permit(bytes))
+        self.try_take(bytes).then(|| self.permit(bytes))
     }
 
     /// Takes a permit even if the gate is full. For memory that is already in use.
@@ -505,19 +402,16 @@ impl Gate {
         self.admit_waiting();
     }
 
-    /// Admits at most this number and size of requests at a time, even if the limits are higher. So the others wait at the
-    /// gate, where owners take turns, and not in the mailboxes behind it, which are served in arrival order.
-    pub fn set_window(&self, slots: usize, bytes: usize) {
-        self.0.window_slots.store(slots, SeqCst);
-        self.0.window_bytes.store(bytes, SeqCst);
+    /// Admits at most so many requests at a time, even if the gate has more slots. So the others wait at the gate, where
+    /// owners take turns, and not in the mailboxes behind it, which are served in arrival order.
+    pub fn set_window(&self, slots: usize) {
+        self.0.window.store(slots, SeqCst);
         self.admit_waiting();
     }
 
-    /// Returns the values of [`Self::set_window`], or the gate's limits if these are lower.
-    pub fn window(&self) -> Window {
-        let slots = self.0.window_slots.load(Relaxed);
-        let bytes = self.0.window_bytes.load(Relaxed);
-        Window { slots: slots.min(self.slot_usage().max), bytes: bytes.min(self.byte_usage().max) }
+    /// Returns the value of [`Self::set_window`], or the gate's slots if these are fewer.
+    pub fn window(&self) -> usize {
+        self.0.window.load(Relaxed).min(self.slot_usage().max)
     }
 
     /// The total time in which at least one caller has waited.

@@ -43,8 +43,8 @@ pub const KNOBS: &[KnobInfo] = &[
         key: "queue_delay",
         range: (1_000, 1_000_000),
         default: Some(AUTO),
-        help: "How much the writes in progress may delay a new one. With auto, the member chooses. Lower: quiet \
-               clients wait less behind busy ones, but fewer writes share a batch.",
+        help: "How much of the applier's time the writes in progress may need. With auto, only the gate proposals limits \
+               them. Lower: quiet clients wait less behind busy ones, but fewer writes share a batch.",
     },
     KnobInfo {
         name: "raft",
@@ -53,7 +53,7 @@ pub const KNOBS: &[KnobInfo] = &[
         default: Some(AUTO),
         help: "Load shedding. With auto, calls with a deadline are rejected early while an overload makes others miss \
                theirs. A time also rejects each write that has waited so long at the gate proposals. With unlimited, no \
-               load is shed.",
+               load is shed, and no connection is slowed down.",
     },
     KnobInfo {
         name: "wal",
@@ -127,8 +127,14 @@ pub const KNOBS: &[KnobInfo] = &[
         help: "Whether a member that cannot serve because of its disk sends its clients to the others. With false, their \
                requests fail, but clients that know only this member are back as soon as it is.",
     },
-    gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. Usually queue_delay of raft admits fewer."),
-    gate("proposals", "bytes", (1 << 10, BYTES_MAX), "The memory for writes in progress."),
+    gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. A value above the default has no effect."),
+    gate(
+        "proposals",
+        "bytes",
+        (1 << 10, BYTES_MAX),
+        "The work of the writes in progress: their size, and 640 bytes for each row. Higher: a slow disk or link carries \
+         more, but quiet clients wait longer behind busy ones.",
+    ),
     gate(
         "long_writes",
         "bytes",

@@ -3,7 +3,7 @@
 //! An actor consists of a core, which is a plain deterministic struct, and a shell that runs it. This module provides
 //! * the mailbox: a bounded **data lane** and a small **control lane** that is served first ([`mailbox`]),
 //! * **gates** that limit how much work is admitted ([`gate`]), and divide it between the [owners](owner) of requests
-//!   ([`fair_queue`]), and the rule by which queues reject calls under overload ([`shedding`]),
+//!   ([`fair_queue`]),
 //! * **statistics and settings** of each actor ([`stats`]). A [`registry::Registry`] lists all actors, and [`control`]
 //!   changes their settings at runtime,
 //! * the **knobs** that operators turn ([`knobs`]),
@@ -29,7 +29,6 @@ pub mod placement;
 mod rate_limits;
 mod reader;
 pub(crate) mod registry;
-pub mod shedding;
 pub mod shell;
 pub mod stats;
 pub mod stepped;
@@ -44,13 +43,13 @@ pub mod watchdog;
 
 pub use call_error::CallError;
 pub use fair_queue::Source;
-pub use gate::{Gate, Permit, QueueFull, Rejection};
+pub use gate::{Gate, Permit, QueueFull};
 pub use jobs::Worker;
 pub use knobs::Knob;
 pub use mailbox::{Mailbox, Sender};
 pub use owner::{Failures, LastFailure, Owner};
 pub use rate_limits::{BUDGET_WAIT_MAX, LARGE_BYTES, RateLimits, ReachedLimit};
-pub use reader::{QueuedRead, ReadKind, Reader};
+pub use reader::{AdmittedRead, QueuedRead, ReadKind, Reader};
 pub use registry::Registry;
 pub use shell::{Actor, spawn_task};
 pub use stats::{Controls, Stats};

@@ -17,11 +17,17 @@ use std::{
 
 use tokio::runtime::{Builder, Runtime};
 
-use super::{Stats, gate::WAITING_MAX, jobs, threads};
+use super::{Gate, Permit, QueueFull, Source, Stats, gate::WAITING_MAX, jobs, threads};
 use crate::{
     metrics::{AtomicHistogram, COARSE_TIME_BUCKETS},
     sim,
 };
+
+/// Number of long lists that are read and sent at the same time, for each thread that serves clients. As many searches
+/// can run beside them.
+const LISTS_PER_THREAD: usize = 2;
+/// Number of short reads that use the disk at the same time, for each such thread. A watch hub starts at most four.
+const DISK_READS_PER_THREAD: usize = 6;
 
 const SLOW_READ: Duration = Duration::from_millis(80);
 /// Reads are reported as slow if one has not ended after this time, or if a series of slow ones has taken so long.
@@ -59,6 +65,9 @@ pub struct Reader {
     /// The times of short reads, without their wait. They show how fast the disk is.
     pub disk_times: AtomicHistogram,
     reads: Mutex<Reads>,
+    disk_reads: Gate,
+    searches: Gate,
+    lists: Gate,
 }
 
 #[derive(Default)]
@@ -85,6 +94,12 @@ pub struct QueuedRead {
     since: Instant,
 }
 
+/// A read that has passed its gate.
+pub struct AdmittedRead {
+    pub queued: QueuedRead,
+    pub permit: Permit,
+}
+
 struct RunningRead {
     reader: Arc<Reader>,
     kind: ReadKind,
@@ -92,12 +107,42 @@ struct RunningRead {
 }
 
 impl Reader {
-    pub fn new() -> Arc<Self> {
-        let stats = Arc::new(Stats::new("reader", KIND_NAMES, 3 * WAITING_MAX, usize::MAX));
-        Arc::new(Self { stats, disk_times: AtomicHistogram::new(COARSE_TIME_BUCKETS), reads: Mutex::default() })
+    pub fn new(client_threads: usize) -> Arc<Self> {
+        Arc::new(Self {
+            stats: Arc::new(Stats::new("reader", KIND_NAMES, 3 * WAITING_MAX, usize::MAX)),
+            disk_times: AtomicHistogram::new(COARSE_TIME_BUCKETS),
+            reads: Mutex::default(),
+            disk_reads: Gate::new("disk_reads", DISK_READS_PER_THREAD * client_threads, usize::MAX),
+            searches: Gate::new("searches", LISTS_PER_THREAD * client_threads, usize::MAX),
+            lists: Gate::new("lists", LISTS_PER_THREAD * client_threads, usize::MAX),
+        })
     }
 
-    /// Call this before waiting for the permit of a read.
+    pub fn gates(&self) -> impl Iterator<Item = &Gate> {
+        [&self.lists, &self.searches, &self.disk_reads].into_iter()
+    }
+
+    pub fn gate(&self, kind: ReadKind) -> &Gate {
+        match kind {
+            ReadKind::Short => &self.disk_reads,
+            ReadKind::Search => &self.searches,
+            ReadKind::List | ReadKind::Events => &self.lists,
+        }
+    }
+
+    /// Waits at the gate for this kind of read. `cost` is charged to the fair share of `source`.
+    pub async fn enter(
+        self: &Arc<Self>,
+        kind: ReadKind,
+        source: Source,
+        cost: usize,
+    ) -> Result<AdmittedRead, QueueFull> {
+        let queued = self.queue(kind);
+        let permit = self.gate(kind).enter_from(source, cost).await?;
+        Ok(AdmittedRead { queued, permit })
+    }
+
+    /// Like [`Self::enter`], for work that another gate has admitted.
     pub fn queue(self: &Arc<Self>, kind: ReadKind) -> QueuedRead {
         let _ = self.stats.reserve(0, false);
         let (number, since) = self.update(|reads, now| {
@@ -130,6 +175,18 @@ impl Reader {
         let oldest_running = reads.running.values().next().map(|(kind, began)| (*kind as usize, *began));
         self.stats.record_pool(reads.queued.values().next().copied(), oldest_running, now);
         result
+    }
+}
+
+impl AdmittedRead {
+    /// Runs `read` on a thread of the reader, which keeps the permit until it is done. Fails if `read` panics.
+    pub async fn run<T: Send + 'static>(self, read: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        let Self { queued, permit } = self;
+        let read_with_permit = move || {
+            let _permit = permit;
+            read()
+        };
+        queued.run(read_with_permit).await
     }
 }
 
@@ -230,17 +287,16 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::actor::Gate;
 
     #[tokio::test]
     async fn a_cancelled_read_keeps_its_permit_and_is_timed_until_it_ends() {
-        let (reader, gate) = (Reader::new(), Gate::new("test", 1, 10));
+        let reader = Reader::new(1);
+        let gate = reader.gate(ReadKind::List);
         let (unblock, blocked) = std::sync::mpsc::channel::<()>();
         let (started_tx, started) = oneshot::channel();
-        let (queued, permit) = (reader.queue(ReadKind::List), gate.enter(10).await);
+        let admitted = reader.enter(ReadKind::List, Source::MEMBER, 10).await.unwrap();
         assert_eq!(reader.stats.depth(), 1);
-        let read = queued.run(move || {
-            let _permit = permit;
+        let read = admitted.run(move || {
             started_tx.send(()).unwrap();
             let _ = blocked.recv();
         });

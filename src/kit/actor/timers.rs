@@ -5,7 +5,7 @@
 //! | timer | faster | while |
 //! |---|---|---|
 //! | raft's tick, on raft's thread | each heartbeat interval | the cluster has other members, or requests wait |
-//! | samples of the load, and the window of proposals (`guard::activity`) | each 100 ms | work waits, or 100 calls or entries arrive in a second |
+//! | samples of the load (`guard::activity`) | each 100 ms | work waits, or 100 calls or entries arrive in a second |
 //! | checks of the free disk space | each 100 ms | a disk is nearly full |
 //! | the lease timer | each 50 ms | a lease may expire within 3 s, or renewals depend on entries that wait for the applier |
 //! | checkpoints | each 500 ms | much is written |

@@ -165,8 +165,8 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
 /// Returns all budgets, and the current use of each prefix budget.
 fn budgets_json(node: &Node) -> Value {
     let (budgets, view) = (node.replica.accounts().budgets.current(), node.replica.view().load());
-    let owner = |(name, budget): (&String, &OwnerBudget)| {
-        let OwnerBudget { weight, requests_per_second, bytes_per_second } = *budget;
+    let owner = |name: &String| {
+        let OwnerBudget { weight, requests_per_second, bytes_per_second } = budgets.owners.of(name, false);
         (name.clone(), OwnerLimits { weight, requests_per_second, bytes_per_second })
     };
     let prefix = |(prefix, &PrefixBudget { bytes, keys, .. }): (&String, &PrefixBudget)| {
@@ -179,7 +179,7 @@ fn budgets_json(node: &Node) -> Value {
         !is_self && !node.replica.member_connections().report(member.id).runs_actd()
     };
     json!(BudgetReport {
-        owners: budgets.owners.iter().map(owner).collect(),
+        owners: budgets.owners.0.keys().map(owner).collect(),
         prefixes: budgets.prefixes.iter().map(prefix).collect(),
         members_without_budgets: view.members.iter().filter(is_etcd).map(|member| member.name.clone()).collect(),
     })
@@ -368,7 +368,7 @@ impl StatusReport<'_> {
             kind: Some(Kind::Gate),
             queued: gate.waiting(),
             admitted: Some(gate.slot_usage().used),
-            capacity: Some(gate.window().slots).filter(|slots| *slots != usize::MAX),
+            capacity: Some(gate.window()).filter(|slots| *slots != usize::MAX),
             per_second: self.writes_per_second().filter(|_| gate.name() == "proposals"),
             ..Part::default()
         }
@@ -457,7 +457,7 @@ fn gate_json(gate: &Gate) -> Value {
         slots_used: slots.used,
         bytes_used: bytes.used,
         waiting: gate.waiting(),
-        window: gate.window().slots,
+        window: gate.window(),
         waits: gate.total_waits(),
         slots: limit(slots.max),
         bytes: limit(bytes.max),

@@ -21,6 +21,7 @@ use actd_kit::{
 use http::StatusCode;
 use http_body_util::Full;
 
+use crate::admission::Class;
 use crate::{admin::query_values, api::Handler, node::Node};
 
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
@@ -71,7 +72,7 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
     if !node.has_joined.initialized() {
         return Some(NOT_JOINED.to_owned());
     }
-    match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
+    match node.replica.linearizable_view(&handler.caller.with_class(Class::Priority)).await {
         Ok(_) => is_behind_with_stalled_disk(node).then(|| DISK_STALLED.to_owned()),
         Err(e) => Some(format!("RANGE ERROR:etcdserver: {e}")),
     }
@@ -195,12 +196,14 @@ async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
             Err("alarm activated: CORRUPT".to_owned())
         }
         "data_corruption" if node.replica.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
-        "linearizable_read" => match node.replica.linearizable_view(&handler.caller.ahead_of_clients()).await {
-            Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
-            Ok(_) if is_behind_with_stalled_disk(node) => Err(DISK_STALLED.to_owned()),
-            Ok(_) => Ok(()),
-            Err(e) => Err(format!("etcdserver: {e}")),
-        },
+        "linearizable_read" => {
+            match node.replica.linearizable_view(&handler.caller.with_class(Class::Priority)).await {
+                Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
+                Ok(_) if is_behind_with_stalled_disk(node) => Err(DISK_STALLED.to_owned()),
+                Ok(_) => Ok(()),
+                Err(e) => Err(format!("etcdserver: {e}")),
+            }
+        }
         "non_learner" if node.replica.raft_status().read().is_learner => Err("not supported for learner".to_owned()),
         // Such a read needs only memory and an RPC thread.
         "serializable_read" => find_hanging_thread(node).map_or(Ok(()), Err),

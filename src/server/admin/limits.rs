@@ -9,7 +9,10 @@ use std::{
 
 use actd_client::admin::limits::{ChangeReport, ChangedValue, Kind, Limit, LimitChange, LimitReport, Source};
 use actd_control::{
-    accounts::limits::{Limits, Row, local::Login},
+    accounts::{
+        budgets::ALL_OWNERS,
+        limits::{Limits, Row, local::Login},
+    },
     monitor::{incidents::Event, problems::format_time},
 };
 use actd_kit::actor::{
@@ -108,7 +111,11 @@ pub(super) async fn report(node: &Node) -> Result<LimitReport, Refusal> {
         error,
         used: used(&setting),
     };
+    let accounts = node.replica.accounts();
+    let is_unseen = |name: &&String| *name != ALL_OWNERS && !accounts.owners.has_seen(name);
+    let unseen_owners = accounts.budgets.current().owners.0.keys().filter(is_unseen).cloned().collect();
     Ok(LimitReport {
+        unseen_owners,
         member: limits.member.clone(),
         version: limits.cluster.version.index,
         ignores_stored: limits.ignores_stored,

@@ -275,7 +275,7 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         let limits = [
             (&readings.gate_slots, slots.max),
             (&readings.gate_bytes, bytes.max),
-            (&readings.gate_window, gate.window().slots),
+            (&readings.gate_window, gate.window()),
         ];
         for (gauge, limit) in limits.into_iter().filter(|(_, limit)| *limit != usize::MAX) {
             gauge.with(&labels).set(limit as f64);

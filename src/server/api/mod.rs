@@ -29,9 +29,10 @@ use actd_control::accounts::owners::ConnectionOwner;
 use actd_kit::{actor::Owner, web::clients::Client};
 use http::HeaderMap;
 pub(crate) use routes::{RECEIVE_TIMEOUT, Routes};
+pub(crate) use shedding::Arrival;
 
 use crate::{
-    node::{Caller, Node, ShedState},
+    node::{Caller, Node},
     telemetry::Span,
 };
 
@@ -48,11 +49,12 @@ pub struct Handler {
     pub owner: Arc<ConnectionOwner>,
 }
 
-/// An extension of a request that has waited long before its start.
+/// An extension of a request that has waited long before its start, or that has arrived during an overload.
 #[derive(Clone, Copy)]
 struct Waited {
     time: Duration,
-    shed_state: ShedState,
+    /// See [`Caller::has_arrived`].
+    has_arrived: bool,
 }
 
 impl Handler {
@@ -102,9 +104,9 @@ impl Handler {
         // Keep a token that is not valid UTF-8: it must be rejected later, not ignored.
         caller.token = token.map(|token| String::from_utf8_lossy(token.as_bytes()).into_owned());
         caller.deadline = routes::timeout_of(metadata).ok().flatten().map(|t| Instant::now() + t);
-        if let Some(Waited { time, shed_state }) = request.extensions().get() {
+        if let Some(Waited { time, has_arrived }) = request.extensions().get() {
             caller.set_waited(*time);
-            caller.shed_state = *shed_state;
+            caller.has_arrived = *has_arrived;
         }
         caller.span = request.extensions().get::<Span>().cloned().unwrap_or_default();
         caller.owner = Some(self.owner_of(metadata));

@@ -92,10 +92,8 @@ fn overload_details(node: &Node) -> HashMap<String, String> {
     let worst = health.worst_cause().filter(|problem| problem.severity != Severity::Note);
     let mut details = HashMap::from_iter(worst.map(|problem| ("reason".to_owned(), problem.text.clone())));
     for gate in node.registry.gates().iter().filter(|gate| gate.waiting() > 0) {
-        let slots_used = gate.slot_usage().used;
-        let bytes_used = gate.byte_usage().used;
-        let window = gate.window();
-        let usage = [(slots_used, window.slots, "slots"), (bytes_used, window.bytes, "bytes")].into_iter();
+        let (slots, bytes) = (gate.slot_usage(), gate.byte_usage());
+        let usage = [(slots.used, gate.window(), "slots"), (bytes.used, bytes.max, "bytes")].into_iter();
         let limited = usage.filter(|(_, limit, _)| *limit != usize::MAX);
         let parts: Vec<_> = limited.map(|(used, limit, unit)| format!("{used} of {limit} {unit}")).collect();
         let text = format!("{} are in use", parts.join(" and "));

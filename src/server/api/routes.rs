@@ -21,7 +21,7 @@ use super::{
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress, without_kind},
     overload, reflection, services, shedding, status, unary,
 };
-use crate::{node, telemetry::Span};
+use crate::{admission::budgets, node, telemetry::Span};
 
 /// All services of one RPC runtime. Each connection gets a copy, see [`Self::for_client`].
 #[derive(Clone)]
@@ -125,7 +125,7 @@ impl Routes {
         self.handler.note_start(waited, timeout.filter(|_| !may_wait));
         let first_data = shedding::attach_wait(&mut request, waited);
         let progress = Arc::new(RequestProgress::new(client));
-        let budget_wait = self.handler.node.replica.budget_wait_max(&origin.owner);
+        let budget_wait = budgets::wait_max(&self.handler.node.replica, &origin.owner);
         let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
         let request = request
             .map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT).with_first_data(first_data));

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::shedding::WAIT_MIN;
+use actd_kit::actor::stopwatch::LONG_WAIT;
 use bytes::Bytes;
 use http::{Request, Response, header::CONTENT_TYPE};
 use prost::Message;
@@ -24,7 +24,8 @@ use super::{
     unary,
 };
 use crate::{
-    node::{self, Caller, KeyRequest, Replica, ShedState},
+    admission::shedding::{Queue, QueuedCall, arrive_early},
+    node::{self, Caller, KeyRequest, Replica},
     telemetry::Span,
 };
 
@@ -32,17 +33,17 @@ use crate::{
 #[derive(Clone)]
 struct FirstData {
     data: Bytes,
-    shed_state: ShedState,
+    has_arrived: bool,
 }
 
 /// Decodes a message, and checks whether its call is shed. Returns `None` if the message is invalid.
-type Decide = fn(&Replica, Caller, Bytes) -> Option<Result<ShedState, node::Error>>;
+type Decide = fn(&Replica, Caller, Bytes) -> Option<Result<Option<QueuedCall>, node::Error>>;
 
 fn decision_for(path: &str) -> Option<Decide> {
     Some(match path.strip_prefix("/etcdserverpb.KV/")? {
-        "Put" => |replica, caller, data| Some(replica.start_early(caller, KeyRequest::Put(&decode(data)?))),
-        "Range" => |replica, caller, data| Some(replica.start_early(caller, KeyRequest::Range(&decode(data)?))),
-        "Txn" => |replica, caller, data| Some(replica.start_early(caller, KeyRequest::Txn(&decode(data)?))),
+        "Put" => |replica, caller, data| Some(arrive_early(replica, caller, KeyRequest::Put(&decode(data)?))),
+        "Range" => |replica, caller, data| Some(arrive_early(replica, caller, KeyRequest::Range(&decode(data)?))),
+        "Txn" => |replica, caller, data| Some(arrive_early(replica, caller, KeyRequest::Txn(&decode(data)?))),
         _ => return None,
     })
 }
@@ -51,14 +52,22 @@ fn decode<M: Message + Default>(data: Bytes) -> Option<M> {
     unary::is_one_message(&data, usize::MAX).then(|| M::decode(data.slice(MESSAGE_HEAD_BYTES..)).ok())?
 }
 
+/// The decision about a call that has no task yet.
+pub(crate) enum Arrival {
+    Shed(Response<Body>),
+    /// The request must go to [`super::Routes::call`]. Drop the content when its task starts.
+    Passed(QueuedCall),
+}
+
 impl Handler {
-    /// Returns the rejection if a gRPC call is shed at once. Otherwise the request must go to [`super::Routes::call`].
-    pub(crate) fn shed_early<B>(&self, request: &mut Request<B>, sent_at: Instant) -> Option<Response<Body>>
+    /// Returns `None` if the handler of the call decides.
+    pub(crate) fn shed_early<B>(&self, request: &mut Request<B>, sent_at: Instant) -> Option<Arrival>
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
         let replica = &self.node.replica;
-        if !replica.is_overloaded(&self.caller) {
+        let shedding = &replica.limits().shedding;
+        if !shedding.is_overloaded(Queue::Gets) && !shedding.is_overloaded(Queue::Writes) {
             return None;
         }
         let decide = decision_for(request.uri().path())?;
@@ -76,25 +85,24 @@ impl Handler {
         let mut caller = self.caller.clone();
         caller.owner = Some(origin.owner.clone());
         caller.deadline = Some(now + timeout);
-        if waited >= WAIT_MIN {
-            caller.set_waited(waited);
-        }
-        if let Ok(shed_state) = decide(replica, caller, data.clone()).unwrap_or(Ok(ShedState::Unchecked)) {
-            request.extensions_mut().insert(FirstData { data, shed_state });
-            return None;
+        caller.set_waited(waited);
+        if let Ok(queued) = decide(replica, caller, data.clone()).unwrap_or(Ok(None)) {
+            request.extensions_mut().insert(FirstData { data, has_arrived: queued.is_some() });
+            return queued.map(Arrival::Passed);
         }
         self.note_start(waited, Some(timeout));
         self.node.traffic.count_call();
         let call = Call::start(&origin, method_index, now, Span::NONE);
         call.method().received.add(1, (data.len() - MESSAGE_HEAD_BYTES) as u64);
         call.record_refusal(&origin, &SHED, Duration::ZERO);
-        Some(status::shed_response())
+        Some(Arrival::Shed(status::shed_response()))
     }
 
     /// Records the wait and the timeout of a starting call, for the metrics and for the connection's backpressure.
     pub(super) fn note_start(&self, waited: Duration, timeout: Option<Duration>) {
         self.node.replica.metrics().call_waits.record(waited);
         self.client.note_wait(waited);
+        self.client.set_backpressure_off(self.node.replica.limits().shedding.is_off());
         if let Some(timeout) = timeout {
             self.client.note_timeout(timeout);
         }
@@ -105,9 +113,9 @@ impl Handler {
 /// Returns the first frame of the body if [`Handler::shed_early`] has already read it.
 pub(super) fn attach_wait<B>(request: &mut Request<B>, waited: Duration) -> Option<Bytes> {
     let first = request.extensions_mut().remove::<FirstData>();
-    if waited >= WAIT_MIN {
-        let shed_state = first.as_ref().map_or(ShedState::Unchecked, |first| first.shed_state);
-        request.extensions_mut().insert(Waited { time: waited, shed_state });
+    let has_arrived = first.as_ref().is_some_and(|first| first.has_arrived);
+    if waited >= LONG_WAIT || has_arrived {
+        request.extensions_mut().insert(Waited { time: waited, has_arrived });
     }
     first.map(|first| first.data)
 }

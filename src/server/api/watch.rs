@@ -27,6 +27,7 @@ use super::{
     prefixes,
     status::{self, to_status},
 };
+use crate::admission::budgets;
 use crate::{
     node::{self, Caller, Node},
     telemetry::{Span, spans::text_attribute},
@@ -226,10 +227,8 @@ fn count_failed_watcher(origin: &Origin, status: &Status) {
 /// Fails if the caller has no permission or no budget to create this watcher.
 async fn admit(node: &Node, caller: &Caller, create: &WatchCreateRequest) -> Result<(), Status> {
     let range = watched_range(create);
-    if let Some(delay) = node.replica.take_budget(caller, 0).map_err(to_status)? {
-        delay.await;
-    }
-    node.replica.admit_events(caller).await.map_err(to_status)?;
+    budgets::wait(budgets::take_of_owner(&node.replica, caller, 0).map_err(to_status)?).await;
+    budgets::wait(budgets::check_large_response(&node.replica, caller, None).map_err(to_status)?).await;
     node.replica.check_watch(caller, range.key, range.end).await.map_err(|error| match error {
         node::Error::Request(request::Error::Auth(
             auth::Error::InvalidToken | auth::Error::OldRevision | auth::Error::UserEmpty,

@@ -24,16 +24,12 @@ use bytes::{Buf, BytesMut};
 use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 
-use super::pings::{CONTINUATION, END_HEADERS, FRAME_HEAD_BYTES, HEADERS, PREFACE};
+use super::frames::{
+    CONTINUATION, END_HEADERS, Frame, HEAD_BYTES, HEADERS, Head, PADDED, PAYLOAD_BYTES_MAX, PREFACE, PRIORITY,
+};
 
-/// Flags of a HEADERS frame.
-const PADDED: u8 = 0x8;
-const PRIORITY: u8 = 0x20;
-/// The largest frame that the HTTP/2 library accepts. This is the default of SETTINGS_MAX_FRAME_SIZE, which the server
-/// does not change.
-pub(super) const FRAME_BYTES_MAX: usize = 16 << 10;
 /// The frames with the headers of a request are collected until they have this size. `:authority` is among the first headers.
-const COLLECTED_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX;
+const COLLECTED_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 /// Index of the newest header in HPACK's dynamic table.
@@ -118,20 +114,22 @@ impl AuthorityFilter {
             }
             return Some(());
         }
-        match Frame::parse(&self.unchecked) {
-            Ok(frame) if frame.kind() == HEADERS => return self.check_request(),
-            Ok(frame) => self.pass_on(frame.0.len()),
-            Err(NoFrame::Incomplete) => return None,
-            // The library closes the connection.
-            Err(NoFrame::TooLong) => self.stop_checking(),
+        if is_too_long(&self.unchecked) {
+            self.stop_checking();
+            return Some(());
         }
+        let frame = Frame::parse(&self.unchecked)?;
+        if frame.head.kind == HEADERS {
+            return self.check_request();
+        }
+        self.pass_on(frame.bytes.len());
         Some(())
     }
 
     fn check_request(&mut self) -> Option<()> {
         let frames = header_frames(&self.unchecked)?;
-        let length = frames.iter().map(|frame| frame.0.len()).sum();
-        let mut block = frames.iter().map(|frame| &frame.0[frame.headers()]).collect::<Vec<_>>().concat();
+        let length = frames.iter().map(|frame| frame.bytes.len()).sum();
+        let mut block = frames.iter().map(|frame| &frame.bytes[frame.headers()]).collect::<Vec<_>>().concat();
         let invalid = find_invalid_authority(&block, &mut self.authorities_in_table);
         if !frames.last().is_some_and(Frame::ends_headers) {
             // The remaining headers are not checked, and may move those in the table.
@@ -177,39 +175,23 @@ impl AuthorityFilter {
     }
 }
 
-/// A complete frame, with its head.
-struct Frame<'a>(&'a [u8]);
-
-enum NoFrame {
-    Incomplete,
-    TooLong,
+/// Returns whether the HTTP/2 library will close the connection because of the frame at the start of `bytes`.
+fn is_too_long(bytes: &[u8]) -> bool {
+    Head::parse(bytes).is_some_and(|head| head.payload_bytes > PAYLOAD_BYTES_MAX)
 }
 
-impl<'a> Frame<'a> {
-    fn parse(bytes: &'a [u8]) -> Result<Self, NoFrame> {
-        let head = bytes.get(..FRAME_HEAD_BYTES).ok_or(NoFrame::Incomplete)?;
-        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Err(NoFrame::TooLong);
-        }
-        bytes.get(..FRAME_HEAD_BYTES + length).map(Self).ok_or(NoFrame::Incomplete)
-    }
-
-    fn kind(&self) -> u8 {
-        self.0[3]
-    }
-
+impl Frame<'_> {
     fn ends_headers(&self) -> bool {
-        self.0[4] & END_HEADERS != 0
+        self.head.has(END_HEADERS)
     }
 
     /// Returns the position of the encoded headers in a HEADERS or CONTINUATION frame. It is empty if the frame is too short.
     fn headers(&self) -> Range<usize> {
-        let has = |flag| self.kind() == HEADERS && self.0[4] & flag != 0;
-        let padding = self.0.get(FRAME_HEAD_BYTES).filter(|_| has(PADDED)).map_or(0, |bytes| usize::from(*bytes));
+        let has = |flag| self.head.kind == HEADERS && self.head.has(flag);
+        let padding = self.bytes.get(HEAD_BYTES).filter(|_| has(PADDED)).map_or(0, |bytes| usize::from(*bytes));
         // The headers follow the length of the padding (1 byte) and the priority (5 bytes), if the frame has them.
-        let start = (FRAME_HEAD_BYTES + usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))).min(self.0.len());
-        start..self.0.len().saturating_sub(padding).max(start)
+        let start = (HEAD_BYTES + usize::from(has(PADDED)) + 5 * usize::from(has(PRIORITY))).min(self.bytes.len());
+        start..self.bytes.len().saturating_sub(padding).max(start)
     }
 
     /// Writes this frame with other headers, which it takes from the start of `block`. The frame does not grow.
@@ -217,8 +199,8 @@ impl<'a> Frame<'a> {
         let old = self.headers();
         let (new, rest) = block.split_at(old.len().min(block.len()));
         *block = rest;
-        let length = (self.0.len() - FRAME_HEAD_BYTES - old.len() + new.len()) as u32;
-        for part in [&length.to_be_bytes()[1..], &self.0[3..old.start], new, &self.0[old.end..]] {
+        let length = (self.head.payload_bytes - old.len() + new.len()) as u32;
+        for part in [&length.to_be_bytes()[1..], &self.bytes[3..old.start], new, &self.bytes[old.end..]] {
             output.extend_from_slice(part);
         }
     }
@@ -228,16 +210,17 @@ impl<'a> Frame<'a> {
 fn header_frames(bytes: &[u8]) -> Option<Vec<Frame<'_>>> {
     let mut frames = Vec::new();
     let mut length = 0;
-    while length < COLLECTED_BYTES_MAX && !frames.last().is_some_and(Frame::ends_headers) {
-        match Frame::parse(&bytes[length..]) {
-            Ok(frame) if frames.is_empty() || frame.kind() == CONTINUATION => {
-                length += frame.0.len();
-                frames.push(frame);
-            }
-            Err(NoFrame::Incomplete) => return None,
+    while length < COLLECTED_BYTES_MAX
+        && !frames.last().is_some_and(Frame::ends_headers)
+        && !is_too_long(&bytes[length..])
+    {
+        let frame = Frame::parse(&bytes[length..])?;
+        if !frames.is_empty() && frame.head.kind != CONTINUATION {
             // The library closes the connection.
-            Ok(_) | Err(NoFrame::TooLong) => break,
+            break;
         }
+        length += frame.bytes.len();
+        frames.push(frame);
     }
     Some(frames)
 }
@@ -394,7 +377,7 @@ mod tests {
     use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
     use super::*;
-    use crate::http::filtered_socket;
+    use crate::http::{connection::Connection, http_socket::HttpSocket, pings::PingLimiter};
 
     /// `http://127.0.0.1:2379` in the Huffman code, as Go sends it.
     const HUFFMAN_URL: [u8; 15] =
@@ -513,8 +496,8 @@ mod tests {
     fn very_long_headers_are_not_collected() {
         let request = |authority: &[u8]| {
             let mut bytes = connection_bytes(0, &[b"\x41", authority, b"\x00\x01a\x7f\xff\xff\x10"].concat());
-            bytes.truncate(bytes.len() - FRAME_HEAD_BYTES - 300);
-            [bytes, frame(CONTINUATION, 0, &[b'a'; FRAME_BYTES_MAX]).repeat(3)].concat()
+            bytes.truncate(bytes.len() - HEAD_BYTES - 300);
+            [bytes, frame(CONTINUATION, 0, &[b'a'; PAYLOAD_BYTES_MAX]).repeat(3)].concat()
         };
         let mut filter = AuthorityFilter::default();
         filter.receive(&request(b"\x01/"));
@@ -582,7 +565,8 @@ mod tests {
             seen.send(values.collect::<Vec<_>>()).unwrap();
             async { Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new())) }
         });
-        let io = TokioIo::new(filtered_socket(socket));
+        let connection = Connection::new(actd_kit::web::clients::Client::unlimited(), ());
+        let io = TokioIo::new(HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection, u32::MAX));
         tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(io, service));
 
         client.write_all(&[PREFACE, &SETTINGS].concat()).await.unwrap();

@@ -9,38 +9,36 @@
 //! here, and the library's limit still protects the server from all other small frames. A client can still reach that limit if
 //! it sends other kinds of frames between its small DATA frames.
 
-use super::{
-    authority::FRAME_BYTES_MAX,
-    pings::{DATA, FRAME_HEAD_BYTES},
-};
-
-/// Size of the field with the payload's length, at the start of a frame.
-const LENGTH_BYTES: usize = 3;
+use super::frames::{DATA, Frame, HEAD_BYTES, LENGTH_BYTES, PAYLOAD_BYTES_MAX};
 
 /// Joins the DATA frames of each stream. `bytes` must start with a frame, and may end with an incomplete one. Returns the new
 /// length of `bytes`.
 pub(super) fn join(bytes: &mut [u8]) -> usize {
     let mut start = 0;
-    while let Some(length) = complete_frame_length(&bytes[start..]) {
-        let data_bytes = leading_data_frames(&bytes[start..]).map(<[u8]>::len).sum::<usize>();
+    while let Some(first) = Frame::parse(&bytes[start..]) {
+        let first_bytes = first.bytes.len();
+        let data_bytes = leading_data_frames(&bytes[start..]).map(|frame| frame.bytes.len()).sum::<usize>();
         sort_by_stream(&mut bytes[start..start + data_bytes]);
-        start += data_bytes.max(length);
+        start += data_bytes.max(first_bytes);
     }
     join_neighbours(bytes)
 }
 
 /// Returns the complete DATA frames without flags at the start of `bytes`.
-fn leading_data_frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let frames = std::iter::from_fn(move || bytes.split_off(..complete_frame_length(bytes)?));
-    frames.take_while(|frame| is_data_without_flags(frame))
+fn leading_data_frames(mut bytes: &[u8]) -> impl Iterator<Item = Frame<'_>> {
+    std::iter::from_fn(move || {
+        let frame = Frame::parse(bytes).filter(is_data_without_flags)?;
+        bytes = &bytes[frame.bytes.len()..];
+        Some(frame)
+    })
 }
 
 /// Makes neighbours of the frames of each stream, and keeps their order. `bytes` has only DATA frames without flags.
 fn sort_by_stream(bytes: &mut [u8]) {
-    if !leading_data_frames(bytes).is_sorted_by_key(stream_of) {
+    if !leading_data_frames(bytes).is_sorted_by_key(|frame| frame.head.stream) {
         let mut frames = Vec::from_iter(leading_data_frames(bytes));
-        frames.sort_by_key(|frame| stream_of(frame));
-        let sorted = frames.concat();
+        frames.sort_by_key(|frame| frame.head.stream);
+        let sorted = Vec::from_iter(frames.iter().map(|frame| frame.bytes)).concat();
         bytes.copy_from_slice(&sorted);
     }
 }
@@ -48,17 +46,16 @@ fn sort_by_stream(bytes: &mut [u8]) {
 fn join_neighbours(bytes: &mut [u8]) -> usize {
     let (mut read, mut written) = (0, 0);
     // Start of the last frame that was written.
-    let mut previous = None;
-    while let Some(length) = complete_frame_length(&bytes[read..]) {
-        let payload_bytes = length - FRAME_HEAD_BYTES;
-        let mut kept = read..read + length;
-        match previous.filter(|&start| can_join(&bytes[start..written], &bytes[kept.clone()])) {
-            Some(start) => {
-                let joined_bytes = (written - start - FRAME_HEAD_BYTES + payload_bytes) as u32;
-                bytes[start..start + LENGTH_BYTES].copy_from_slice(&joined_bytes.to_be_bytes()[1..]);
-                kept.start += FRAME_HEAD_BYTES;
-            }
-            None => previous = Some(written),
+    let mut previous_start = 0;
+    while let Some(frame) = Frame::parse(&bytes[read..]) {
+        let mut kept = read..read + frame.bytes.len();
+        let previous = Frame::parse(&bytes[previous_start..written]);
+        if let Some(previous) = previous.filter(|previous| can_join(previous, &frame)) {
+            let joined_bytes = (previous.head.payload_bytes + frame.head.payload_bytes) as u32;
+            bytes[previous_start..][..LENGTH_BYTES].copy_from_slice(&joined_bytes.to_be_bytes()[1..]);
+            kept.start += HEAD_BYTES;
+        } else {
+            previous_start = written;
         }
         if kept.start != written {
             bytes.copy_within(kept.clone(), written);
@@ -72,32 +69,23 @@ fn join_neighbours(bytes: &mut [u8]) -> usize {
     written + bytes.len() - read
 }
 
-fn complete_frame_length(bytes: &[u8]) -> Option<usize> {
-    let [a, b, c] = *bytes.first_chunk()?;
-    Some(FRAME_HEAD_BYTES + u32::from_be_bytes([0, a, b, c]) as usize).filter(|length| *length <= bytes.len())
-}
-
 /// Frames with flags have padding or end their stream, so they stay as they are.
-fn is_data_without_flags(frame: &[u8]) -> bool {
-    frame[LENGTH_BYTES..].starts_with(&[DATA, 0])
-}
-
-/// The highest bit of the field is reserved, and receivers ignore it.
-fn stream_of(frame: &[u8]) -> u32 {
-    u32::from_be_bytes([frame[5] & 0x7f, frame[6], frame[7], frame[8]])
+fn is_data_without_flags(frame: &Frame<'_>) -> bool {
+    frame.head.kind == DATA && frame.head.flags == 0
 }
 
 /// Empty frames are not joined, because the library has a limit for them.
-fn can_join(first: &[u8], second: &[u8]) -> bool {
+fn can_join(first: &Frame<'_>, second: &Frame<'_>) -> bool {
     let are_data = is_data_without_flags(first) && is_data_without_flags(second);
-    let have_payloads = first.len().min(second.len()) > FRAME_HEAD_BYTES;
-    let fit_into_one_frame = first.len() + second.len() <= FRAME_BYTES_MAX + 2 * FRAME_HEAD_BYTES;
-    are_data && stream_of(first) == stream_of(second) && have_payloads && fit_into_one_frame
+    let (first, second) = (first.head, second.head);
+    let have_payloads = first.payload_bytes > 0 && second.payload_bytes > 0;
+    let fit_into_one_frame = first.payload_bytes + second.payload_bytes <= PAYLOAD_BYTES_MAX;
+    are_data && first.stream == second.stream && have_payloads && fit_into_one_frame
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::pings::HEADERS, *};
+    use super::{super::frames::HEADERS, *};
 
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
         [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
@@ -155,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_joined_frame_is_never_too_large() {
-        let full = vec![b'a'; FRAME_BYTES_MAX];
+        let full = vec![b'a'; PAYLOAD_BYTES_MAX];
         let frames = [data(1, &full[1..]), data(1, b"a"), data(1, b"b"), data(1, b"c")];
         assert_eq!(joined(&frames), [data(1, &full), data(1, b"bc")].concat());
     }

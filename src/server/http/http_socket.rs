@@ -13,12 +13,12 @@ use std::{
     pin::Pin,
     sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use actd_kit::web::{
     HEAD_BYTES_MAX,
-    clients::{CALL_BYTES, Client, HeldMemory},
+    clients::{CALL_BYTES, HeldMemory},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -28,13 +28,13 @@ use tokio::{
 
 use super::{
     authority::AuthorityFilter,
-    backlog::Backlog,
     connection::Connection,
     data_frames,
     pings::PingLimiter,
     runtime::CONNECTION_WINDOW_BYTES,
     settings_frames::{self, SettingsLimiter},
 };
+use crate::admission::backlog::Backlog;
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
 /// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
@@ -54,15 +54,6 @@ fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
             Poll::Pending => return,
         }
     }
-}
-
-/// Puts a socket behind all filters of a client's connection, for tests that run without a server.
-pub fn filtered_socket(socket: impl AsyncRead + AsyncWrite + Unpin) -> impl AsyncRead + AsyncWrite + Unpin {
-    let connection = Connection::new(Client::unlimited(), ());
-    let mut socket = HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection, u32::MAX);
-    // A pause would need a runtime.
-    socket.settings = SettingsLimiter::new(Duration::ZERO);
-    socket
 }
 
 pub(crate) struct HttpSocket<S> {
@@ -121,11 +112,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
     }
 
     /// Must be called before each poll of the HTTP library. Returns a limit of streams, if the client must get a SETTINGS frame.
-    pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_>) -> Option<u32> {
+    pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_>, now: Instant) -> Option<u32> {
         let client = self.connection.client();
         let has_waits = client.has_waited();
         self.backlog.begin_turn(has_waits);
-        let now = Instant::now();
         if now >= self.backlog.period_end() {
             self.backlog.end_period(now, client.sample_load(), self.pings.open_calls() as u32);
             let timer = || Box::pin(tokio::time::sleep_until(self.backlog.period_end().into()));
@@ -154,7 +144,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         let bytes_max = if self.is_http2() { self.backlog.turn_bytes_left() } else { usize::MAX };
         let polled = self.authority_filter.poll_read(&mut self.socket, cx, buf, bytes_max);
         if polled.is_pending() && coop::has_budget_remaining() {
-            self.backlog.on_empty_socket();
+            self.backlog.on_no_backlog();
         }
         polled
     }
@@ -249,7 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
         let has_delayed_bytes = ready!(self.settings.poll_delayed(cx, buf));
         if has_delayed_bytes {
             // The pause is no sign of an overload, so it must not add to the age of the backlog.
-            self.backlog.on_empty_socket();
+            self.backlog.on_no_backlog();
         } else {
             ready!(self.poll_receive_in_turn(cx, buf))?;
         }
@@ -283,7 +273,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HttpSocket<S> {
         if self.is_closed {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
+        let polled = Pin::new(&mut self.socket).poll_write(cx, buf);
+        if polled.is_pending() && coop::has_budget_remaining() {
+            self.backlog.on_no_backlog();
+        }
+        let written = ready!(polled)?;
         self.pings.inspect_sent(&buf[..written]);
         self.connection.client().on_sent(written);
         self.count_memory(0);

@@ -12,9 +12,9 @@
 
 pub(crate) mod allow_lists;
 mod authority;
-mod backlog;
 pub(crate) mod connection;
 mod data_frames;
+mod frames;
 mod http_socket;
 pub(crate) mod listener;
 mod pings;
@@ -27,10 +27,10 @@ mod write_buffer;
 use actd_kit::web;
 use allow_lists::AllowLists;
 use http::{Method, Request, StatusCode};
-pub use http_socket::filtered_socket;
 use request_body::RequestBody;
 use runtime::ServedEndpoints;
 use tonic::body::Body;
+pub use write_buffer::BufferedSocket;
 
 use crate::{
     admin::{self, actors, leave},

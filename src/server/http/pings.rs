@@ -4,7 +4,7 @@
 //! minimum interval is two hours. The third early ping closes the connection. A response resets the number of early
 //! pings. The HTTP/2 library does not report pings, so this module parses the frame headers in both directions.
 //!
-//! Neither can the library change its settings later. So this module also has the SETTINGS frames of [`super::backlog`], and hides their
+//! Neither can the library change its settings later. So this module also has the SETTINGS frames of [`crate::admission::backlog`], and hides their
 //! acknowledgements from the library.
 
 use std::{
@@ -12,24 +12,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-pub(crate) const FRAME_HEAD_BYTES: usize = 9;
-// Types of HTTP/2 frames.
-pub(crate) const DATA: u8 = 0;
-pub(crate) const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
-const PING: u8 = 6;
-const GOAWAY: u8 = 7;
-pub(crate) const CONTINUATION: u8 = 9;
+use super::frames::{
+    ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, GOAWAY, HEAD_BYTES, HEADERS, LENGTH_BYTES, PING, PREFACE,
+    RST_STREAM, SETTINGS, StreamParser,
+};
+
 /// A type that HTTP/2 does not define, so the library ignores such a frame.
 const IGNORED: u8 = 0xff;
-/// The position of the type in a frame's header.
-const KIND_POSITION: usize = 3;
-// Flags of HTTP/2 frames.
-const END_STREAM: u8 = 1;
-const ACK: u8 = 1;
-pub(crate) const END_HEADERS: u8 = 4;
 /// The error code in a GOAWAY frame.
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// Number of early pings that are tolerated.
@@ -37,51 +26,13 @@ const EARLY_PINGS_MAX: u32 = 2;
 /// Minimum interval between pings while no call is open.
 const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 3600);
 
-struct FrameHead {
-    kind: u8,
-    flags: u8,
-    stream: u32,
-}
-
-/// Finds the frame headers in a byte stream, which may arrive in chunks of any size.
-#[derive(Clone, Default)]
-struct FrameParser {
-    head: [u8; FRAME_HEAD_BYTES],
-    received_head_bytes: usize,
-    payload_left: usize,
-}
-
-impl FrameParser {
-    /// Returns the next complete frame header, and removes everything up to its end from `bytes`.
-    fn next(&mut self, bytes: &mut &[u8]) -> Option<FrameHead> {
-        let skipped = self.payload_left.min(bytes.len());
-        self.payload_left -= skipped;
-        *bytes = &bytes[skipped..];
-        let taken = (FRAME_HEAD_BYTES - self.received_head_bytes).min(bytes.len());
-        self.head[self.received_head_bytes..self.received_head_bytes + taken].copy_from_slice(&bytes[..taken]);
-        *bytes = &bytes[taken..];
-        self.received_head_bytes += taken;
-        if self.received_head_bytes < FRAME_HEAD_BYTES {
-            return None;
-        }
-        self.received_head_bytes = 0;
-        let [a, b, c, kind, flags, s, t, u, v] = self.head;
-        self.payload_left = u32::from_be_bytes([0, a, b, c]) as usize;
-        Some(FrameHead { kind, flags, stream: u32::from_be_bytes([s & 0x7f, t, u, v]) })
-    }
-
-    fn is_at_frame_end(&self) -> bool {
-        self.received_head_bytes == 0 && self.payload_left == 0
-    }
-}
-
 /// Checks the pings on one connection. The module's comment describes the rules.
 pub(crate) struct PingLimiter {
     min_interval: Duration,
     /// Number of bytes of the HTTP/2 preface that have not arrived. `None` if the connection uses another protocol.
     preface_left: Option<usize>,
-    incoming: FrameParser,
-    outgoing: FrameParser,
+    incoming: StreamParser,
+    outgoing: StreamParser,
     /// For each open stream, the bytes in the DATA frames of its client.
     open_streams: BTreeMap<u32, usize>,
     /// The sum of the values in `open_streams`.
@@ -104,8 +55,8 @@ impl PingLimiter {
         Self {
             min_interval,
             preface_left: Some(PREFACE.len()),
-            incoming: FrameParser::default(),
-            outgoing: FrameParser::default(),
+            incoming: StreamParser::default(),
+            outgoing: StreamParser::default(),
             open_streams: BTreeMap::new(),
             request_bytes: 0,
             newest_stream: 0,
@@ -147,7 +98,7 @@ impl PingLimiter {
         std::iter::from_fn(move || {
             loop {
                 let head = parser.next(&mut rest)?;
-                if head.kind == SETTINGS && head.flags & ACK == 0 {
+                if head.kind == SETTINGS && !head.has(ACK) {
                     return Some(received.len() - rest.len());
                 }
             }
@@ -161,7 +112,7 @@ impl PingLimiter {
         let (mut position, mut count) = (0, 0);
         while position < received.len() && count < count_max {
             let mut rest = &received[position..];
-            let head_bytes = parser.next(&mut rest).map_or(parser.received_head_bytes, |_| FRAME_HEAD_BYTES);
+            let head_bytes = parser.next(&mut rest).map_or(parser.received_head_bytes, |_| HEAD_BYTES);
             position = received.len() - rest.len();
             let is_acknowledgement = match parser.head[..head_bytes] {
                 // The flags have not arrived. But a client has no reason to send empty settings after its first ones.
@@ -169,7 +120,7 @@ impl PingLimiter {
                 [0, 0, 0, SETTINGS, flags, ..] => flags & ACK != 0,
                 _ => false,
             };
-            if is_acknowledgement && let Some(kind) = (position + KIND_POSITION).checked_sub(head_bytes) {
+            if is_acknowledgement && let Some(kind) = (position + LENGTH_BYTES).checked_sub(head_bytes) {
                 received[kind] = IGNORED;
                 count += 1;
             }
@@ -190,7 +141,7 @@ impl PingLimiter {
         let mut is_allowed = true;
         while let Some(head) = self.incoming.next(&mut bytes) {
             if matches!(head.kind, HEADERS | CONTINUATION) {
-                self.has_partial_headers = head.flags & END_HEADERS == 0;
+                self.has_partial_headers = !head.has(END_HEADERS);
             }
             match head.kind {
                 HEADERS if head.stream > self.newest_stream => {
@@ -198,10 +149,10 @@ impl PingLimiter {
                     self.open_streams.insert(head.stream, 0);
                     self.begun_calls += 1;
                 }
-                SETTINGS if head.flags & ACK != 0 => self.has_settings = true,
-                DATA => self.on_data(head.stream, self.incoming.payload_left),
+                SETTINGS if head.has(ACK) => self.has_settings = true,
+                DATA => self.on_data(head.stream, head.payload_bytes),
                 RST_STREAM => self.close_stream(head.stream),
-                PING if head.flags & ACK == 0 => is_allowed &= self.on_ping(now()),
+                PING if !head.has(ACK) => is_allowed &= self.on_ping(now()),
                 _ => {}
             }
         }
@@ -216,7 +167,7 @@ impl PingLimiter {
         while let Some(head) = self.outgoing.next(&mut bytes) {
             let is_response = matches!(head.kind, DATA | HEADERS);
             self.has_responded |= is_response;
-            let ends_response = is_response && head.flags & END_STREAM != 0;
+            let ends_response = is_response && head.has(END_STREAM);
             if ends_response || head.kind == RST_STREAM {
                 self.close_stream(head.stream);
             }
@@ -260,7 +211,7 @@ impl PingLimiter {
 }
 
 /// Returns a SETTINGS frame with a new value of SETTINGS_MAX_CONCURRENT_STREAMS.
-pub(crate) fn stream_limit_frame(streams: u32) -> [u8; FRAME_HEAD_BYTES + 6] {
+pub(crate) fn stream_limit_frame(streams: u32) -> [u8; HEAD_BYTES + 6] {
     const MAX_CONCURRENT_STREAMS: u8 = 3;
     let [a, b, c, d] = streams.to_be_bytes();
     [0, 0, 6, SETTINGS, 0, 0, 0, 0, 0, 0, MAX_CONCURRENT_STREAMS, a, b, c, d]
@@ -276,7 +227,7 @@ mod tests {
         let mut bytes = (payload as u32).to_be_bytes()[1..].to_vec();
         bytes.extend([kind, flags]);
         bytes.extend(stream.to_be_bytes());
-        bytes.resize(FRAME_HEAD_BYTES + payload, 0xff);
+        bytes.resize(HEAD_BYTES + payload, 0xff);
         bytes
     }
 
@@ -324,8 +275,8 @@ mod tests {
     #[test]
     fn only_the_expected_acknowledgements_are_hidden_wherever_a_read_ends() {
         let (acknowledgement, hidden) = (frame(SETTINGS, ACK, 0, 0), frame(IGNORED, ACK, 0, 0));
-        let mut data = frame(DATA, 0, 1, FRAME_HEAD_BYTES);
-        data[FRAME_HEAD_BYTES..].copy_from_slice(&acknowledgement);
+        let mut data = frame(DATA, 0, 1, HEAD_BYTES);
+        data[HEAD_BYTES..].copy_from_slice(&acknowledgement);
         let settings = frame(SETTINGS, 0, 0, 6);
         let sent = [&data[..], &acknowledgement, &settings, &acknowledgement, &acknowledgement].concat();
         for read_bytes in 1..=sent.len() {
@@ -407,7 +358,7 @@ mod tests {
         assert_eq!(pings.goaway_frame(), None);
         pings.inspect_sent(&response[50..]);
         let goaway_frame = pings.goaway_frame().expect("between two frames");
-        let mut frames = FrameParser::default();
+        let mut frames = StreamParser::default();
         let mut rest = goaway_frame.as_slice();
         assert_eq!(frames.next(&mut rest).map(|head| (head.kind, head.stream)), Some((GOAWAY, 0)));
         assert_eq!((rest.len(), frames.payload_left), (22, 22));

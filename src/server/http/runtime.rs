@@ -50,7 +50,7 @@ use super::{
 };
 use crate::{
     admin::metrics,
-    api::{Handler, Routes},
+    api::{Arrival, Handler, Routes},
     node::{Caller, Node},
 };
 
@@ -425,15 +425,19 @@ where
     };
     let routes = Arc::new(routes);
     let handle = move |mut request: Request<RequestBody>, sent_at| {
-        if request.version() == http::Version::HTTP_2
-            && endpoints.has_grpc()
-            && let Some(rejection) = routes.handler().shed_early(&mut request, sent_at)
-        {
+        let may_be_grpc = request.version() == http::Version::HTTP_2 && endpoints.has_grpc();
+        let arrival = if may_be_grpc { routes.handler().shed_early(&mut request, sent_at) } else { None };
+        if let Some(Arrival::Shed(rejection)) = arrival {
             return ready(rejection).left_future();
         }
+        let queued = if let Some(Arrival::Passed(queued)) = arrival { Some(queued) } else { None };
         let (routes, allow_lists) = (routes.clone(), allow_lists.clone());
+        let task = async move {
+            drop(queued);
+            handle(&routes, &allow_lists, endpoints, is_tls, request, sent_at).await
+        };
         // Boxed, because the HTTP library moves this large future several times.
-        Box::pin(async move { handle(&routes, &allow_lists, endpoints, is_tls, request, sent_at).await }).right_future()
+        Box::pin(task).right_future()
     };
     serve_with_handler(socket, connection, endpoints, &limits, may_serve, handle).await
 }
@@ -523,7 +527,7 @@ where
             buffered_socket.release();
             served.as_mut().graceful_shutdown();
         }
-        let is_limited = buffered_socket.begin_turn(cx);
+        let is_limited = buffered_socket.begin_turn(cx, Instant::now());
         let polled = (served.as_mut().poll(cx), buffered_socket.poll_send(cx));
         let is_at_limit = is_limited || streams_max.is_some_and(|max| client.calls() >= max as usize);
         if is_at_limit != at_stream_limit.is_some() {

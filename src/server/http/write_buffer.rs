@@ -7,19 +7,25 @@
 //! The buffer also holds back the server's SETTINGS while the member has not joined its cluster. gRPC clients send no calls
 //! before that frame, so they use the other members meanwhile, as with etcd.
 //!
-//! A flush of the library is always between two frames, so the buffer adds the frames of [`super::backlog`] there.
+//! A flush of the library is always between two frames, so the buffer adds the frames of [`crate::admission::backlog`] there.
+//! The library does not promise that, so h2 and hyper are pinned to exact versions.
 
 use std::{
     io,
     pin::{Pin, pin},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, ready},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
+use actd_kit::web::clients::Client;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{http_socket::HttpSocket, pings::stream_limit_frame};
+use super::{
+    connection::Connection,
+    http_socket::HttpSocket,
+    pings::{PingLimiter, stream_limit_frame},
+};
 
 /// The buffer is written when it has this size. Larger writes need less CPU, but delay the other connections of the thread.
 /// A stream fills it with its four frames and their heads.
@@ -31,7 +37,7 @@ const KEPT_CAPACITY_MAX: usize = 1 << 10;
 
 /// A socket with a buffer for writes. The HTTP library and the task of the connection each have a clone. Both run in the
 /// same task, so neither ever waits for the lock.
-pub(crate) struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
+pub struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {
     socket: HttpSocket<S>,
@@ -57,15 +63,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
         Self(Arc::new(Mutex::new(state)))
     }
 
+    /// Puts a socket behind all filters of a client's connection, for tests that run without a server.
+    pub fn with_all_filters(socket: S, client: Client) -> Self {
+        let connection = Connection::new(client, ());
+        let socket = Self::new(HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection, u32::MAX), false);
+        socket.release();
+        socket
+    }
+
     /// Returns when the client has sent the calls that the HTTP library has just read.
     pub(crate) fn sent_at(&self) -> Instant {
         self.state().socket.sent_at()
     }
 
     /// Must be called before each poll of the HTTP library. Returns whether backpressure limits the client's streams.
-    pub(crate) fn begin_turn(&self, cx: &mut Context<'_>) -> bool {
+    pub fn begin_turn(&self, cx: &mut Context<'_>, now: Instant) -> bool {
         let state = &mut *self.state();
-        if let Some(streams) = state.socket.begin_turn(cx) {
+        if let Some(streams) = state.socket.begin_turn(cx, now) {
             state.own_frames.extend(stream_limit_frame(streams));
         }
         state.socket.limits_streams()
@@ -79,7 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
     /// Writes the buffer and flushes the socket. Must be called after each poll of the HTTP library.
     ///
     /// HTTP/1.1 is not buffered, because a WebSocket moves to another task, which would not call this function.
-    pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    pub fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let state = &mut *self.state();
         if state.socket.needs_another_turn() {
             // This wakes the task after the runtime has looked for other ready sockets.

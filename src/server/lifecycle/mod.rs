@@ -85,12 +85,13 @@ pub use self::{
     start::{default_host::default_host, ready},
 };
 use crate::{
+    admission::limits::whole_answers_bytes,
     api::status::to_status,
     http::{
         allow_lists::AllowLists,
         runtime::{AcceptedConnection, ClientSocket, RuntimeParts, Runtimes, ServedEndpoints},
     },
-    node::{Handles, Node, limits::whole_answers_bytes},
+    node::{Handles, Node},
 };
 
 /// Number of threads that serve clients.

@@ -8,7 +8,7 @@
 use actd_kit::{actor::Permit, memory::Reservation};
 use prost::Message;
 
-use super::{Caller, Error, Replica, read::list::List};
+use super::{Caller, Error, read::list::List};
 
 pub enum Answer<T> {
     Short(T),
@@ -42,15 +42,5 @@ impl<T: Message + Default> Answer<T> {
             list = rest;
         }
         Ok(response)
-    }
-}
-
-impl Replica {
-    /// Waits at the gate `answers_whole`, for a response that needs `bytes` of memory.
-    pub(super) async fn reserve_whole(&self, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
-        let timeout = self.settings.request_timeout;
-        let gate = &self.limits.whole_answers;
-        let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes));
-        Ok(tokio::time::timeout(timeout, memory).await.map_err(|_| Error::TooManyLongResponses { timeout })??)
     }
 }

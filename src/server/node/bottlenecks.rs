@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use actd_control::monitor::bottlenecks::{ActorTimes, Counters, GateTimes, LimitState, PeerLag, Requests, Waits};
 use actd_kit::{
     actor::{
-        Gate, Stats,
+        Gate, ReadKind, Stats,
         knobs::Reading,
         placement::{kind_of, rpc_thread_of},
         threads::CpuWaits,
@@ -39,8 +39,8 @@ impl Node {
             long_waits: gate.long_wait_time(now).as_secs_f64(),
             ended_waits: gate.total_wait_time().as_secs_f64(),
         };
-        let Limits { passwords, lists, searches, whole_answers, reader, .. } = self.replica.limits();
-        let list_gates = [lists, searches, whole_answers];
+        let Limits { passwords, whole_answers, reader, .. } = self.replica.limits();
+        let list_gates = [reader.gate(ReadKind::List), reader.gate(ReadKind::Search), whole_answers];
         let measured = actors.iter().filter(|actor| MEASURED_ACTORS.contains(&kind_of(actor.name)));
         Counters {
             writes: requests(&metrics.write_times, Class::Write),

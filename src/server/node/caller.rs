@@ -18,8 +18,8 @@ use actd_store::{
 use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
 
-use super::{ShedState, span_attributes};
-use crate::telemetry::Span;
+use super::span_attributes;
+use crate::{admission::Class, telemetry::Span};
 
 /// The origin of a call: the client, its credentials, and the runtime that waits for the response.
 ///
@@ -35,12 +35,10 @@ pub struct Caller {
     /// The owner of the call. When calls wait at a full gate, the owners take turns, and so do the connections of an
     /// owner. `None` if the call comes from this member itself.
     pub owner: Option<Owner>,
-    /// Whether the call must not wait behind those of greedy clients.
-    is_ahead: bool,
-    /// Whether this is a step of a lock or an election. Such a step skips the rate limits of prefixes, and the budgets for
-    /// large responses. Otherwise a waiter could be refused just when it gets the lock.
-    pub(super) is_recipe: bool,
-    pub(crate) shed_state: ShedState,
+    /// Says which parts of admission control apply.
+    pub(crate) class: Class,
+    /// Whether load shedding has already let the call pass, when it was read from its socket.
+    pub(crate) has_arrived: bool,
     /// Id of the client's connection, or 0 if there is no connection.
     pub connection: u64,
     /// Counts the memory of the responses. `None` if there is no connection.
@@ -67,9 +65,8 @@ impl Caller {
         waited_millis: 0,
         is_member: true,
         owner: None,
-        is_ahead: false,
-        is_recipe: false,
-        shed_state: ShedState::Unchecked,
+        class: Class::Maintenance,
+        has_arrived: false,
         connection: 0,
         memory: None,
         prefix: 0,
@@ -85,17 +82,17 @@ impl Caller {
     pub fn client(runtime_number: usize) -> Self {
         assert!(runtime_number > 0, "runtime 0 is the member's own");
         let runtime_number = u16::try_from(runtime_number).expect("there are only a few runtimes");
-        Self { runtime_number, is_member: false, ..Self::MEMBER }
+        Self { runtime_number, ..Self::outside_rpc_runtimes() }
     }
 
     /// Creates the caller for a client of a metrics port. Responses are delivered to the main runtime.
     pub(crate) fn outside_rpc_runtimes() -> Self {
-        Self { is_member: false, ..Self::MEMBER }
+        Self { is_member: false, class: Class::Ordinary, ..Self::MEMBER }
     }
 
     /// Creates the caller for a call that another member has forwarded with the token of its client.
     pub fn forwarded(token: Option<String>) -> Self {
-        Self { is_member: false, token, ..Self::MEMBER }
+        Self { token, ..Self::outside_rpc_runtimes() }
     }
 
     /// Returns a caller with the permissions of a member, for requests that need no permission check. The
@@ -117,10 +114,9 @@ impl Caller {
         Self { is_member: false, certificate_name: Some(ROOT.into()), ..self.as_member() }
     }
 
-    /// Returns the same caller for a call that must not wait behind those of greedy clients, such as the renewal of a lease
-    /// or a health check.
-    pub(crate) fn ahead_of_clients(&self) -> Self {
-        Self { is_ahead: true, ..self.clone() }
+    /// Returns the same caller with at least the exemptions of `class`.
+    pub(crate) fn with_class(&self, class: Class) -> Self {
+        Self { class: self.class.max(class), ..self.clone() }
     }
 
     pub(crate) fn memory(&self) -> &Client {
@@ -129,21 +125,13 @@ impl Caller {
     }
 
     /// Waits until unread responses leave room for `bytes` more.
-    pub(super) async fn reserve_unread(&self, bytes: usize) -> Result<Permit, QueueFull> {
+    pub(crate) async fn reserve_unread(&self, bytes: usize) -> Result<Permit, QueueFull> {
         self.memory().reserve_response(self.source(), bytes).await
-    }
-
-    pub(super) fn for_recipe(&self) -> Self {
-        Self { is_recipe: true, ..self.clone() }
     }
 
     /// Returns the same caller without its deadline, for work that continues after the call.
     pub(super) fn without_deadline(&self) -> Self {
         Self { deadline: None, ..self.clone() }
-    }
-
-    pub(super) fn with_deadline(&self, deadline: Instant) -> Self {
-        Self { deadline: Some(deadline), ..self.clone() }
     }
 
     /// Returns the same caller with a new tracing span for one step of the call.
@@ -167,7 +155,7 @@ impl Caller {
 
     /// Returns the deadline for a step that begins now: after `limit`, or earlier if the client stops waiting before
     /// that.
-    pub(super) fn deadline_within(&self, limit: Duration) -> Instant {
+    pub(crate) fn deadline_within(&self, limit: Duration) -> Instant {
         let latest = Instant::now() + limit;
         self.deadline.map_or(latest, |deadline| deadline.min(latest))
     }
@@ -180,18 +168,8 @@ impl Caller {
         self.waited_millis = waited.as_millis().try_into().unwrap_or(u16::MAX);
     }
 
-    pub(super) fn waited(&self) -> Duration {
+    pub(crate) fn waited(&self) -> Duration {
         Duration::from_millis(self.waited_millis.into())
-    }
-
-    /// Returns false for calls that are never shed, even if they have a deadline.
-    pub(super) fn may_be_shed(&self) -> bool {
-        self.limited_owner().is_some() && !self.is_member && !self.is_recipe && self.shed_state != ShedState::LockStep
-    }
-
-    /// Returns the owner whose share and budget this call uses. `None` if the call passes ahead of clients.
-    pub(super) fn limited_owner(&self) -> Option<&Owner> {
-        self.owner.as_ref().filter(|_| !self.is_ahead)
     }
 
     /// Counts rows that were visited for this caller.
@@ -212,7 +190,7 @@ impl Caller {
     pub fn source(&self) -> Source {
         match &self.owner {
             None => Source::MEMBER,
-            Some(owner) if self.is_ahead => owner.source(self.connection).ahead_of_clients(),
+            Some(owner) if self.class == Class::Priority => owner.source(self.connection).ahead_of_clients(),
             Some(owner) => Source { prefix: self.prefix, ..owner.source(self.connection) },
         }
     }

@@ -2,10 +2,7 @@
 
 use std::{io, time::Duration};
 
-use actd_kit::{
-    actor::{QueueFull, Rejection},
-    memory::OutOfMemory,
-};
+use actd_kit::{actor::QueueFull, memory::OutOfMemory};
 use actd_store::{auth, cluster::Refusal, mvcc, request, storage};
 
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -166,15 +163,6 @@ impl From<storage::Error> for Error {
 impl From<QueueFull> for Error {
     fn from(full: QueueFull) -> Self {
         Error::Request(full.into())
-    }
-}
-
-impl From<Rejection> for Error {
-    fn from(rejection: Rejection) -> Self {
-        match rejection {
-            Rejection::QueueFull => QueueFull.into(),
-            Rejection::Shed => Error::Shed,
-        }
     }
 }
 

@@ -56,7 +56,7 @@ impl Node {
             };
             if (setting.name.as_str(), setting.key.as_str()) == ("proposals", "slots") {
                 let gate = &self.replica.limits().proposals;
-                used += &format!(" of {} admitted now, {} waiting", gate.window().slots, gate.waiting());
+                used += &format!(" of {} admitted now, {} waiting", gate.window(), gate.waiting());
             }
             let value = setting.format(value);
             let Setting { kind, name, key } = setting;

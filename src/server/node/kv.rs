@@ -1,27 +1,15 @@
 //! Writes of keys, and compactions. Reads are in [`super::read`].
-//!
-//! [`Keys::plan_write`] has all that a put, a deletion or a transaction passes before it is proposed. Its last step limits the memory
-//! for responses, which can contain ranges and previous values. The applier cannot wait for memory, so the write waits by an estimate:
-//!
-//! | response | waits |
-//! |---|---|
-//! | small | never |
-//! | up to the size of one row | like a get: only while its connection, or all together, have too many unread responses |
-//! | longer | like a read-only transaction: at the gate `answers_whole` |
-//!
-//! The estimate can be too low, for example if other writes come first. The response then waits at the gate, and counts
-//! for its connection meanwhile. If there is no memory for that either, the client gets an error that says that its write was applied.
 
-use std::{borrow::Cow, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp,
     TxnRequest, TxnResponse, request_op,
 };
-use actd_control::accounts::{budgets::Growth, prefixes::Count};
-use actd_kit::actor::{LARGE_BYTES, Permit};
+use actd_control::accounts::prefixes::Count;
+use actd_kit::actor::Permit;
 use actd_store::{
-    mvcc::{self, cost::Cost, txn},
+    mvcc::txn,
     request::{self, Replicated},
 };
 use bytes::Bytes;
@@ -29,16 +17,13 @@ use prost::Message;
 
 use super::{
     Answer, Caller, Error, Replica, Watches, WholeMemory,
-    key_request::{KeyRequest, Permission},
-    large_write_lock::LargeWriteLock,
-    load::{Branches, KeyUse},
+    key_request::KeyRequest,
+    key_use::KeyUse,
     pending_write::OnLateResponse,
-    propose::ProposalOptions,
+    propose::{ProposalOptions, Written},
 };
+use crate::admission::{budgets, responses};
 
-/// A request from this size on counts towards the memory of its connection. It must not wait for that memory, because it
-/// could wait for itself.
-const COUNTED_REQUEST_BYTES: usize = 4_000;
 /// If a physical compaction takes long, its client gets the response this long before it would stop waiting.
 const COMPACTION_ANSWER_RESERVE: Duration = Duration::from_millis(500);
 
@@ -49,18 +34,10 @@ pub struct Keys {
     pub(super) watches: Arc<Watches>,
 }
 
-/// A write that may be proposed.
-pub(super) struct PlannedWrite<'a> {
-    caller: Cow<'a, Caller>,
-    /// The memory for a large response. It must be kept until the response exists.
-    memory: Option<Permit>,
-    _lock: Option<LargeWriteLock>,
-}
-
 impl Keys {
     pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
-        let planned = self.plan_write(caller, KeyRequest::Put(&request)).await?;
-        self.replica.propose(&planned.caller, request).await
+        self.check_write(caller, KeyRequest::Put(&request)).await?;
+        self.replica.propose(caller, request).await
     }
 
     pub async fn delete_range(
@@ -68,52 +45,55 @@ impl Keys {
         caller: &Caller,
         request: DeleteRangeRequest,
     ) -> Result<Answer<DeleteRangeResponse>, Error> {
-        let planned = self.plan_write(caller, KeyRequest::Delete(&request)).await?;
-        let response = self.replica.propose(&planned.caller, request).await?;
-        self.answer_write(planned, response).await
+        self.check_write(caller, KeyRequest::Delete(&request)).await?;
+        let Written { response, memory } =
+            self.replica.propose_request(caller, request.into(), ProposalOptions::default()).await?;
+        self.answer_write(caller, DeleteRangeRequest::response(response), memory).await
     }
 
     pub async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<Answer<TxnResponse>, Error> {
         if txn::is_read_only(&request) {
             return self.read_only_txn(caller, &request).await;
         }
-        let (response, planned) = self.write_txn(caller, request, None).await?;
-        self.answer_write(planned, response).await
+        let (response, memory) = self.write_txn(caller, request, None).await?;
+        self.answer_write(caller, response, memory).await
     }
 
     /// Waits for nothing once the response is there. So it always reaches either the caller or `on_late_response`.
-    pub(super) async fn write_txn<'a>(
+    /// Also returns the memory that was reserved for the response.
+    pub(super) async fn write_txn(
         &self,
-        caller: &'a Caller,
+        caller: &Caller,
         request: TxnRequest,
         on_late_response: Option<OnLateResponse>,
-    ) -> Result<(TxnResponse, PlannedWrite<'a>), Error> {
-        let planned = self.plan_write(caller, KeyRequest::Txn(&request)).await?;
+    ) -> Result<(TxnResponse, Option<Permit>), Error> {
+        self.check_write(caller, KeyRequest::Txn(&request)).await?;
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
         let has_counted_success_branch = !request.success.is_empty();
         let options = ProposalOptions { on_late_response, ..Default::default() };
-        let response =
-            TxnRequest::response(self.replica.propose_request(&planned.caller, request.into(), options).await?);
+        let Written { response, memory } = self.replica.propose_request(caller, request.into(), options).await?;
+        let response = TxnRequest::response(response);
         let executed_read = if response.succeeded { success_read } else { failure_read };
         if let Some((key, kind)) = executed_read {
-            // If the other branch was counted above, count this read now. Otherwise only its bytes are left to count.
+            // If the other branch was counted before, count this read now. Otherwise only its bytes are left to count.
             let has_counted_other_branch = has_counted_success_branch && !response.succeeded;
             let read_to_count = has_counted_other_branch.then_some(kind);
             let prefixes = &self.replica.accounts.prefixes;
             prefixes.count_response(caller.runtime_number(), &key, read_to_count, response.encoded_len());
         }
-        Ok((response, planned))
+        Ok((response, memory))
     }
 
-    /// Checks a write, in the order of etcd's errors, and waits for its budgets and for the memory of its response.
-    async fn plan_write<'a>(&self, caller: &'a Caller, request: KeyRequest<'_>) -> Result<PlannedWrite<'a>, Error> {
+    /// Checks a write, in the order of etcd's errors. A caller without the permission learns nothing about the keys.
+    async fn check_write(&self, caller: &Caller, request: KeyRequest<'_>) -> Result<(), Error> {
         let replica = &self.replica;
-        let mut permission = Permission::new(replica, caller, request);
-        let planned_caller = replica.begin_key_request(Cow::Borrowed(caller), &mut permission).await?;
+        // Boxed, so that the future of a plain write stays small.
+        let check_permission =
+            || Box::pin(replica.check_permission(caller, move |user| request.check_permission(user)));
         if let Some(prefix) = self.full_prefix(request)
-            && permission.is_granted().await
+            && check_permission().await.is_ok()
         {
-            return Err(replica.full_prefix_error(caller, &prefix));
+            return Err(budgets::full_prefix_error(replica, caller, &prefix));
         }
         replica.check_quota(match request {
             KeyRequest::Put(put) => txn::put_cost(put),
@@ -127,96 +107,42 @@ impl Keys {
         if let KeyRequest::Txn(txn) = request
             && txn::count_visited_keys(&replica.view.load().kv, txn, limit) > limit
         {
-            permission.check().await?;
+            check_permission().await?;
             return Err(Error::TooManyKeys { limit });
         }
-        // Boxed, so that the future of a plain write stays small.
-        if replica.has_prefix_limits(caller) {
-            Box::pin(replica.take_prefix_budgets(&mut permission)).await?;
-        }
-        let cost = match request {
-            KeyRequest::Put(put) if put.prev_kv => Cost::of_put(&replica.view.load().kv, put),
-            KeyRequest::Delete(delete) => Cost::of_delete(&replica.view.load().kv, delete),
-            KeyRequest::Txn(txn) => Cost::of_txn(&replica.view.load().kv, txn),
-            KeyRequest::Put(_) | KeyRequest::Range(_) => Cost::default(),
-        };
-        // The lock comes first, so that nobody waits for it with a permit that its holder needs.
-        let mut lock = None;
-        if LargeWriteLock::is_needed(replica, &cost) && permission.is_granted().await {
-            lock = Box::pin(LargeWriteLock::acquire(replica, caller)).await?;
-        }
-        let memory = match cost.response_bytes >= LARGE_BYTES as u64 && permission.is_granted().await {
-            true => Box::pin(self.reserve_response(caller, request, cost)).await?,
-            false => None,
-        };
-        request.for_each_use(Branches::Expected, &mut |operation| replica.count_use(caller, operation));
-        Ok(PlannedWrite { caller: planned_caller, memory, _lock: lock })
+        Ok(())
     }
 
     /// Returns a prefix whose budget a request would exceed.
     fn full_prefix(&self, request: KeyRequest<'_>) -> Option<String> {
-        let budgets = Some(self.replica.accounts.budgets.current()).filter(|budgets| budgets.limits_sizes())?;
-        let growth = |view: &mvcc::View, prefix: &[u8]| match request {
-            KeyRequest::Put(put) => Growth::of_put(view, prefix, put),
-            KeyRequest::Txn(txn) => Growth::of_txn(view, prefix, txn),
-            KeyRequest::Delete(_) | KeyRequest::Range(_) => Growth::default(),
-        };
-        budgets.exceeded_prefix(&self.replica.view.load().kv, growth).map(str::to_owned)
+        let budgets = self.replica.accounts.budgets.current();
+        if !budgets.limits_sizes() {
+            return None;
+        }
+        let view = self.replica.view.load();
+        budgets.exceeded_prefix(&view.kv, |view, prefix| request.growth(view, prefix)).map(str::to_owned)
     }
 
-    /// Waits for the budget and the memory of a response that may be large. It cannot be refused once its size is known.
-    async fn reserve_response(
+    /// If a response is longer than `reserved`, and there is no memory for it, the error says that the write was applied.
+    async fn answer_write<T: Message>(
         &self,
         caller: &Caller,
-        request: KeyRequest<'_>,
-        cost: Cost,
-    ) -> Result<Option<Permit>, Error> {
-        let replica = &self.replica;
-        replica.admit_large_response(caller, request).await?;
-        let (request_bytes, short_branch) = match request {
-            KeyRequest::Put(put) => (put.encoded_len(), None),
-            KeyRequest::Delete(delete) => (delete.encoded_len(), None),
-            KeyRequest::Range(range) => (range.encoded_len(), None),
-            KeyRequest::Txn(txn) => (txn.encoded_len(), replica.predict_short_branch(txn, &cost)),
-        };
-        // If only the other branch has a long response, reserve memory for the branch that will probably run.
-        let likely = short_branch.filter(|_| replica.is_long_response(cost.response_bytes as usize));
-        let bytes = likely.map_or(cost, |branch| branch.cost).response_bytes as usize;
-        let may_wait = bytes >= LARGE_BYTES && request_bytes < COUNTED_REQUEST_BYTES;
-        if may_wait {
-            caller.memory().wait_for_memory().await;
-        }
-        Ok(match replica.is_long_response(bytes) {
-            true => Some(replica.reserve_whole(caller, with_encoding(bytes)).await?),
-            false if may_wait => Some(caller.reserve_unread(bytes).await?),
-            false => None,
-        })
-    }
-
-    async fn answer_write<T: Message>(&self, planned: PlannedWrite<'_>, response: T) -> Result<Answer<T>, Error> {
-        let bytes = response.encoded_len();
-        if !self.replica.is_long_response(bytes) {
+        response: T,
+        reserved: Option<Permit>,
+    ) -> Result<Answer<T>, Error> {
+        let (replica, bytes) = (&self.replica, response.encoded_len());
+        if !responses::is_long(replica, bytes) {
             return Ok(Answer::Short(response));
         }
         // The reservation of the write has ended with its answer, but the encoding still needs memory.
-        let reservation = self.replica.limits.free_memory.take(bytes as u64);
-        let permit = match planned.memory.filter(|permit| permit.bytes() >= bytes) {
+        let reservation = replica.limits.free_memory.take(bytes as u64);
+        let permit = match reserved.filter(|permit| permit.bytes() >= bytes) {
             Some(permit) => permit,
-            None => Box::pin(self.reserve_late(&planned.caller, bytes)).await.ok_or(request::Error::ResponseTooLong)?,
+            None => Box::pin(responses::reserve_late(replica, caller, bytes))
+                .await
+                .ok_or(request::Error::ResponseTooLong)?,
         };
         Ok(Answer::Whole(response, WholeMemory { permit, reservation }))
-    }
-
-    /// Returns the permit for a response that is already in memory.
-    async fn reserve_late(&self, caller: &Caller, bytes: usize) -> Option<Permit> {
-        if let Some(permit) = self.replica.limits.whole_answers.try_enter_ahead_of_queue(bytes) {
-            return Some(permit);
-        }
-        // At the limit, the connection would be closed, and the client would not learn that its write was applied.
-        let clients = caller.memory().all();
-        let is_far_from_limit = clients.memory_used() + bytes < clients.memory_max() / 8 * 7;
-        let _held = is_far_from_limit.then(|| caller.memory().hold(bytes))?;
-        self.replica.reserve_whole(&caller.ahead_of_clients(), with_encoding(bytes)).await.ok()
     }
 
     pub async fn compact(&self, caller: &Caller, request: CompactionRequest) -> Result<CompactionResponse, Error> {
@@ -238,11 +164,6 @@ impl Keys {
         }
         compaction.await
     }
-}
-
-/// Small rows and their encoded form are in memory at the same time.
-fn with_encoding(response_bytes: usize) -> usize {
-    response_bytes.saturating_mul(2)
 }
 
 /// Returns the key and the kind of the first range in a branch of a transaction.

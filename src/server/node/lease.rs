@@ -32,6 +32,7 @@ use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
 
 use super::{Caller, Error, Replica};
+use crate::admission::{Class, budgets};
 
 /// Replaces [`APPLY_TIMEOUT`] for renewals that can succeed without the applier, so a slow disk does not delay them.
 const FAST_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -96,7 +97,6 @@ impl Leases {
         caller: &Caller,
         mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
-        self.replica.limits.shedding.check_start(caller)?;
         self.replica.check_quota(LEASE_GRANT_COST)?;
         while request.id == 0 {
             // Choose an unused positive id. If another request uses the same id first, the applier rejects this one.
@@ -144,6 +144,7 @@ impl Leases {
     /// the keys of all leases.
     pub async fn lease_leases(&self, caller: &Caller, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
         self.replica.reject_invalid_token(caller)?;
+        budgets::wait(budgets::take_of_owner(&self.replica, caller, 0)?).await;
         let (answer, ids_by_expiry) = oneshot::channel();
         let ids_by_expiry = match self.actor.try_send(LeaseMessage::List { answer }) {
             Ok(()) => ids_by_expiry.await.unwrap_or_default(),
@@ -264,7 +265,7 @@ impl Leases {
         if !must_ask_quorum {
             return Ok(raft.is_leader);
         }
-        let caller = &caller.ahead_of_clients();
+        let caller = &caller.with_class(Class::Priority);
         let is_confirmed = if must_read {
             let _blocked = self.blocked_renewals.clone();
             self.replica.linearizable_view(caller).await.is_ok()
@@ -310,6 +311,7 @@ impl Leases {
         LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         self.replica.require_user(caller).await?;
+        budgets::wait(budgets::take_of_owner(&self.replica, caller, 0)?).await;
         let _memory = if keys { self.reserve_for_keys(id).await? } else { Reservation::default() };
         let response = self.time_to_live_unchecked(id, keys).await?;
         if !response.keys.is_empty() {

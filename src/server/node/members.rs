@@ -31,6 +31,7 @@ use actd_store::{
 use futures_util::future::join_all;
 
 use super::{Caller, Error, Invalid, Replica};
+use crate::admission::budgets;
 
 /// A member counts as healthy after it has been connected for this time.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
@@ -54,6 +55,7 @@ pub struct Membership {
 impl Membership {
     pub async fn member_list(&self, caller: &Caller, request: MemberListRequest) -> Result<MemberListResponse, Error> {
         self.replica.reject_invalid_token(caller)?;
+        budgets::wait(budgets::take_of_owner(&self.replica, caller, 0)?).await;
         let view = match request.linearizable {
             true => self.replica.linearizable_view(caller).await?,
             false => self.replica.view.load_full(),

@@ -7,41 +7,34 @@
 //!
 //! Dropping the future of a call cancels it. A request that is already in the log still takes effect.
 //!
-//! The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
+//! Admission control is in `admission`. The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
 //! `lifecycle`.
 
 pub(crate) mod actors;
-mod admission;
 mod answer;
 mod audit;
 pub(crate) mod blame;
 mod bottlenecks;
-mod branches;
 mod caller;
-pub(crate) mod deletions;
 mod error;
 mod health;
 mod key_request;
 mod key_sizes;
+pub(crate) mod key_use;
 pub(crate) mod knobs;
 mod kv;
-mod large_write_lock;
 mod leader;
 pub(crate) mod lease;
 mod leave;
-pub(crate) mod limits;
-pub(crate) mod load;
 mod maintenance;
 mod members;
 mod pending_write;
 mod permissions;
 mod pods;
-mod proposal_window;
 mod propose;
 pub(crate) mod read;
 pub mod recipes;
 mod replica;
-pub(crate) mod shedding;
 mod span_attributes;
 #[cfg(test)]
 pub(crate) mod test_support;
@@ -78,21 +71,23 @@ pub use caller::Caller;
 pub use error::{Error, Invalid};
 pub use health::Traffic;
 pub(crate) use key_request::KeyRequest;
+pub(crate) use key_use::Branches;
 pub use kv::Keys;
 pub use lease::Leases;
-pub use limits::Limits;
 pub use maintenance::Maintenance;
 pub use members::Membership;
 pub use read::list::{Chunk, ChunkPermits, List};
 pub use recipes::Recipes;
 pub use replica::{Feature, Replica, Settings};
-pub(crate) use shedding::ShedState;
 use tokio::sync::SetOnce;
 pub use users::Users;
 pub use v2::V2Keys;
 pub use watches::Watches;
 
-use crate::telemetry::{Metrics, Tracing};
+use crate::{
+    admission::Limits,
+    telemetry::{Metrics, Tracing},
+};
 
 /// The operations of this member, by service. There is one node per process.
 pub struct Node {

@@ -13,7 +13,8 @@ use actd_kit::actor::Permit;
 use actd_store::request::{self, Outcome, ReplySender, Request, Response};
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::{Caller, Error, Replica, admission::Admission, audit};
+use super::{Caller, Error, Replica, audit};
+use crate::admission::write::Held;
 
 /// Gets the response to a write whose call was canceled after its proposal. The ranges in such a response may be empty.
 pub(super) type OnLateResponse = Box<dyn FnOnce(Response) + Send + Sync>;
@@ -23,7 +24,7 @@ pub(super) struct PendingWrite<'a> {
     replica: &'a Replica,
     caller: &'a Caller,
     notes: Notes,
-    pub admission: Admission,
+    pub held: Held,
     pub on_late_response: Option<OnLateResponse>,
     /// Set while the request is proposed and not answered.
     answer: Option<oneshot::Receiver<Outcome>>,
@@ -53,7 +54,7 @@ impl<'a> PendingWrite<'a> {
             replica,
             caller,
             notes: Notes { event, revokes_keys: None },
-            admission: Admission::default(),
+            held: Held::default(),
             on_late_response: None,
             answer: None,
         }
@@ -70,7 +71,9 @@ impl<'a> PendingWrite<'a> {
     pub(crate) async fn wait(&mut self, answer: oneshot::Receiver<Outcome>) -> Outcome {
         let outcome = self.answer.insert(answer).await;
         self.answer = None;
-        outcome.unwrap_or(Err(request::Error::Stopped))
+        let outcome = outcome.unwrap_or(Err(request::Error::Stopped));
+        self.held.finish(&outcome);
+        outcome
     }
 
     pub(crate) fn finish(self, outcome: &mut Result<Response, Error>) {
@@ -85,12 +88,15 @@ impl Drop for PendingWrite<'_> {
         let accounts = self.replica.accounts.clone();
         let notes = std::mem::take(&mut self.notes);
         let caller = self.caller.as_member();
-        let admission = std::mem::take(&mut self.admission);
+        let mut held = std::mem::take(&mut self.held);
+        held.response = None;
         let on_late_response = self.on_late_response.take();
         // The gate `proposals` limits the number of these tasks, because the request keeps its permit.
         runtime.spawn(async move {
-            let mut outcome = answer.await.unwrap_or(Err(request::Error::Stopped)).map_err(Error::from);
-            drop(admission);
+            let outcome = answer.await.unwrap_or(Err(request::Error::Stopped));
+            held.finish(&outcome);
+            drop(held);
+            let mut outcome = outcome.map_err(Error::from);
             notes.record(&accounts, &caller, &mut outcome);
             if let (Some(on_late_response), Ok(response)) = (on_late_response, outcome) {
                 on_late_response(response);

@@ -14,6 +14,7 @@ use actd_store::{
 };
 
 use super::{Caller, Error, Replica};
+use crate::admission::budgets;
 
 impl Replica {
     /// Determines the user of a call. All clients are anonymous while authentication is disabled.
@@ -130,10 +131,7 @@ impl Replica {
         if !serializable {
             self.reject_invalid_token(caller)?;
         }
-        self.limits.proposal_window.note_request(caller);
-        if let Some(delay) = self.take_budget(caller, 0)? {
-            delay.await;
-        }
+        budgets::wait(budgets::take_of_owner(self, caller, 0)?).await;
         let view = self.view_for(caller, serializable).await?;
         if !view.auth.is_enabled() {
             return Ok(view);

@@ -1,9 +1,9 @@
 //! Proposes requests to raft, and returns their results.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use actd_client::pb::etcdserverpb::RequestHeader;
-use actd_kit::sim;
+use actd_kit::{actor::Permit, sim};
 use actd_replica::{
     peer::identity,
     raft::{Input, NOT_LEADER, Proposal},
@@ -25,6 +25,10 @@ use super::{
     Caller, Error, Replica, audit,
     pending_write::{OnLateResponse, PendingWrite},
 };
+use crate::admission::{
+    Class, deletions,
+    write::{self, Admitted},
+};
 
 /// The details in which a few proposals differ from the rest.
 pub(super) struct ProposalOptions {
@@ -41,38 +45,51 @@ impl Default for ProposalOptions {
     }
 }
 
+/// The result of a request that was applied.
+pub(super) struct Written {
+    pub response: Response,
+    /// The memory for a large response. Keep it until the response counts for its connection.
+    pub memory: Option<Permit>,
+}
+
 impl Replica {
     /// Appends a request to the log, and returns its response when this member has applied it.
     pub async fn propose<R: Replicated + Into<Request>>(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         request: R,
     ) -> Result<R::Response, Error> {
-        self.propose_request(caller, request.into(), ProposalOptions::default()).await.map(R::response)
+        self.propose_request(caller, request.into(), ProposalOptions::default())
+            .await
+            .map(|written| R::response(written.response))
     }
 
     /// Proposes a request that this member has created as the leader of `term`. Raft rejects the proposal if this
     /// member no longer leads in that term (H-40).
     pub(crate) async fn propose_as_leader<R: Replicated + Into<Request>>(
-        &self,
+        self: &Arc<Self>,
         term: u64,
         request: R,
     ) -> Result<R::Response, Error> {
         let options = ProposalOptions { required_leader_term: Some(term), ..Default::default() };
-        self.propose_request(&Caller::MEMBER, request.into(), options).await.map(R::response)
+        self.propose_request(&Caller::MEMBER, request.into(), options)
+            .await
+            .map(|written| R::response(written.response))
     }
 
     /// Proposes a request in a format that all members can read. `oldest_release` is the oldest release that any member
     /// could be running now. If `required_leader_term` is set, raft rejects the proposal unless this member leads in
     /// that term.
     pub(crate) async fn propose_readable_by<R: Replicated + Into<Request>>(
-        &self,
+        self: &Arc<Self>,
         oldest_release: Version,
         required_leader_term: Option<u64>,
         request: R,
     ) -> Result<R::Response, Error> {
         let options = ProposalOptions { oldest_release, required_leader_term, ..Default::default() };
-        self.propose_request(&Caller::MEMBER, request.into(), options).await.map(R::response)
+        self.propose_request(&Caller::MEMBER, request.into(), options)
+            .await
+            .map(|written| R::response(written.response))
     }
 
     /// Passes a proposal to raft and returns without waiting for the result. All later proposals follow this one in the
@@ -86,7 +103,7 @@ impl Replica {
         let logged = self.logged_request(&root_user(), request.into());
         let id = logged.header.id;
         let data = Bytes::from(logged.encode(Version::RELEASE_3_5));
-        let permit = self.limits.proposals.try_enter_ahead_of_queue(data.len());
+        let permit = self.limits.urgent_proposals.try_enter(data.len());
         let permit = permit.ok_or(request::Error::TooManyRequests)?;
         let (reply, _) = Caller::MEMBER.reply_channel(permit);
         let deadline = Instant::now() + self.settings.request_timeout;
@@ -96,10 +113,15 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes a change of the cluster's limits as `user`, whom the caller has authenticated. It waits for no budget, and is
-    /// the first at the gate.
-    pub(crate) async fn change_limits(&self, caller: &Caller, user: &str, change: limits::Change) -> Result<(), Error> {
-        let caller = &caller.ahead_of_clients();
+    /// Proposes a change of the cluster's limits as `user`, whom the caller has authenticated. It waits for no budget, and for
+    /// no other write.
+    pub(crate) async fn change_limits(
+        self: &Arc<Self>,
+        caller: &Caller,
+        user: &str,
+        change: limits::Change,
+    ) -> Result<(), Error> {
+        let caller = &caller.with_class(Class::Priority);
         let user = User::Named { name: user.into(), revision: None };
         let logged = self.logged_request(&user, change.into());
         let id = logged.header.id;
@@ -110,24 +132,28 @@ impl Replica {
 
     /// Proposes a membership change. Returns the new member list after this member has applied the change (C-28). The
     /// applier checks the change, because only the applier knows the result of all earlier changes.
-    pub(super) async fn change_members(&self, caller: &Caller, change: Change) -> Result<Members, Error> {
+    pub(super) async fn change_members(self: &Arc<Self>, caller: &Caller, change: Change) -> Result<Members, Error> {
         self.propose_change(caller, change, None).await
     }
 
     /// Proposes a membership change that this member has decided as the leader of `term`. Raft rejects the proposal if this
     /// member no longer leads in that term.
-    pub(super) async fn change_members_as_leader(&self, term: u64, change: Change) -> Result<Members, Error> {
+    pub(super) async fn change_members_as_leader(
+        self: &Arc<Self>,
+        term: u64,
+        change: Change,
+    ) -> Result<Members, Error> {
         self.propose_change(&Caller::MEMBER, change, Some(term)).await
     }
 
     /// Proposes the removal of this member. Raft rejects the proposal if this member leads, because a leader that removes
     /// itself loses the writes that etcd members have forwarded to it.
-    pub(super) async fn remove_self_as_follower(&self, caller: &Caller) -> Result<Members, Error> {
+    pub(super) async fn remove_self_as_follower(self: &Arc<Self>, caller: &Caller) -> Result<Members, Error> {
         self.propose_change(caller, Change::Remove(self.settings.member_id), Some(NOT_LEADER)).await
     }
 
     async fn propose_change(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         change: Change,
         required_leader_term: Option<u64>,
@@ -141,11 +167,11 @@ impl Replica {
     }
 
     pub(super) async fn propose_request(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         request: Request,
         options: ProposalOptions,
-    ) -> Result<Response, Error> {
+    ) -> Result<Written, Error> {
         let ProposalOptions { oldest_release, required_leader_term, on_late_response } = options;
         // An etcd member that applies such a request would crash.
         apply::check_name_length(&request)?;
@@ -170,12 +196,13 @@ impl Replica {
             Err(e) => caller.span.error(e),
         }
         self.metrics.record_request(kind, outcome.is_ok(), began.elapsed());
+        let memory = write.held.response.take();
         write.finish(&mut outcome);
         let mut response = outcome?;
         if let Some(header) = response.header_mut() {
             self.complete_header(header);
         }
-        Ok(response)
+        Ok(Written { response, memory })
     }
 
     /// Adds the header of a log entry to a request. While authentication is enabled, the header contains the user, and
@@ -199,7 +226,7 @@ impl Replica {
     /// Waits for a permit, proposes a log entry with the content `data`, and waits for the result. `request` is the
     /// decoded content. It is `None` for a membership change.
     async fn propose_entry(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         write: &mut PendingWrite<'_>,
         id: u64,
@@ -212,14 +239,8 @@ impl Replica {
         let kind = request.as_ref().map_or(RequestKind::MemberChange, |logged| logged.request.kind());
         let began = Instant::now();
         let timer = self.metrics.stages.start(kind, began);
-        let deadline = caller.deadline_within(self.settings.request_timeout);
-        // Operators need administration most when the member is overloaded.
-        let is_root = || self.check_permission(caller, |access| access.check_root());
-        let caller = match kind.is_administration() && is_root().await.is_ok() {
-            true => &caller.ahead_of_clients(),
-            false => caller,
-        };
-        let permit = self.admit(caller, request.as_deref(), data.len(), deadline, &mut write.admission).await?;
+        let Admitted { permit, deadline } =
+            write::admit(self, caller, request.as_deref(), data.len(), &mut write.held).await?;
         let admitted_at = Instant::now();
         timer.stages.end(Stage::Gate, admitted_at);
         let (mut reply, answer) = write.reply_channel(permit);
@@ -230,14 +251,7 @@ impl Replica {
             return Err(request::Error::Stopped.into());
         }
         let outcome = write.wait(answer).await;
-        if !matches!(outcome, Err(request::Error::Timeout)) {
-            self.limits.proposal_window.note_answer(admitted_at.elapsed(), write.admission.work_bytes);
-        }
-        if let Ok(Response::Txn(response)) = &outcome
-            && write.admission.predicted_success.is_some_and(|predicted| predicted != response.succeeded)
-        {
-            self.limits.predictions.note_wrong(admitted_at.elapsed());
-        }
+        write.held.check_prediction(self, &outcome, admitted_at);
         drop(timer);
         match outcome {
             Err(request::Error::Timeout) => Err(self.explain_timeout(began)),
@@ -269,7 +283,7 @@ impl Replica {
     /// little disk space. A request that needs no space always passes. Only the budgets of prefixes are checked before
     /// this, so that a write to a full prefix cannot raise the alarm for all clients.
     pub(super) fn check_quota(&self, cost: u64) -> Result<(), Error> {
-        if cost > 0 && self.guard.state().lacks_space() && !self.may_write_to_compact(cost) {
+        if cost > 0 && self.guard.state().lacks_space() && !deletions::may_write_to_compact(self, cost) {
             return Err(request::Error::NoSpace.into());
         }
         let Some(quota) = self.settings.quota_bytes else { return Ok(()) };

@@ -14,7 +14,7 @@ use std::{
 
 use actd_client::{admin::links::Link, pb::etcdserverpb::ResponseHeader};
 use actd_control::{accounts::Accounts, backup::BackupState, guard, monitor};
-use actd_kit::actor::placement::stop_actor;
+use actd_kit::actor::{LARGE_BYTES, placement::stop_actor};
 use actd_replica::{
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
@@ -32,8 +32,8 @@ use actd_store::{
     storage::CurrentStore,
 };
 
-use super::{Error, Limits};
-use crate::telemetry::Metrics;
+use super::Error;
+use crate::{admission::Limits, telemetry::Metrics};
 
 /// If raft is overloaded, it does not respond within this time.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -76,6 +76,13 @@ pub struct Settings {
     /// The flags that should be equal on all members, as this member reports them.
     pub common_flags: String,
     pub features: Vec<Feature>,
+}
+
+impl Settings {
+    /// No row is larger than this.
+    pub(crate) fn row_bytes_max(&self) -> usize {
+        self.max_request_bytes.saturating_add(LARGE_BYTES)
+    }
 }
 
 /// The state of a feature gate.
@@ -249,7 +256,7 @@ impl Replica {
 
     /// Returns whether writes of this member's clients are in progress.
     pub(crate) fn has_proposals(&self) -> bool {
-        self.limits.proposals.slot_usage().used > 0
+        self.limits.proposals.slot_usage().used + self.limits.urgent_proposals.slot_usage().used > 0
     }
 
     /// Returns what is needed to choose a successor. The fields about this member's disk are left out.

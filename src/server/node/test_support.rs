@@ -23,8 +23,8 @@ use actd_store::{
     writer::StoreWriter,
 };
 
-use super::{Handles, Limits, Node, Settings, Wiring};
-use crate::telemetry::Metrics;
+use super::{Handles, Node, Settings, Wiring};
+use crate::{admission::Limits, telemetry::Metrics};
 
 struct NoConnections;
 
@@ -96,7 +96,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftMailbox) {
         accounts: Arc::new(Accounts::new(Owners::default(), None).0),
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),
-        limits: Limits::new(&registry, &actd_kit::actor::Stats::new("raft", &[], 1, 1), usize::MAX, 1),
+        limits: Limits::new(&handles, usize::MAX, 1),
         request_ids: RequestIds::new(1, 1),
         tracing: None,
     };

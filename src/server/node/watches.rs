@@ -24,10 +24,9 @@ impl Watches {
     pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch::HubClient>) -> Self {
         let loader = watch::Loader::new(
             replica.limits().reader.clone(),
-            replica.limits().disk_reads.clone(),
             replica.limits().large_revisions.clone(),
             replica.limits().free_memory.clone(),
-            replica.row_bytes_max(),
+            replica.settings.row_bytes_max(),
         );
         Self { replica, hubs, loader: Arc::new(loader) }
     }

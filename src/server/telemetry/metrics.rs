@@ -211,7 +211,7 @@ actd_kit::metrics_table! {
         gate_waiting: Labeled<Gauge>, "actd_gate_waiting", "Number of requests that wait now because the gate's limit is reached.";
 
         gate_window: Labeled<Gauge>, "actd_gate_window_slots",
-            "Number of requests in progress that the gate admits now. At the gate proposals it follows the load and queue_delay.";
+            "Number of requests in progress that the gate admits now. At the gate proposals, queue_delay can lower it.";
         limit: Labeled<Gauge>, "actd_limit",
             "Value of a limit of an actor or gate that operators can change. Times are in seconds. Absent for no limit and for auto.";
         limit_used: Labeled<Gauge>, "actd_limit_used", "Use of the limit, in its unit. For rates, the average of the last seconds.";

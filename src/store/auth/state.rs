@@ -112,6 +112,11 @@ impl Auth {
         self.0.users.get(name)
     }
 
+    /// Returns the names of the users with the role root.
+    pub fn root_users(&self) -> impl Iterator<Item = String> {
+        self.0.users.iter().filter(|(_, user)| user.roles.iter().any(|role| role == ROOT)).map(|(name, _)| name.clone())
+    }
+
     pub fn role(&self, name: &str) -> Option<&Role> {
         self.0.roles.get(name)
     }

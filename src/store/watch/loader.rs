@@ -11,7 +11,7 @@ use std::{
 };
 
 use actd_kit::{
-    actor::{Gate, LARGE_BYTES, Permit, ReadKind, Reader, Source},
+    actor::{Gate, LARGE_BYTES, Permit, QueueFull, ReadKind, Reader, Source},
     logs::PerCauseLogLimiter,
     memory::{FreeMemory, OutOfMemory, Reservation},
     sim,
@@ -68,11 +68,10 @@ struct Encoded {
     gate: Gate,
 }
 
-/// The reader, and its gate for short reads.
+/// Runs short reads on the reader.
 #[derive(Clone)]
 struct Disk {
     reader: Arc<Reader>,
-    gate: Gate,
 }
 
 /// The previous rows that some threads read together.
@@ -88,9 +87,12 @@ impl Disk {
         source: Source,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let queued = self.reader.queue(ReadKind::Short);
-        let permit = enter(&self.gate, source, 1).await;
-        queued.run(move || (read(), permit).0).await
+        loop {
+            match self.reader.enter(ReadKind::Short, source, 1).await {
+                Ok(admitted) => return admitted.run(read).await,
+                Err(QueueFull) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
     }
 
     /// Calls `read` for each of `rows`, with several reads in flight if they are slow.
@@ -122,14 +124,8 @@ impl Disk {
 }
 
 impl Loader {
-    pub fn new(
-        reader: Arc<Reader>,
-        disk_reads: Gate,
-        large_revisions: Gate,
-        free_memory: FreeMemory,
-        row_bytes_max: usize,
-    ) -> Self {
-        let disk = Disk { reader, gate: disk_reads };
+    pub fn new(reader: Arc<Reader>, large_revisions: Gate, free_memory: FreeMemory, row_bytes_max: usize) -> Self {
+        let disk = Disk { reader };
         let large_bytes_min = sim::constant("large_revision_bytes", row_bytes_max.saturating_mul(2));
         Self { resources: Resources { disk, large_revisions, free_memory, large_bytes_min }, loads: WeakMap::default() }
     }

@@ -15,8 +15,6 @@ use crate::monitor::problems::Observation;
 
 /// It is unusual that so many leases expire in one second.
 pub(crate) const MANY_LEASES: f64 = 1_000.0;
-/// A `queue_delay` that admits more writes than `auto`, in microseconds.
-const LONG_QUEUE_DELAY: u64 = 100_000;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finding {
@@ -207,8 +205,9 @@ fn of_limit(limit: &LimitState, now: &Observation) -> Reason {
 fn higher_value(limit: &LimitState, now: &Observation) -> Option<Suggestion> {
     let LimitState { setting, value, default, .. } = limit;
     let higher = match *value {
-        AUTO if setting.key == "queue_delay" => LONG_QUEUE_DELAY,
-        value if value < *default || *default == AUTO && value < LONG_QUEUE_DELAY => *default,
+        value if value < *default || setting.is_time() && *default == AUTO => *default,
+        // More would let the applier fall so far behind that raft refuses all proposals.
+        value if setting.name == "proposals" && setting.key == "slots" => value,
         value => value.saturating_mul(4).min(setting.range().ok()?.1),
     };
     (higher != *value).then(|| suggest(limit, setting.format(higher).replace("no limit", "unlimited"), now))

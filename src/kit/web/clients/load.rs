@@ -1,19 +1,19 @@
 //! The wait times and timeouts of a connection's calls. Its socket samples them, and applies backpressure if calls wait too long.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
 use super::Client;
-use crate::actor::shedding::WAIT_MIN;
+use crate::actor::stopwatch::LONG_WAIT;
 
 /// The value of `shortest_timeout_millis` if no call has had a timeout.
 const NO_TIMEOUT: u32 = u32::MAX;
 
 pub(super) struct Load {
     longest_wait_millis: AtomicU32,
-    longest_gate_wait_millis: AtomicU32,
+    is_backpressure_off: AtomicBool,
     shortest_timeout_millis: AtomicU32,
     long_calls: AtomicU32,
 }
@@ -22,7 +22,7 @@ impl Default for Load {
     fn default() -> Self {
         Self {
             longest_wait_millis: 0.into(),
-            longest_gate_wait_millis: 0.into(),
+            is_backpressure_off: false.into(),
             shortest_timeout_millis: NO_TIMEOUT.into(),
             long_calls: 0.into(),
         }
@@ -32,10 +32,10 @@ impl Default for Load {
 /// Describes the calls since the previous sample.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LoadSample {
-    /// The longest time that a call has waited before it started. Waits below [`WAIT_MIN`] count as zero.
+    /// The longest time that a call has waited before it started. Waits below [`LONG_WAIT`] count as zero.
     pub longest_wait: Duration,
-    /// Like `longest_wait`, but until the call left a gate.
-    pub longest_gate_wait: Duration,
+    /// Whether the operator had turned backpressure off when the last call started.
+    pub is_backpressure_off: bool,
     pub shortest_timeout: Option<Duration>,
     /// The number of open streams and waiting locks now.
     pub long_calls: u32,
@@ -55,16 +55,13 @@ impl Drop for LongCall {
 impl Client {
     /// Records how long a call has waited before it started.
     pub fn note_wait(&self, wait: Duration) {
-        if wait >= WAIT_MIN {
+        if wait >= LONG_WAIT {
             self.0.load.longest_wait_millis.fetch_max(wait.as_millis() as u32, Relaxed);
         }
     }
 
-    /// Records how long a call has waited until it left a gate. This includes the time before it started.
-    pub fn note_gate_wait(&self, wait: Duration) {
-        if wait >= WAIT_MIN {
-            self.0.load.longest_gate_wait_millis.fetch_max(wait.as_millis() as u32, Relaxed);
-        }
+    pub fn set_backpressure_off(&self, is_off: bool) {
+        self.0.load.is_backpressure_off.store(is_off, Relaxed);
     }
 
     /// Returns whether any call has started late since the last sample.
@@ -88,7 +85,7 @@ impl Client {
         let timeout_millis = load.shortest_timeout_millis.swap(NO_TIMEOUT, Relaxed);
         LoadSample {
             longest_wait: Duration::from_millis(load.longest_wait_millis.swap(0, Relaxed).into()),
-            longest_gate_wait: Duration::from_millis(load.longest_gate_wait_millis.swap(0, Relaxed).into()),
+            is_backpressure_off: load.is_backpressure_off.load(Relaxed),
             shortest_timeout: (timeout_millis != NO_TIMEOUT).then(|| Duration::from_millis(timeout_millis.into())),
             long_calls: load.long_calls.load(Relaxed),
         }

@@ -2,6 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,6 +17,7 @@ use actd_control::{
         Accounts,
         audit::Filter,
         authors::{Change, Files},
+        budgets::ALL_OWNERS,
         core::{Control, Core, Effect, Message, Queues, Search},
         limits::{Difference, Limits, local::Local},
         owners::Owners,
@@ -125,10 +127,19 @@ pub(crate) fn start(
 
 impl ServerEnvironment {
     fn apply_limits(&self) {
-        let Accounts { budgets, prefixes, owners, .. } = &**self.replica.accounts();
+        let Accounts { budgets, prefixes, .. } = &**self.replica.accounts();
         self.limit_actors();
+        self.limit_owners();
         prefixes.set_budgets(&budgets.current().prefixes);
-        owners.set_budgets(budgets.current().owners.clone());
+    }
+
+    fn limit_owners(&self) {
+        let Accounts { budgets, owners, .. } = &**self.replica.accounts();
+        let (budgets, view) = (budgets.current(), self.replica.view().load());
+        // Without authentication, a name proves no role.
+        let has_exemptions = budgets.owners.0.contains_key(ALL_OWNERS) && view.auth.is_enabled();
+        let root_users = if has_exemptions { view.auth.root_users().collect() } else { BTreeSet::new() };
+        owners.set_budgets(&budgets.owners, root_users);
     }
 
     fn limit_actors(&self) {
@@ -228,7 +239,8 @@ impl Environment<Core> for ServerEnvironment {
                 self.replica.accounts().prefixes.update(Instant::now(), watchers);
                 Message::Done
             }
-            Effect::LimitNewPeers => {
+            Effect::LimitNewPeersAndUsers => {
+                self.limit_owners();
                 if !self.members.borrow().is_same(&self.replica.view().load().members) {
                     self.limit_actors();
                 }

@@ -1,16 +1,10 @@
 //! Starts the actor `guard`, and carries out its effects. The design is in [`actd_control::guard`].
 
-use std::{
-    path::Path,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::{cell::RefCell, path::Path, sync::Arc, time::Instant};
 
 use actd_client::pb::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use actd_config::Config;
-use actd_control::guard::{
-    Effect, Guard, GuardMailbox, Message, Observation, Wiring, activity::Work, disks::DiskObservation,
-};
+use actd_control::guard::{Effect, Guard, GuardMailbox, Message, Observation, Wiring, disks::DiskObservation};
 use actd_kit::{
     actor::{
         Environment, Worker,
@@ -22,7 +16,10 @@ use actd_kit::{
 };
 use actd_store::storage::{Backlog, Storage};
 
-use crate::node::{Caller, Handles, Node};
+use crate::{
+    admission::queue_delay::QueueDelay,
+    node::{Caller, Handles, Node},
+};
 
 /// Starts the guard. When this returns, a full disk is protected.
 pub(crate) fn start(
@@ -46,7 +43,9 @@ pub(crate) fn start(
     let guard = Guard::new(wiring, disks.read(), Instant::now());
     // The stop of the member must not wait for a file system that hangs.
     let worker = Worker::with_thread("read-disks").unwrap_or_default();
-    actor_threads.start(mailbox, Effects { node: node.clone(), clients, disks, worker }, move || guard);
+    let applier = node.maintenance.apply.stats.clone();
+    let queue_delay = QueueDelay::new(&handles.raft.stats, applier, handles.view.load().applied_index).into();
+    actor_threads.start(mailbox, Effects { node: node.clone(), clients, disks, worker, queue_delay }, move || guard);
 }
 
 #[derive(Clone)]
@@ -68,6 +67,7 @@ struct Effects {
     clients: Clients,
     disks: Disks,
     worker: Worker,
+    queue_delay: RefCell<QueueDelay>,
 }
 
 impl Environment<Guard> for Effects {
@@ -79,11 +79,10 @@ impl Environment<Guard> for Effects {
                 let disks = self.disks.clone();
                 Message::DisksRead(Some(self.worker.run(move || disks.read()).await))
             }
-            Effect::AdaptWindow => {
-                let uncommitted = replica.raft_status().proposals_pending.load(Relaxed);
-                replica.limits().proposal_window.adapt(uncommitted as usize);
-                let done = node.traffic.calls() + replica.view().load().applied_index;
-                Message::WindowAdapted(Some(Work { is_waiting: replica.has_proposals(), done }))
+            Effect::UpdateQueueDelay => {
+                let applied_index = replica.view().load().applied_index;
+                self.queue_delay.borrow_mut().update(replica.limits(), applied_index, Instant::now());
+                Message::NoResult
             }
             Effect::Observe => Message::Observed(Box::new(observe(node).await)),
             Effect::TryRead => Message::ReadTried(replica.catches_up_within(replica.settings().election_timeout).await),

@@ -38,6 +38,7 @@ use actd_store::{
     storage::{Backlog, Storage, layout::has_store},
 };
 
+use crate::admission::deletions;
 use crate::{
     lifecycle::start::{next_start, security::self_signed_dir},
     node::{Caller, Handles, Node},
@@ -313,8 +314,8 @@ fn observe(node: &Node) -> Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
-        needs_write_to_compact: replica.needs_write_to_compact(),
-        deletable_keys: replica.deletable_keys(),
+        needs_write_to_compact: deletions::needs_write_to_compact(replica),
+        deletable_keys: deletions::deletable_keys(replica),
         counters: node.bottleneck_counters(now),
         outcomes: replica.metrics().rpcs.outcomes.read(),
         overload: Overload::find(&owners),

@@ -48,15 +48,16 @@ use super::{
     pipeline::Pipeline,
 };
 use crate::{
+    admission::{
+        Limits, deletions,
+        limits::{PROPOSALS_MAX, READS_MAX, URGENT_PROPOSAL_BYTES_MAX, URGENT_PROPOSALS_MAX},
+    },
     http::runtime,
     lifecycle::{
         actors::{applier::ApplierOutputs, backup::PreparedBackup, peers},
         joining::standby,
     },
-    node::{
-        self, Handles, Limits, Node,
-        limits::{PROPOSAL_BYTES_MAX, PROPOSALS_MAX, READS_MAX},
-    },
+    node::{self, Handles, Node},
     peer_api::MemberEndpoints,
     telemetry::{Metrics, Tracing, spans},
 };
@@ -149,8 +150,8 @@ fn node_settings(config: &Config, ids: Ids) -> node::Settings {
 /// Creates raft's mailbox. It has room for everything that may wait for raft at the same time: proposals, reads, and
 /// messages from other members.
 pub(crate) fn raft_mailbox() -> (RaftSender, RaftMailbox) {
-    let slots = PROPOSALS_MAX + READS_MAX + peers::QUEUED_MESSAGES_MAX;
-    Mailbox::new("raft", slots, PROPOSAL_BYTES_MAX + 2 * peers::QUEUED_BYTES_MAX)
+    let slots = PROPOSALS_MAX + URGENT_PROPOSALS_MAX + READS_MAX + peers::QUEUED_MESSAGES_MAX;
+    Mailbox::new("raft", slots, URGENT_PROPOSAL_BYTES_MAX + 2 * peers::QUEUED_BYTES_MAX)
 }
 
 /// Creates the state for checking passwords and tokens. Fails if `--auth-token` is invalid.
@@ -272,7 +273,7 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
     let is_stopping = handles.is_stopping.load(Ordering::Relaxed);
     let mut report = MemberReport {
         is_standby: handles.settings.is_standby,
-        disk_room: node::deletions::own_room(&guard, &handles.storage, &view.kv),
+        disk_room: deletions::own_room(&guard, &handles.storage, &view.kv),
         synced_index: Some(raft.durable_index),
         is_stopping,
         limits: (view.applied_index, view.limits.version),
@@ -389,7 +390,7 @@ pub(crate) fn node(
     accounts: Arc<Accounts>,
 ) -> anyhow::Result<Arc<Node>> {
     let memory_max = config.client_memory_max();
-    let limits = Limits::new(&handles.registry, &handles.raft.stats, memory_max, hubs.len());
+    let limits = Limits::new(handles, memory_max, hubs.len());
     let wiring = node::Wiring {
         apply,
         hubs,

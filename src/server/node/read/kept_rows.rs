@@ -141,7 +141,6 @@ async fn narrow(
     cursor: RangeCursor,
     pinned: Arc<PinnedView>,
 ) -> Result<PinnedView, Error> {
-    let queued = replica.limits.reader.queue(ReadKind::Search);
-    let permit = replica.limits.searches.enter_from(source, cursor.keys_left() * ROW_COST).await?;
-    Ok(queued.run(move || (cursor.narrow(&pinned), permit).0).await?)
+    let admitted = replica.limits.reader.enter(ReadKind::Search, source, cursor.keys_left() * ROW_COST).await?;
+    Ok(admitted.run(move || cursor.narrow(&pinned)).await?)
 }

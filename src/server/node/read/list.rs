@@ -14,7 +14,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use actd_kit::{
-    actor::{Permit, QueuedRead, ReadKind, Source},
+    actor::{AdmittedRead, Permit, QueuedRead, ReadKind, Source},
     sim,
     web::clients::HeldResponse,
 };
@@ -27,7 +27,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::{Delivery, FIRST_PART_KEYS_MAX, ROW_COST, kept_rows::KeptRows, newest_view, read_permitted};
-use crate::node::{Caller, Error, KeyRequest, Replica, load::KeyUse};
+use crate::node::{Caller, Error, KeyRequest, Replica, key_use::KeyUse};
 
 /// A row that is larger than these limits is a chunk of its own.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -238,16 +238,16 @@ impl Turn {
         let chunk_bytes =
             || if clients.spare_response_bytes() >= CHUNK_BYTES { CHUNK_BYTES } else { SMALL_CHUNK_BYTES };
         let enter_lists =
-            || replica.limits.lists.enter_from(source(caller, cost_left), rows * ROW_COST + chunk_bytes());
-        let queued = replica.limits.reader.queue(ReadKind::List);
+            || replica.limits.reader.enter(ReadKind::List, source(caller, cost_left), rows * ROW_COST + chunk_bytes());
+        let with_memory = |AdmittedRead { queued, permit }, reserved| (queued, Self { list_permit: permit, reserved });
         // In this order, the many lists that wait for their turn hold no memory.
-        let list_permit = enter_lists().await?;
+        let admitted = enter_lists().await?;
         if let Some(reserved) = clients.response_gate().try_enter(chunk_bytes()) {
-            return Ok((queued, Self { list_permit, reserved }));
+            return Ok(with_memory(admitted, reserved));
         }
-        drop((queued, list_permit));
+        drop(admitted);
         let reserved = caller.reserve_unread(SMALL_CHUNK_BYTES).await?;
-        Ok((replica.limits.reader.queue(ReadKind::List), Self { list_permit: enter_lists().await?, reserved }))
+        Ok(with_memory(enter_lists().await?, reserved))
     }
 
     fn bytes_max(&self) -> usize {

@@ -52,11 +52,10 @@ use self::{
     query::{Found, Query},
 };
 use super::{
-    Answer, Caller, Error, Keys, Replica, WholeMemory,
-    key_request::{KeyRequest, Permission},
-    load::Branches,
-    span_attributes, validate,
+    Answer, Caller, Error, Keys, Replica, WholeMemory, key_request::KeyRequest, key_use::Branches, span_attributes,
+    validate,
 };
+use crate::admission::{self, budgets, responses, shedding::Queue};
 
 /// Limits for a read on the connection's thread. A read within these limits does not delay other requests noticeably.
 pub(crate) const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 << 10 };
@@ -124,11 +123,7 @@ impl Keys {
             }
             _ => query.begin_span(caller),
         };
-        let caller = &*replica.begin_key_request(traced_caller, &mut Permission::new(replica, caller, request)).await?;
-        // Each call copies this future several times. Boxing the rare steps keeps it small.
-        if replica.has_prefix_limits(caller) {
-            Box::pin(replica.take_prefix_budgets(&mut Permission::new(replica, caller, request))).await?;
-        }
+        let caller = &*admission::admit_read(replica, traced_caller, request).await?;
         let began = Instant::now();
         let check = |access: Access| request.check_permission(access);
         let mut view = replica.checked_view(caller, query.is_serializable(), check).await?;
@@ -251,10 +246,13 @@ impl<Q: Query> Read<Q> {
     async fn continue_after(self: Arc<Self>, attempt: Attempt<Q>) -> Result<Answer<Q::Response>, Error> {
         let Self { keys, caller, query, .. } = &*self;
         let limits = short_limits(query.request(), self.delivery);
-        let mut found = self.complete(attempt, limits, ReadKind::Short, 0).await?;
+        let needs_disk = matches!(attempt, Err(mvcc::Error::NotInMemory));
+        let completing = self.complete(attempt, limits, ReadKind::Short, 0);
+        let mut found =
+            if needs_disk { self.in_queue(Queue::DiskReads, completing).await? } else { completing.await? };
         let bytes = found.as_ref().map(|found| found.bytes);
         if bytes.is_none_or(|bytes| bytes >= LARGE_BYTES) {
-            keys.replica.admit_large_response(caller, query.request()).await?;
+            budgets::wait(budgets::check_large_response(&keys.replica, caller, Some(query.request()))?).await;
         }
         let has_memory =
             |bytes| bytes < LARGE_BYTES || caller.memory().all().response_gate().try_enter(bytes).is_some();
@@ -289,16 +287,26 @@ impl<Q: Query> Read<Q> {
         );
         let finish = |found| keys.finish(caller, query, Found { rows, ..found });
         let cost = rows * ROW_COST;
-        if has_few_rows {
-            let limits = ReadLimits { keys: usize::MAX, bytes: LARGE_BYTES };
-            let attempt =
-                self.on_reader(ReadKind::Search, cost, move |read| read.execute(limits, Fetch::Memory)).await??;
-            if let Some(found) = self.complete(attempt, limits, ReadKind::List, cost).await? {
-                return Ok(Answer::Short(finish(found)));
-            }
+        if has_few_rows && let Some(found) = self.in_queue(Queue::Searches, self.search(cost)).await? {
+            return Ok(Answer::Short(finish(found)));
         }
-        let (found, memory) = self.read_whole(cost).await?;
+        let (found, memory) = self.in_queue(Queue::WholeReads, self.read_whole(cost)).await?;
         Ok(Answer::Whole(finish(found), memory))
+    }
+
+    /// Runs `steps`, unless the read is shed before them.
+    async fn in_queue<T>(&self, queue: Queue, steps: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let queued = self.keys.replica.limits.shedding.arrive(queue, &self.caller)?;
+        let result = steps.await?;
+        queued.finish();
+        Ok(result)
+    }
+
+    /// Visits any number of keys. Returns `None` if the response would be large.
+    async fn search(self: &Arc<Self>, cost: usize) -> Result<Option<Found<Q::Response>>, Error> {
+        let limits = ReadLimits { keys: usize::MAX, bytes: LARGE_BYTES };
+        let attempt = self.on_reader(ReadKind::Search, cost, move |read| read.execute(limits, Fetch::Memory)).await??;
+        self.complete(attempt, limits, ReadKind::List, cost).await
     }
 
     /// Waits for the memory of the whole response, and reads it.
@@ -321,7 +329,7 @@ impl<Q: Query> Read<Q> {
         let free_memory = &replica.limits.free_memory;
         // At the gate, a hopeless read would delay all that come after it.
         free_memory.check_limit(bytes as u64).map_err(Error::NoMemoryForRead)?;
-        let permit = replica.reserve_whole(&self.caller, bytes).await?;
+        let permit = responses::reserve_whole(replica, &self.caller, bytes).await?;
         let timeout = replica.settings.request_timeout;
         let reserving = tokio::time::timeout(timeout, free_memory.reserve(bytes as u64));
         let reserved = reserving.await.map_err(|_| Error::TooManyLongResponses { timeout })?;
@@ -379,22 +387,10 @@ impl<Q: Query> Read<Q> {
         cost: usize,
         job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let limits = &self.keys.replica.limits;
-        let gate = match kind {
-            ReadKind::Short => &limits.disk_reads,
-            ReadKind::Search => &limits.searches,
-            ReadKind::List | ReadKind::Events => &limits.lists,
-        };
-        let queued = limits.reader.queue(kind);
         let source = if kind == ReadKind::List { list::source(&self.caller, cost) } else { self.caller.source() };
-        let deadline = self.caller.deadline.map(|deadline| deadline - self.caller.waited());
-        let finished_reads = || limits.reader.stats.handled_messages();
-        let permit = match gate.try_enter(cost) {
-            Some(permit) => permit,
-            None => limits.shedding.enter(gate, &self.caller, source, cost, deadline, finished_reads).await?,
-        };
+        let admitted = self.keys.replica.limits.reader.enter(kind, source, cost).await?;
         let read = self.clone();
-        Ok(queued.run(move || (job(&read), permit).0).await?)
+        Ok(admitted.run(move || job(&read)).await?)
     }
 }
 

@@ -58,6 +58,7 @@ use tokio_stream::StreamExt;
 
 use self::{cleanup::Cleanup, steps::Candidate};
 use super::{Caller, Keys, Leases, Watches};
+use crate::admission::Class;
 
 /// Time to live, in seconds, of the lease that the server grants if the request has none. The server never renews this
 /// lease (LE-2).
@@ -129,7 +130,7 @@ impl Recipes {
         let request = steps::compete_request(name, lease, value);
         let new_cleanup = || Cleanup::new(self.keys.replica.clone(), caller, name.clone(), lease);
         // The router cancels the call at its deadline. Raft must wait longer, because the cleanup needs the result.
-        let patient_caller = caller.without_deadline().for_recipe();
+        let patient_caller = caller.without_deadline().with_class(Class::Recipe);
         let on_late_response = Some(new_cleanup().after_late_response());
         let (response, _) = self.keys.write_txn(&patient_caller, request, on_late_response).await?;
         let candidate = Candidate::from_response(response)?;
@@ -198,11 +199,11 @@ impl Recipes {
     }
 
     async fn range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, super::Error> {
-        self.keys.range(&caller.for_recipe(), &request).await?.collect(caller).await
+        self.keys.range(&caller.with_class(Class::Recipe), &request).await?.collect(caller).await
     }
 
     async fn txn(&self, caller: &Caller, request: TxnRequest) -> Result<TxnResponse, super::Error> {
-        self.keys.txn(&caller.for_recipe(), request).await?.collect(caller).await
+        self.keys.txn(&caller.with_class(Class::Recipe), request).await?.collect(caller).await
     }
 
     async fn watch(&self, caller: &Caller, create: WatchCreateRequest) -> Result<WatchEvents, Error> {

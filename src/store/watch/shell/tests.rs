@@ -22,7 +22,7 @@ use crate::{
 
 fn loader() -> Arc<Loader> {
     let gate = || Gate::new("test", usize::MAX, usize::MAX);
-    Arc::new(Loader::new(Reader::new(), gate(), gate(), actd_kit::memory::FreeMemory::of_process(), 1 << 20))
+    Arc::new(Loader::new(Reader::new(1), gate(), actd_kit::memory::FreeMemory::of_process(), 1 << 20))
 }
 
 fn any_client() -> StreamClient {

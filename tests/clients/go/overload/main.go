@@ -41,7 +41,8 @@ func main() {
 	compete := func(session *concurrency.Session, prefix string, acquire, release func(context.Context) error) {
 		defer workers.Done()
 		for rejected.Load() < enough || succeeded.Load() < enough {
-			err := within(1800*time.Millisecond, acquire)
+			// A longer timeout than that of the flood would never be shed.
+			err := within(time.Second, acquire)
 			if err == nil && rejected.Load() > 0 {
 				succeeded.Add(1)
 			}

@@ -3,18 +3,22 @@
 use std::{sync::Arc, thread};
 
 use actd_kit::{
-    actor::{Gate, Reader, Registry, Stats, gate::Reservations},
+    actor::{Gate, Knob, Reader, gate::Reservations},
     memory::{FreeMemory, buffer_bytes},
 };
 
-use super::{branches::Predictions, proposal_window::ProposalWindow, shedding::Shedding};
+use super::{branches::Predictions, shedding::Shedding};
+use crate::node::Handles;
 
-/// Limit on unfinished proposals. Up to 5,000 of them may be committed and wait for the applier (G-12). The limit is
-/// twice as high, so that new entries can still be written to the log in that case.
-pub(crate) const PROPOSALS_MAX: usize = 10_000;
-/// Limit on the total size of unfinished proposals. It allows about 40 requests of the maximum size, or 10,000 requests
-/// of 6 KiB.
-pub(crate) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
+/// Limit on the writes in progress. It stays below the 5,000 entries that may wait for the applier (G-12), at which raft
+/// would refuse the proposals of all owners.
+pub(crate) const PROPOSALS_MAX: usize = 4_000;
+/// Limit on their work: the size of their entries, and what the applier does for them (`plan`). A new write waits for
+/// about 10 ms of the applier's time. With fsyncs of 300 ms, there is still room for 5,000 small writes a second.
+const PROPOSAL_WORK_BYTES_MAX: usize = 3 << 20;
+/// Limits on the proposals that cannot wait behind the others: checkpoints of leases, and changes of limits.
+pub(crate) const URGENT_PROPOSALS_MAX: usize = 6_000;
+pub(crate) const URGENT_PROPOSAL_BYTES_MAX: usize = 64 << 20;
 /// Limit on the work of long writes in progress. It stands for about 100,000 small rows, or a tenth of a second.
 const LONG_WRITE_BYTES_MAX: usize = 64 << 20;
 /// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
@@ -23,11 +27,6 @@ pub(crate) const READS_MAX: usize = 20_000;
 /// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
 /// when no other long response is in memory.
 const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
-/// Number of long lists that are read and sent at the same time, for each thread that serves clients. The others wait for their turn.
-/// As many searches can run beside them.
-const LISTS_PER_THREAD: usize = 2;
-/// Number of short reads that use the disk at the same time, for each such thread. A watch hub starts at most four.
-const DISK_READS_PER_THREAD: usize = 6;
 /// Limit on the threads that compute hashes of all data. It applies separately to hashes for clients and to hashes for
 /// other members, so that neither must wait for the other.
 const HASH_THREADS_MAX: usize = 2;
@@ -40,10 +39,11 @@ fn password_threads() -> usize {
 }
 
 pub struct Limits {
-    /// Limits unfinished proposals.
+    /// Limits the writes in progress.
     pub proposals: Gate,
-    pub proposal_window: ProposalWindow,
-    pub(super) shedding: Shedding,
+    pub(crate) urgent_proposals: Gate,
+    pub(super) gate_timeout: Knob,
+    pub(crate) shedding: Arc<Shedding>,
     /// Limits the work of long writes that is queued for the applier.
     pub(super) long_writes: Gate,
     pub(super) predictions: Predictions,
@@ -57,12 +57,6 @@ pub struct Limits {
     pub whole_answers: Gate,
     /// Admits one revision at a time whose events do not fit into the memory for clients.
     pub large_revisions: Gate,
-    /// Limits the long lists that are read and sent at the same time.
-    pub lists: Gate,
-    /// Limits the reads that visit many keys, but need no disk.
-    pub searches: Gate,
-    /// Limits the short reads that need the disk.
-    pub disk_reads: Gate,
     pub reader: Arc<Reader>,
     /// Limits the threads that search for the authors of changes.
     pub authors: Gate,
@@ -83,30 +77,35 @@ pub(crate) fn whole_answers_bytes(client_memory_max: usize) -> usize {
 }
 
 impl Limits {
-    pub fn new(registry: &Registry, raft: &Stats, client_memory_max: usize, client_threads: usize) -> Self {
+    pub fn new(handles: &Handles, client_memory_max: usize, client_threads: usize) -> Self {
+        let registry = &handles.registry;
         let whole_answers_bytes = whole_answers_bytes(client_memory_max);
         let gate = |name, slots, bytes| {
             let gate = Gate::new(name, slots, bytes);
             registry.add_gate(&gate);
             gate
         };
-        let reader = Reader::new();
+        let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_WORK_BYTES_MAX);
+        let long_writes = gate("long_writes", UNLIMITED, buffer_bytes(LONG_WRITE_BYTES_MAX));
+        let reader = Reader::new(client_threads);
         registry.add_actor(&reader.stats, || {});
-        let proposals = gate("proposals", PROPOSALS_MAX, buffer_bytes(PROPOSAL_BYTES_MAX));
+        reader.gates().for_each(|gate| registry.add_gate(gate));
         Self {
-            proposal_window: ProposalWindow::new(proposals.clone(), raft),
             proposals,
-            shedding: Shedding::new(raft, client_threads),
-            long_writes: gate("long_writes", UNLIMITED, buffer_bytes(LONG_WRITE_BYTES_MAX)),
+            urgent_proposals: Gate::new(
+                "urgent_proposals",
+                URGENT_PROPOSALS_MAX,
+                buffer_bytes(URGENT_PROPOSAL_BYTES_MAX),
+            ),
+            gate_timeout: handles.raft.stats.knob("gate_timeout"),
+            shedding: Arc::new(Shedding::new(handles, long_writes.clone(), reader.clone())),
+            long_writes,
             predictions: Predictions::default(),
             tombstones: Reservations::default(),
             free_memory: FreeMemory::of_process(),
             reads: gate("reads", READS_MAX, UNLIMITED),
             whole_answers: gate("answers_whole", UNLIMITED, whole_answers_bytes),
             large_revisions: gate("large_revisions", 1, UNLIMITED),
-            lists: gate("lists", LISTS_PER_THREAD * client_threads, UNLIMITED),
-            searches: gate("searches", LISTS_PER_THREAD * client_threads, UNLIMITED),
-            disk_reads: gate("disk_reads", DISK_READS_PER_THREAD * client_threads, UNLIMITED),
             reader,
             authors: gate("authors", 1, UNLIMITED),
             client_hashes: gate("client_hashes", HASH_THREADS_MAX, UNLIMITED),

@@ -2,18 +2,19 @@
 //!
 //! **Its age.** A socket that was empty has no older calls than the first read after that. While it does not get empty, the server sends
 //! SETTINGS frames. The client acknowledges each of them behind the calls that it has queued, so all calls after an acknowledgement are
-//! younger than its frame. A distant, slow or paused client leaves the socket empty, and so has no backlog.
+//! younger than its frame. A distant, slow or paused client leaves the socket empty, and so has no backlog. Neither does the
+//! time count in which a client does not read, because the HTTP library then stops reading, too.
 //!
 //! **Turns.** A connection reads only so much before it writes, and before the others get their turn. While its calls wait, a turn has
 //! only a few calls, so that a quiet connection does not wait long for the busy ones.
 //!
 //! **Backpressure.** Calls without a deadline are never shed. If they wait long in the socket, the server lowers
 //! SETTINGS_MAX_CONCURRENT_STREAMS. Calls then queue in the client, and renewals, cancellations and WINDOW_UPDATE frames overtake them.
-//! The server halves the limit while calls wait long, in the socket or at a gate, and doubles it while they do not. It removes the limit
+//! The server halves the limit while calls wait long in the socket, and doubles it while they do not. It removes the limit
 //! when the client stays far below it. The server does not enforce the limit, so calls that are already in flight do not fail.
 //!
 //! The limit also delays the client's new watches and reads. A backlog in the socket delays them anyway, but a full gate for writes does
-//! not. So only waits in the socket start a limit.
+//! not. So only waits in the socket count.
 //!
 //! Calls with a deadline must not expire in the client. So a connection that has lately used short timeouts gets no limit. With long ones,
 //! the limit lasts for at most half of the shortest timeout, and returns only after the backlog has gone.
@@ -23,21 +24,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::{actor::shedding::WAIT_MIN, web::clients::LoadSample};
+use actd_kit::{actor::stopwatch::LONG_WAIT, web::clients::LoadSample};
 
 const TURN_BYTES_MAX: usize = 16 << 10;
 const TURN_BYTES_MIN: usize = 1 << 10;
 /// The number of calls in a turn while calls wait.
-const TURN_CALLS: usize = 32;
+const TURN_CALLS: usize = 16;
 /// The server stops measuring if the client does not acknowledge so many frames.
 const UNACKNOWLEDGED_MAX: usize = 200;
 
 /// The limit of streams is adapted at this interval.
-pub(super) const PERIOD: Duration = Duration::from_millis(500);
+pub(crate) const PERIOD: Duration = Duration::from_millis(500);
 /// The limit is halved if a call has waited at least this long.
-const LONG_WAIT: Duration = Duration::from_millis(500);
+const HALVING_WAIT: Duration = Duration::from_millis(500);
 /// The limit is doubled if all calls have waited less than this.
-const SHORT_WAIT: Duration = Duration::from_millis(125);
+const DOUBLING_WAIT: Duration = Duration::from_millis(125);
 const STREAMS_MIN: u32 = 100;
 /// After a call with a timeout below this, its connection gets no limit for [`SHORT_TIMEOUT_MEMORY`].
 const LONG_TIMEOUT: Duration = Duration::from_secs(8);
@@ -47,7 +48,7 @@ const UNUSED_FACTOR: u32 = 8;
 /// Stands for no limit. Some clients read the value as a signed number.
 const STREAMS_MAX: u32 = i32::MAX as u32;
 
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     /// The calls that are read now were sent at about this time, or later.
     since: Instant,
     is_socket_empty: bool,
@@ -78,7 +79,7 @@ struct Amount {
 }
 
 impl Backlog {
-    pub(super) fn new(now: Instant, configured_streams: u32) -> Self {
+    pub(crate) fn new(now: Instant, configured_streams: u32) -> Self {
         let configured_streams = configured_streams.min(STREAMS_MAX);
         Self {
             since: now,
@@ -98,12 +99,12 @@ impl Backlog {
         }
     }
 
-    pub(super) fn since(&self) -> Instant {
+    pub(crate) fn since(&self) -> Instant {
         self.since
     }
 
     /// `has_waits` tells whether calls have waited in the current period.
-    pub(super) fn begin_turn(&mut self, has_waits: bool) {
+    pub(crate) fn begin_turn(&mut self, has_waits: bool) {
         let Amount { bytes, calls } = std::mem::take(&mut self.turn);
         if !has_waits && !self.had_waits {
             self.turn_bytes_max = TURN_BYTES_MAX;
@@ -112,11 +113,11 @@ impl Backlog {
         }
     }
 
-    pub(super) fn turn_bytes_left(&self) -> usize {
+    pub(crate) fn turn_bytes_left(&self) -> usize {
         self.turn_bytes_max.saturating_sub(self.turn.bytes)
     }
 
-    pub(super) fn on_read(&mut self, bytes: usize, calls: usize, now: impl FnOnce() -> Instant) {
+    pub(crate) fn on_read(&mut self, bytes: usize, calls: usize, now: impl FnOnce() -> Instant) {
         if std::mem::take(&mut self.is_socket_empty) {
             self.since = now();
         }
@@ -125,22 +126,23 @@ impl Backlog {
         self.period_calls = self.period_calls.saturating_add(calls as u32);
     }
 
-    pub(super) fn on_empty_socket(&mut self) {
+    /// The socket is empty, or the client itself keeps the server from reading. The age begins again at the next read.
+    pub(crate) fn on_no_backlog(&mut self) {
         self.is_socket_empty = true;
     }
 
-    pub(super) fn unacknowledged(&self) -> usize {
+    pub(crate) fn unacknowledged(&self) -> usize {
         self.unacknowledged.len()
     }
 
-    pub(super) fn on_acknowledged(&mut self, count: usize) {
+    pub(crate) fn on_acknowledged(&mut self, count: usize) {
         self.since = self.unacknowledged.drain(..count).fold(self.since, Instant::max);
     }
 
     /// Returns the limit of streams for a SETTINGS frame, if the server must send one now.
-    pub(super) fn next_settings(&mut self, now: Instant, has_waits: bool) -> Option<u32> {
+    pub(crate) fn next_settings(&mut self, now: Instant, has_waits: bool) -> Option<u32> {
         // An old backlog needs fewer frames.
-        let interval = WAIT_MIN.max((now - self.since) / 16);
+        let interval = LONG_WAIT.max((now - self.since) / 16);
         let last = self.unacknowledged.back().map_or(self.since, |sent| self.since.max(*sent));
         let must_measure = has_waits && !self.is_socket_empty && now - last >= interval;
         if !(must_measure || self.must_announce) || self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
@@ -151,17 +153,17 @@ impl Backlog {
         Some(self.announced_streams)
     }
 
-    pub(super) fn period_end(&self) -> Instant {
+    pub(crate) fn period_end(&self) -> Instant {
         self.period_began + PERIOD
     }
 
-    pub(super) fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.limit.is_some()
     }
 
     /// Adapts the limit of streams. `open_calls` includes the long ones.
-    pub(super) fn end_period(&mut self, now: Instant, load: LoadSample, open_calls: u32) {
-        if self.limit.is_none() && (load.longest_wait < LONG_WAIT || !self.had_waits) {
+    pub(crate) fn end_period(&mut self, now: Instant, load: LoadSample, open_calls: u32) {
+        if self.limit.is_none() && (load.longest_wait < HALVING_WAIT || !self.had_waits) {
             self.last_calm = now;
         }
         let calls = std::mem::take(&mut self.period_calls);
@@ -171,14 +173,14 @@ impl Backlog {
         }
         let may_expire = self.last_short_timeout.is_some_and(|last| now - last < SHORT_TIMEOUT_MEMORY)
             || load.shortest_timeout.is_some_and(|timeout| now - self.last_calm > timeout / 2);
-        let wait = if self.is_limited() { load.longest_wait.max(load.longest_gate_wait) } else { load.longest_wait };
+        let wait = load.longest_wait;
         self.limit = match self.limit {
-            _ if may_expire => None,
-            limit if wait >= LONG_WAIT => {
+            _ if may_expire || load.is_backpressure_off => None,
+            limit if wait >= HALVING_WAIT => {
                 let in_progress = limit.unwrap_or(open_calls.saturating_sub(load.long_calls));
                 Some(STREAMS_MIN.max(in_progress / 2))
             }
-            Some(limit) if wait < SHORT_WAIT => (!is_unused(limit)).then(|| limit.saturating_mul(2)),
+            Some(limit) if wait < DOUBLING_WAIT => (!is_unused(limit)).then(|| limit.saturating_mul(2)),
             limit => limit,
         };
         let streams = self.limit.map_or(STREAMS_MAX, |limit| limit.saturating_add(load.long_calls));
@@ -211,7 +213,7 @@ mod tests {
         backlog.on_acknowledged(1);
         assert_eq!(backlog.since(), at(1_100));
 
-        backlog.on_empty_socket();
+        backlog.on_no_backlog();
         assert_eq!(backlog.next_settings(at(1_500), true), None);
         backlog.on_read(100, 1, || at(2_000));
         backlog.on_acknowledged(1);
@@ -229,7 +231,7 @@ mod tests {
     fn long_waits_limit_the_short_calls_until_the_backlog_has_gone() {
         let mut backlog = Backlog::new(Instant::now(), u32::MAX);
         let calm = LoadSample { long_calls: 10_000, ..LoadSample::default() };
-        let waiting = LoadSample { longest_wait: LONG_WAIT, ..calm };
+        let waiting = LoadSample { longest_wait: HALVING_WAIT, ..calm };
         assert_eq!(announced(&mut backlog, calm), None);
         let limits = [waiting; 5].map(|load| announced(&mut backlog, load));
         assert_eq!(limits, [Some(10_500), Some(10_250), Some(10_125), Some(10_100), None]);
@@ -241,7 +243,7 @@ mod tests {
     #[test]
     fn a_call_with_a_short_timeout_restores_the_configured_limit() {
         let mut backlog = Backlog::new(Instant::now(), 2_000);
-        let waiting = LoadSample { longest_wait: LONG_WAIT, ..LoadSample::default() };
+        let waiting = LoadSample { longest_wait: HALVING_WAIT, ..LoadSample::default() };
         assert_eq!(announced(&mut backlog, waiting), Some(500));
         let shortest_timeout = Some(Duration::from_secs(5));
         assert_eq!(announced(&mut backlog, LoadSample { shortest_timeout, ..waiting }), Some(2_000));
@@ -249,28 +251,25 @@ mod tests {
     }
 
     #[test]
-    fn waits_at_a_gate_keep_a_limit_but_start_none() {
+    fn an_operator_can_turn_the_limit_off() {
         let mut backlog = Backlog::new(Instant::now(), u32::MAX);
-        let at_gate = LoadSample { longest_gate_wait: LONG_WAIT, ..LoadSample::default() };
-        let in_socket = LoadSample { longest_wait: LONG_WAIT, ..LoadSample::default() };
-        assert_eq!(
-            [at_gate, in_socket, at_gate].map(|load| announced(&mut backlog, load)),
-            [None, Some(500), Some(250)]
-        );
+        let waiting = LoadSample { longest_wait: HALVING_WAIT, ..LoadSample::default() };
+        let off = LoadSample { is_backpressure_off: true, ..waiting };
+        assert_eq!([waiting, off, off].map(|load| announced(&mut backlog, load)), [Some(500), Some(STREAMS_MAX), None]);
     }
 
     #[test]
     fn calls_with_long_timeouts_are_limited_for_half_of_their_time() {
         let mut backlog = Backlog::new(Instant::now(), u32::MAX);
         let shortest_timeout = Some(Duration::from_secs(60));
-        let waiting = LoadSample { longest_wait: LONG_WAIT, shortest_timeout, ..LoadSample::default() };
+        let waiting = LoadSample { longest_wait: HALVING_WAIT, shortest_timeout, ..LoadSample::default() };
         let mut is_limited_after = |load| {
             announced(&mut backlog, load);
             backlog.is_limited()
         };
         let periods = Vec::from_iter((0..200).map(|_| is_limited_after(waiting)));
         assert_eq!(periods, [vec![true; 61], vec![false; 139]].concat());
-        assert!(!is_limited_after(LoadSample { longest_wait: SHORT_WAIT, ..waiting }));
+        assert!(!is_limited_after(LoadSample { longest_wait: DOUBLING_WAIT, ..waiting }));
         assert!(is_limited_after(waiting));
     }
 }

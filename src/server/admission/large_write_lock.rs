@@ -11,8 +11,9 @@ use std::{sync::Arc, time::Instant};
 
 use actd_client::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use actd_store::{mvcc::cost::Cost, request};
+use futures_util::future::BoxFuture;
 
-use super::{Caller, Error, Replica};
+use crate::node::{Caller, Error, Replica};
 
 /// The text `actdlock`. Clients see it as `616374646c6f636b`.
 const LEASE_ID: i64 = i64::from_be_bytes(*b"actdlock");
@@ -31,13 +32,22 @@ impl LargeWriteLock {
         if bytes == 0 {
             return false;
         }
-        let members = replica.view.load().members.len() as u64;
-        members > 1 && bytes * members > replica.limits.free_memory.spare_bytes()
+        let members = replica.view().load().members.len() as u64;
+        members > 1 && bytes * members > replica.limits().free_memory.spare_bytes()
     }
 
     /// Returns `None` if the store is full. It then grants no lease, but needs deletions most.
-    pub(super) async fn acquire(replica: &Arc<Replica>, caller: &Caller) -> Result<Option<Self>, Error> {
-        let timeout = replica.settings.request_timeout;
+    ///
+    /// The grant is admitted like any write, so this future must be boxed.
+    pub(super) fn acquire<'a>(
+        replica: &'a Arc<Replica>,
+        caller: &'a Caller,
+    ) -> BoxFuture<'a, Result<Option<Self>, Error>> {
+        Box::pin(Self::wait_for_lease(replica, caller))
+    }
+
+    async fn wait_for_lease(replica: &Arc<Replica>, caller: &Caller) -> Result<Option<Self>, Error> {
+        let timeout = replica.settings().request_timeout;
         let deadline = caller.deadline_within(timeout);
         // The write waits for the memory of its response and for its admission, each for at most the timeout.
         let time_to_live = 2 * timeout;
@@ -50,7 +60,7 @@ impl LargeWriteLock {
                 Err(Error::Request(request::Error::LeaseExists)) => {}
                 Err(e) => return Err(e),
             }
-            let released = replica.view.until(|view| !view.leases.contains(LEASE_ID));
+            let released = replica.view().until(|view| !view.leases.contains(LEASE_ID));
             tokio::time::timeout_at(deadline.into(), released).await.map_err(|_| Error::OtherLargeWrite)?;
         }
     }

@@ -15,7 +15,11 @@ use actd_store::{
 };
 use arc_swap::ArcSwapOption;
 
-use super::{Replica, admission::long_write_bytes};
+use super::{
+    plan::{Plan, long_work_bytes},
+    responses,
+};
+use crate::node::{KeyRequest, Replica};
 
 /// The compares run on the thread of the connection, so they may visit only a few keys. If they need the disk, there is no prediction.
 const COMPARE_LIMITS: ReadLimits = ReadLimits { keys: 8, bytes: usize::MAX };
@@ -39,25 +43,23 @@ impl Predictions {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct ShortBranch {
+pub(super) struct ShortBranch {
     /// The expected result of the compares.
     pub succeeded: bool,
     pub cost: Cost,
 }
 
-impl Replica {
-    /// Returns the branch that a transaction will probably run, if that one is short and the other one is long. `highest` is the
-    /// result of [`Cost::of_txn`].
-    pub(crate) fn predict_short_branch(&self, request: &TxnRequest, highest: &Cost) -> Option<ShortBranch> {
-        let is_long =
-            |cost: &Cost| long_write_bytes(cost).is_some() || self.is_long_response(cost.response_bytes as usize);
-        if !is_long(highest) || self.limits.predictions.are_paused() {
-            return None;
-        }
-        let view = &self.view.load().kv;
-        let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
-        let (result, _) = txn::txn_read_only(view, &*self.storage, COMPARE_LIMITS, Fetch::Memory, &compares).ok()?;
-        let cost = Cost::of_branch(view, request, result.succeeded);
-        (!is_long(&cost)).then_some(ShortBranch { succeeded: result.succeeded, cost })
+/// Returns the branch that a transaction will probably run, if that one is short and the other one is long.
+pub(super) fn predict(replica: &Replica, plan: &Plan<'_>) -> Option<ShortBranch> {
+    let Some(KeyRequest::Txn(request)) = plan.keys else { return None };
+    let is_long =
+        |cost: &Cost| long_work_bytes(cost).is_some() || responses::is_long(replica, cost.response_bytes as usize);
+    if !is_long(&plan.cost) || replica.limits().predictions.are_paused() {
+        return None;
     }
+    let view = &replica.view().load().kv;
+    let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
+    let (result, _) = txn::txn_read_only(view, &**replica.storage(), COMPARE_LIMITS, Fetch::Memory, &compares).ok()?;
+    let cost = Cost::of_branch(view, request, result.succeeded);
+    (!is_long(&cost)).then_some(ShortBranch { succeeded: result.succeeded, cost })
 }

@@ -1,0 +1,101 @@
+//! Refuses large deletions for which the disks have no room. A deletion adds a tombstone for each key, and only a later
+//! compaction frees space.
+//!
+//! Each member reports its [`DiskRoom`] to the others. A deletion passes if it fits on a quorum, together with those that are
+//! in progress on this member. This is an estimate, and the end of a lease is never refused. So the store also copes with
+//! changes that do not fit: see `Backlog::Overflow`.
+
+use actd_control::guard;
+use actd_kit::actor::Permit;
+use actd_replica::peer::DiskRoom;
+use actd_store::{
+    mvcc::{
+        self, KeyRange,
+        cost::{Cost, bytes_per_tombstone},
+    },
+    storage::{CHANGE_OVERHEAD_BYTES, CurrentStore},
+};
+
+use crate::node::{Error, Replica};
+
+/// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000 keys.
+const SMALL_DELETION_BYTES: u64 = 256 << 10;
+
+/// Size limit for a write that is accepted on a full disk, so that a compaction can free tombstones.
+const SMALL_WRITE_BYTES: u64 = 1 << 10;
+
+/// Returns the room on this member's disk. `None` if the disk cannot be read.
+pub(crate) fn own_room(state: &guard::State, storage: &CurrentStore, view: &mvcc::View) -> Option<DiskRoom> {
+    let data_disk = state.disks.first()?;
+    let free_bytes = storage.load().room_for_changes(data_disk.spare_bytes());
+    Some(DiskRoom { free_bytes, used_bytes: used_bytes(view) })
+}
+
+/// Returns the size of all rows, with the overhead that a checkpoint allows for.
+fn used_bytes(view: &mvcc::View) -> u64 {
+    let sum = view.index.summary(KeyRange::ALL);
+    sum.row_bytes + sum.rows as u64 * CHANGE_OVERHEAD_BYTES
+}
+
+/// Reserves the disk space for the tombstones of a write, until the returned permit is dropped.
+pub(super) fn reserve_tombstones(replica: &Replica, cost: &Cost) -> Result<Option<Permit>, Error> {
+    if cost.deleted_keys <= 1 || cost.tombstone_bytes <= SMALL_DELETION_BYTES {
+        return Ok(None);
+    }
+    let (permit, reserved_by_others) = replica.limits().tombstones.reserve(cost.tombstone_bytes);
+    let room = room_for_deletion(replica, reserved_by_others);
+    if cost.tombstone_bytes <= room {
+        return Ok(Some(permit));
+    }
+    let bytes_per_key = cost.tombstone_bytes.div_ceil(cost.deleted_keys);
+    let keys_max = (room / bytes_per_key).max(1);
+    Err(Error::NoRoomForDeletion { keys: cost.deleted_keys, keys_max })
+}
+
+/// Returns whether the newest revision is a large deletion and is compacted. A compaction keeps the tombstones of its own
+/// revision, so their space comes back only after another write.
+pub(crate) fn needs_write_to_compact(replica: &Replica) -> bool {
+    let view = &replica.view().load().kv;
+    if view.compact_revision < view.revision {
+        return false;
+    }
+    let sum = view.index.summary(KeyRange::ALL);
+    let tombstones = (sum.keys - sum.live_keys) as u64;
+    tombstones * bytes_per_tombstone(view, KeyRange::ALL) > SMALL_DELETION_BYTES
+}
+
+/// Returns whether a write of `bytes` passes although the disk is full. There may be no key left to delete instead.
+pub(crate) fn may_write_to_compact(replica: &Replica, bytes: u64) -> bool {
+    bytes <= SMALL_WRITE_BYTES && needs_write_to_compact(replica)
+}
+
+/// Returns how many keys of average length one request may delete. `None` if it may delete all.
+pub(crate) fn deletable_keys(replica: &Replica) -> Option<u64> {
+    let view = &replica.view().load().kv;
+    let keys = room_for_deletion(replica, 0) / bytes_per_tombstone(view, KeyRange::ALL);
+    (keys < view.index.summary(KeyRange::ALL).live_keys as u64).then_some(keys.max(1))
+}
+
+/// Returns the size of the tombstones that fit on a quorum, besides `reserved` bytes.
+fn room_for_deletion(replica: &Replica, reserved: u64) -> u64 {
+    let view = replica.view().load();
+    let used_now = used_bytes(&view.kv);
+    // A report is some seconds old, so subtract what was written since.
+    let left = |room: DiskRoom| room.free_bytes.saturating_sub(used_now.saturating_sub(room.used_bytes));
+    let own = own_room(&replica.guard_state(), replica.storage(), &view.kv).map_or(u64::MAX, left);
+    let room_of = |id| {
+        if id == replica.settings().member_id {
+            return Some(own);
+        }
+        replica.connected_since(id)?;
+        let report = replica.member_connections().report(id);
+        // Release 0.1.0 reports only whether its disk is full, and etcd nothing. Members mostly have equal disks.
+        let assumed_room = if report.is_disk_full { 0 } else { own };
+        Some(report.disk_room.map_or(assumed_room, left))
+    };
+    let voters = || view.members.iter().filter(|member| !member.is_learner);
+    let mut rooms: Vec<u64> = voters().filter_map(|member| room_of(member.id)).collect();
+    rooms.sort_unstable();
+    let on_quorum = rooms.into_iter().nth_back(voters().count() / 2).unwrap_or(own);
+    on_quorum.saturating_sub(reserved).max(SMALL_DELETION_BYTES)
+}

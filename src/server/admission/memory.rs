@@ -1,0 +1,62 @@
+//! Reserves the memory that this member needs to apply a large write. The other members need at most as much.
+
+use actd_kit::{
+    actor::{LARGE_BYTES, ReadKind},
+    memory::{Reservation, SMALL_REQUEST_BYTES},
+};
+use actd_store::mvcc::{self, cost::Cost, memory};
+
+use super::{
+    large_write_lock::LargeWriteLock,
+    plan::{Plan, search_bytes},
+};
+use crate::node::{Caller, Error, KeyRequest, Replica};
+
+/// A deletion of so many keys passes even if the memory is short. Otherwise a full member could never be freed.
+const UNCHECKED_DELETED_KEYS_MAX: u64 = 1_000;
+
+pub(super) fn must_reserve(cost: &Cost) -> bool {
+    cost.memory_bytes > SMALL_REQUEST_BYTES || cost.new_row_bytes() >= LARGE_BYTES as u64
+}
+
+pub(super) async fn reserve(replica: &Replica, caller: &Caller, plan: &Plan<'_>) -> Result<Reservation, Error> {
+    let (free_memory, cost) = (&replica.limits().free_memory, &plan.cost);
+    // The backup holds the new rows as records, as a block, and compressed.
+    let backup_bytes = if replica.backup().target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
+    // Other members may use more memory at the moment, for example until they have flushed an earlier deletion.
+    let margin_bytes = if LargeWriteLock::is_needed(replica, cost) { free_memory.spare_bytes() } else { 0 };
+    let bytes_bound = cost.memory_bytes + backup_bytes + margin_bytes;
+    // Deleted keys stay in the index until a compaction, so a series of deletions must stop in time, too.
+    if cost.deleted_keys > UNCHECKED_DELETED_KEYS_MAX && bytes_bound <= SMALL_REQUEST_BYTES {
+        free_memory.check_free(bytes_bound).map_err(Error::NoMemoryForWrite)?;
+    }
+    if let Some(reservation) = free_memory.try_reserve(bytes_bound) {
+        return Ok(reservation);
+    }
+    // The quick upper bound can be much too high. Estimate the write key by key before refusing it.
+    let (estimate, views) = (estimator(plan, free_memory.limit()), replica.view().clone());
+    let estimate = move || estimate(&views.load_full().kv);
+    let reader = &replica.limits().reader;
+    let admitted = reader.enter(ReadKind::Search, caller.source(), search_bytes(cost) as usize).await?;
+    let bytes = admitted.run(estimate).await? + backup_bytes + margin_bytes;
+    free_memory.reserve(bytes).await.map_err(Error::NoMemoryForWrite)
+}
+
+/// Returns a function that visits each key of the write's ranges, and can run on another thread.
+fn estimator(plan: &Plan<'_>, bytes_max: u64) -> Box<dyn FnOnce(&mvcc::View) -> u64 + Send> {
+    match plan.keys {
+        Some(KeyRequest::Put(put)) => {
+            let put = put.clone();
+            Box::new(move |view| memory::of_put(view, &put))
+        }
+        Some(KeyRequest::Delete(delete)) => {
+            let delete = delete.clone();
+            Box::new(move |view| memory::of_delete(view, &delete))
+        }
+        Some(KeyRequest::Txn(txn)) => {
+            let txn = txn.clone();
+            Box::new(move |view| memory::of_txn(view, &txn, bytes_max))
+        }
+        Some(KeyRequest::Range(_)) | None => Box::new(|_| 0),
+    }
+}

@@ -1,0 +1,100 @@
+//! Admission control: decides whether a call may begin its work, and when. A call that is refused here has had no effect.
+//!
+//! The applier cannot do this, because its results must not depend on this member's load, disk, memory or budgets.
+//!
+//! # Each wait, in order
+//!
+//! | | a call | waits for | or is refused if | see |
+//! |---|---|---|---|---|
+//! | 1 | without a short deadline | a free stream, in its client | | [`backlog`] |
+//! | 2 | any | the turn of its connection | it is shed | [`shedding`] |
+//! | 3 | below a prefix with a rate limit | that limit | it would wait for over 1 s | [`budgets`] |
+//! | 4 | of an owner with a rate limit | that limit | it would wait for over 1 s | [`budgets`] |
+//!
+//! A **write** goes on in [`write::admit`]:
+//!
+//! | | a write | waits for | or is refused if | see |
+//! |---|---|---|---|---|
+//! | 5 | deletes very much in a cluster | such writes of other members | | [`large_write_lock`] |
+//! | 6 | has a large response | `answers_unread` or `answers_whole` | | [`responses`] |
+//! | 7 | any | | it is shed, if step 2 could not decide | [`shedding`] |
+//! | 8 | has `ignore_value` | the gate of each prefix with a quota | | [`mod@write`] |
+//! | 9 | keeps the applier busy | `long_writes` | | [`plan`], [`branches`] |
+//! | 10 | deletes, copies or returns much | memory that others have reserved | it cannot fit | [`memory`] |
+//! | 11 | any | `proposals` | `gate_timeout` has passed | [`limits`], [`queue_delay`] |
+//! | 12 | adds keys or bytes | a quota that others have reserved | the prefix is full | [`mod@write`] |
+//! | 13 | deletes many keys | | no quorum has the disk space | [`deletions`] |
+//!
+//! Nothing overtakes a write after step 11, so the limits of steps 9 and 11 decide how long a quiet client waits. They
+//! are fixed amounts of work. They never follow the latency: a slower disk looks like a queue, but needs more writes in
+//! progress, not fewer.
+//!
+//! A **read** begins in [`admit_read`], and then waits at `reads` if it needs a read round. Most reads end there. The
+//! others can be shed again, and wait for the actor `reader` and for the memory of their response (`node::read`).
+//!
+//! At each gate, owners take turns. A gate with 10,000 waiting calls refuses those of the greediest owner.
+//! [`Class`] says which calls are exempt from what.
+//!
+//! etcd's own checks of a request, such as its size and the store's quota, are in `node`. The accounting of memory is in
+//! [`actd_kit::memory`] and [`actd_kit::web::clients`].
+
+pub(crate) mod backlog;
+mod branches;
+pub(crate) mod budgets;
+mod class;
+pub(crate) mod deletions;
+mod large_write_lock;
+pub(crate) mod limits;
+mod memory;
+mod plan;
+pub(crate) mod queue_delay;
+pub(crate) mod responses;
+mod shares;
+mod shedder;
+pub(crate) mod shedding;
+pub(crate) mod write;
+
+use std::borrow::Cow;
+
+pub(crate) use class::Class;
+pub use limits::Limits;
+use shedding::Queue;
+
+use crate::node::{Caller, Error, KeyRequest, Replica};
+
+/// Takes a read of keys through steps 2 and 3, and returns the caller for its further steps. Step 4 comes with its
+/// view, as for all other reads.
+pub(crate) async fn admit_read<'a>(
+    replica: &Replica,
+    caller: Cow<'a, Caller>,
+    request: KeyRequest<'_>,
+) -> Result<Cow<'a, Caller>, Error> {
+    let caller = classify(replica, caller, Some(request), Class::of_read(request));
+    replica.limits().shedding.pass(Queue::Gets, &caller)?;
+    // Each call copies this future several times. Boxing the rare steps keeps it small.
+    if budgets::has_prefix_limits(replica, &caller) {
+        let permission = Box::pin(replica.check_permission(&caller, |access| request.check_permission(access))).await;
+        // A caller without the permission must not use up the budgets of others. Its view will refuse it.
+        if permission.is_ok() {
+            budgets::wait(budgets::take_of_prefixes(replica, &caller, request)?).await;
+        }
+    }
+    Ok(caller)
+}
+
+/// Returns the caller with the class of its request, and with the prefix in whose queue it waits at gates.
+fn classify<'a>(
+    replica: &Replica,
+    mut caller: Cow<'a, Caller>,
+    request: Option<KeyRequest<'_>>,
+    class: Class,
+) -> Cow<'a, Caller> {
+    let prefix = request.map_or(0, |request| replica.accounts().prefixes.queue_id(request.first_key()));
+    if prefix != 0 {
+        caller.to_mut().prefix = prefix;
+    }
+    if class > caller.class {
+        caller.to_mut().class = class;
+    }
+    caller
+}

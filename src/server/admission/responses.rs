@@ -1,0 +1,80 @@
+//! Limits the memory for the responses to writes, which can contain ranges and previous values. The applier cannot wait
+//! for memory, so the write waits by an estimate:
+//!
+//! | response | waits |
+//! |---|---|
+//! | small | never |
+//! | up to the size of one row | like a get: only while its connection, or all together, have too many unread responses |
+//! | longer | like a read-only transaction: at the gate `answers_whole` |
+//!
+//! The estimate can be too low, for example if other writes come first. The response then waits at the gate, and counts
+//! for its connection meanwhile.
+
+use actd_kit::actor::{LARGE_BYTES, Permit};
+
+use super::{Class, branches, budgets, plan::Plan};
+use crate::node::{Caller, Error, Replica};
+
+/// A request from this size on counts towards the memory of its connection. It must not wait for that memory, because
+/// it could wait for itself.
+const COUNTED_REQUEST_BYTES: usize = 4_000;
+
+/// Returns whether the response to a write is longer than a single row can make it.
+pub(crate) fn is_long(replica: &Replica, bytes: usize) -> bool {
+    bytes > replica.settings().row_bytes_max()
+}
+
+/// Waits for the budget and the memory of a response that may be large. It cannot be refused once its size is known.
+pub(super) async fn reserve(
+    replica: &Replica,
+    caller: &Caller,
+    plan: &Plan<'_>,
+    request_bytes: usize,
+) -> Result<Option<Permit>, Error> {
+    budgets::wait(budgets::check_large_response(replica, caller, plan.keys)?).await;
+    let mut bytes = plan.cost.response_bytes as usize;
+    // If only the other branch has a long response, reserve memory for the branch that will probably run.
+    if is_long(replica, bytes)
+        && let Some(branch) = branches::predict(replica, plan)
+    {
+        bytes = branch.cost.response_bytes as usize;
+    }
+    let may_wait = bytes >= LARGE_BYTES && request_bytes < COUNTED_REQUEST_BYTES;
+    if may_wait {
+        caller.memory().wait_for_memory().await;
+    }
+    if is_long(replica, bytes) {
+        Ok(Some(reserve_whole(replica, caller, with_encoding(bytes)).await?))
+    } else if may_wait {
+        Ok(Some(caller.reserve_unread(bytes).await?))
+    } else {
+        Ok(None)
+    }
+}
+
+/// Returns the permit for a long response that is already in memory, or `None` if there is no room for it.
+pub(crate) async fn reserve_late(replica: &Replica, caller: &Caller, bytes: usize) -> Option<Permit> {
+    if let Some(permit) = replica.limits().whole_answers.try_enter_ahead_of_queue(bytes) {
+        return Some(permit);
+    }
+    // At the limit, the connection would be closed, and the client would not learn that its write was applied.
+    let clients = caller.memory().all();
+    if clients.memory_used() + bytes >= clients.memory_max() / 8 * 7 {
+        return None;
+    }
+    let _held = caller.memory().hold(bytes);
+    reserve_whole(replica, &caller.with_class(Class::Priority), with_encoding(bytes)).await.ok()
+}
+
+/// Waits at the gate `answers_whole`, at most for the request timeout. Reads use this, too.
+pub(crate) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
+    let timeout = replica.settings().request_timeout;
+    let gate = &replica.limits().whole_answers;
+    let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes));
+    Ok(tokio::time::timeout(timeout, memory).await.map_err(|_| Error::TooManyLongResponses { timeout })??)
+}
+
+/// Small rows and their encoded form are in memory at the same time.
+fn with_encoding(response_bytes: usize) -> usize {
+    response_bytes.saturating_mul(2)
+}

@@ -1,0 +1,81 @@
+//! Finds the quiet clients, which load shedding spares. They do not cause the overload, and gates let them go first.
+
+use std::collections::BTreeMap;
+
+use actd_kit::actor::Source;
+
+/// Counts recent calls: in total, and then by owner, by prefix and by connection.
+#[derive(Debug, Default)]
+pub(super) struct Shares {
+    calls: u64,
+    weight: u64,
+    parts: BTreeMap<u64, Shares>,
+    /// The sum of the weights of `parts`.
+    parts_weight: u64,
+}
+
+impl Shares {
+    /// Counts a call, and returns whether its owner, its prefix or its connection is quiet: it has sent at most half of
+    /// its fair share. `capacity` is the number of calls that the member has answered in about the same time.
+    pub(super) fn count(&mut self, source: Source, capacity: u64) -> bool {
+        let mut is_quiet = false;
+        let mut whole = self;
+        whole.calls += 1;
+        for (id, weight) in [(source.owner, source.weight.into()), (source.prefix, 1), (source.connection, 1)] {
+            let part = whole.parts.entry(id).or_default();
+            whole.parts_weight = whole.parts_weight + weight - part.weight;
+            part.weight = weight;
+            part.calls += 1;
+            // A share of what the others send could be more than the member can answer.
+            let shared_calls = whole.calls.min(capacity);
+            is_quiet |= 2 * part.calls * whole.parts_weight <= shared_calls * weight;
+            whole = part;
+        }
+        is_quiet
+    }
+
+    /// Halves all counts so many times, and forgets the parts without calls.
+    pub(super) fn halve(&mut self, times: u32) {
+        self.calls = self.calls.unbounded_shr(times);
+        self.parts.retain(|_, part| {
+            part.halve(times);
+            part.calls > 0
+        });
+        self.parts_weight = self.parts.values().map(|part| part.weight).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn source(owner: u64, prefix: u64, connection: u64) -> Source {
+        Source { owner, weight: 1, prefix, connection, steps_left: 0 }
+    }
+
+    /// Returns whether each source is quiet, after they have sent so many calls in each of 100 steps.
+    fn are_quiet<const N: usize>(capacity: u64, sources: [(Source, usize); N]) -> [bool; N] {
+        let (mut shares, mut are_quiet) = (Shares::default(), [false; N]);
+        for _ in 0..100 {
+            for ((source, calls), is_quiet) in sources.iter().zip(&mut are_quiet) {
+                (0..*calls).for_each(|_| *is_quiet = shares.count(*source, capacity));
+            }
+        }
+        are_quiet
+    }
+
+    #[test]
+    fn a_quiet_owner_prefix_or_connection_is_found_beside_a_flood() {
+        let flood = (source(1, 1, 1), 20);
+        for quiet in [source(2, 1, 2), source(1, 2, 1), source(1, 1, 2)] {
+            assert_eq!(are_quiet(1_000, [flood, (quiet, 1)]), [false, true], "{quiet:?}");
+        }
+        assert_eq!(are_quiet(1_000, [flood]), [false]);
+        assert_eq!(are_quiet(1_000, [flood, (source(2, 1, 2), 15)]), [false, false]);
+    }
+
+    #[test]
+    fn a_client_that_alone_is_too_much_is_not_quiet_beside_a_larger_flood() {
+        assert_eq!(are_quiet(500, [(source(1, 1, 1), 100), (source(2, 1, 2), 6)]), [false, false]);
+    }
+}

@@ -1,0 +1,207 @@
+//! Load shedding: rejects calls with a deadline on arrival while the member is overloaded. This module counts the calls
+//! of each [`Queue`], and asks that queue's [`Shedder`], which has the rule.
+//!
+//! A shedder is locked only for calls that were slow, and during an overload. With `gate_timeout=unlimited`, nothing is
+//! shed.
+
+use std::{
+    borrow::Cow,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_kit::actor::{Gate, Knob, ReadKind, Reader, tuning::UNLIMITED};
+use actd_replica::raft;
+use actd_store::{apply::ViewCell, mvcc::txn};
+
+use super::{
+    Class, class, classify,
+    shedder::{Call, Reading, Shedder},
+};
+use crate::node::{Caller, Error, Handles, KeyRequest, Replica};
+
+/// The calls that wait for the same thing. An overload of one queue sheds no call of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Queue {
+    /// All reads, until their first attempt. They wait only for the thread of their connection.
+    Gets,
+    Writes,
+    LongWrites,
+    DiskReads,
+    /// Reads that visit many keys for a few rows.
+    Searches,
+    /// Sorted and filtered lists, and long read-only transactions.
+    WholeReads,
+}
+
+const QUEUES: usize = Queue::WholeReads as usize + 1;
+
+pub(crate) struct Shedding {
+    queues: [QueueState; QUEUES],
+    gate_timeout: Knob,
+    request_timeout: Duration,
+    view: ViewCell,
+    raft_status: Arc<raft::Status>,
+    long_writes: Gate,
+    reader: Arc<Reader>,
+}
+
+struct QueueState {
+    in_progress: AtomicU64,
+    answers: AtomicU64,
+    /// A copy of [`Shedder::has_evidence`].
+    is_overloaded: AtomicBool,
+    shedder: Mutex<Shedder>,
+}
+
+/// A call in a queue. If it is dropped without [`Self::finish`], it has timed out or was canceled.
+pub(crate) struct QueuedCall {
+    shedding: Arc<Shedding>,
+    queue: Queue,
+    /// For a call whose miss would be evidence: the call, and when its client stops waiting.
+    watched: Option<(Call, Instant)>,
+    is_answered: bool,
+}
+
+impl Shedding {
+    pub(super) fn new(handles: &Handles, long_writes: Gate, reader: Arc<Reader>) -> Self {
+        let new_queue = |_| QueueState {
+            in_progress: 0.into(),
+            answers: 0.into(),
+            is_overloaded: false.into(),
+            shedder: Shedder::new(Instant::now()).into(),
+        };
+        Self {
+            queues: std::array::from_fn(new_queue),
+            gate_timeout: handles.raft.stats.knob("gate_timeout"),
+            request_timeout: handles.settings.request_timeout,
+            view: handles.view.clone(),
+            raft_status: handles.raft_status.clone(),
+            long_writes,
+            reader,
+        }
+    }
+
+    pub(crate) fn is_off(&self) -> bool {
+        self.gate_timeout.value() == UNLIMITED
+    }
+
+    pub(crate) fn is_overloaded(&self, queue: Queue) -> bool {
+        self.queues[queue as usize].is_overloaded.load(Relaxed) && !self.is_off()
+    }
+
+    /// Adds a call to a queue, unless it is shed.
+    pub(crate) fn arrive(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<QueuedCall, Error> {
+        let may_be_shed = caller.class.rules().shedding && caller.owner.is_some();
+        let watched = if may_be_shed { self.describe(queue, caller) } else { None };
+        let was_checked = caller.has_arrived && matches!(queue, Queue::Gets | Queue::Writes);
+        if may_be_shed && !was_checked && self.is_overloaded(queue) {
+            match watched {
+                Some((call, _)) if self.ask(queue, |shedder, reading| shedder.must_reject(reading, call)) => {
+                    return Err(Error::Shed);
+                }
+                Some(_) => {}
+                None => self.ask(queue, |shedder, reading| shedder.on_call_without_deadline(reading, caller.source())),
+            }
+        }
+        self.queues[queue as usize].in_progress.fetch_add(1, Relaxed);
+        Ok(QueuedCall { shedding: self.clone(), queue, watched, is_answered: false })
+    }
+
+    /// Like [`Self::arrive`], for a call whose wait in this queue is over when it starts.
+    pub(super) fn pass(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<(), Error> {
+        if !caller.waited().is_zero() || self.is_overloaded(queue) {
+            self.arrive(queue, caller)?.finish();
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a call without a deadline.
+    fn describe(&self, queue: Queue, caller: &Caller) -> Option<(Call, Instant)> {
+        let deadline = caller.deadline?;
+        let now = Instant::now();
+        // The member's timer starts with the call. The client's has started earlier, with the same timeout.
+        let client_timeout = deadline.saturating_duration_since(now);
+        let sent_at = now - caller.waited();
+        let timeout = match queue {
+            // A write also fails if it is not committed within the member's own timeout.
+            Queue::Writes | Queue::LongWrites => client_timeout.min(caller.waited() + self.request_timeout),
+            Queue::Gets | Queue::DiskReads | Queue::Searches | Queue::WholeReads => client_timeout,
+        };
+        Some((Call { source: caller.source(), sent_at, timeout }, sent_at + client_timeout))
+    }
+
+    fn ask<T>(&self, queue: Queue, question: impl FnOnce(&mut Shedder, Reading) -> T) -> T {
+        let state = &self.queues[queue as usize];
+        let mut shedder = state.shedder.lock().unwrap_or_else(PoisonError::into_inner);
+        // Read under the lock, so that the shedder never sees the time go backwards.
+        let answer = question(&mut shedder, self.read(queue));
+        state.is_overloaded.store(shedder.has_evidence(), Relaxed);
+        answer
+    }
+
+    fn read(&self, queue: Queue) -> Reading {
+        let state = &self.queues[queue as usize];
+        let answers = state.answers.load(Relaxed);
+        let applied_index = || self.view.load().applied_index;
+        let of_reader = |kind| (self.reader.gate(kind).slot_usage().used as u64, self.reader.stats.handled_messages());
+        let (in_service, progress) = match queue {
+            Queue::Gets => (0, answers),
+            Queue::Writes => (self.raft_status.proposals_pending.load(Relaxed), applied_index()),
+            Queue::LongWrites => (self.long_writes.slot_usage().used as u64, applied_index()),
+            Queue::DiskReads => of_reader(ReadKind::Short),
+            Queue::Searches => of_reader(ReadKind::Search),
+            Queue::WholeReads => of_reader(ReadKind::List),
+        };
+        Reading { now: Instant::now(), in_progress: state.in_progress.load(Relaxed), in_service, answers, progress }
+    }
+}
+
+/// Decides about a call that has just been read from its socket, before it gets a task. Returns `None` if only its
+/// handler can decide. Otherwise the result must be dropped when the task starts, whose caller [has
+/// arrived](Caller::has_arrived).
+pub(crate) fn arrive_early(
+    replica: &Replica,
+    caller: Caller,
+    request: KeyRequest<'_>,
+) -> Result<Option<QueuedCall>, Error> {
+    let (queue, class) = match request {
+        KeyRequest::Range(_) => (Queue::Gets, Class::of_read(request)),
+        KeyRequest::Txn(txn) if txn::is_read_only(txn) => (Queue::Gets, Class::of_read(request)),
+        // Its class depends on its key, and the caller may lack the permission to know about that.
+        _ if class::released_key(request).is_some() => return Ok(None),
+        _ => (Queue::Writes, Class::Ordinary),
+    };
+    let caller = classify(replica, Cow::Owned(caller), Some(request), class);
+    let mut queued = replica.limits().shedding.arrive(queue, &caller)?;
+    // The handler reports how the call ends.
+    queued.watched = None;
+    Ok(Some(queued))
+}
+
+impl QueuedCall {
+    /// Notes that the work for this call is done.
+    pub(crate) fn finish(mut self) {
+        self.is_answered = true;
+    }
+}
+
+impl Drop for QueuedCall {
+    fn drop(&mut self) {
+        let state = &self.shedding.queues[self.queue as usize];
+        state.answers.fetch_add(self.is_answered.into(), Relaxed);
+        if let Some((call, client_deadline)) = self.watched {
+            let now = Instant::now();
+            // A client cancels its call a little before the deadline that it has told us.
+            let deadline = if self.is_answered { client_deadline } else { call.sent_at + call.timeout * 15 / 16 };
+            if call.is_slow(now) {
+                self.shedding.ask(self.queue, |shedder, reading| shedder.on_slow_call(reading, call, now >= deadline));
+            }
+        }
+        // Last, so that the timeouts that empty a stalled queue do not look like progress.
+        state.in_progress.fetch_sub(1, Relaxed);
+    }
+}
