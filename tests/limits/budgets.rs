@@ -92,6 +92,8 @@ fn the_default_budget_limits_each_owner_that_has_no_value_of_its_own_except_root
         let (alice, root) = (log_in("alice").await, log_in("root").await);
         assert!(is_limited(&client, Some(&alice)).await);
         common::eventually_async(async || !is_limited(&client, Some(&root)).await).await;
+        run_successfully(&server, "--user=root:pw limit owner 127.0.0.1 default");
+        futures_util::future::join_all((0..20).map(|_| log_in("root"))).await;
     });
 }
 

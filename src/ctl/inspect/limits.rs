@@ -163,7 +163,7 @@ fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<Li
             }
         }
     }
-    let is_unseen = |(_, own): &(String, LimitReport)| own.unseen_owners.contains(&printable(&change.name).into());
+    let is_unseen = |(_, own): &(String, LimitReport)| own.unseen_owners.contains(&printable(&change.name));
     if change.kind == Kind::Owner && !reached.is_empty() && answers.members.iter().all(is_unseen) {
         notes += &format!(
             "Warning: {} has sent no request to {} yet. Check the name with `actdctl top`.\n",

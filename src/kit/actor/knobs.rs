@@ -132,7 +132,7 @@ pub const KNOBS: &[KnobInfo] = &[
         "proposals",
         "bytes",
         (1 << 10, BYTES_MAX),
-        "The work of the writes in progress: their size, and 640 bytes for each row. Higher: a slow disk or link carries \
+        "The work of the writes in progress: their size, and 160 bytes for each row. Higher: a slow disk or link carries \
          more, but quiet clients wait longer behind busy ones.",
     ),
     gate(

@@ -29,7 +29,7 @@ use actd_kit::{actor::stopwatch::LONG_WAIT, web::clients::LoadSample};
 const TURN_BYTES_MAX: usize = 16 << 10;
 const TURN_BYTES_MIN: usize = 1 << 10;
 /// The number of calls in a turn while calls wait.
-const TURN_CALLS: usize = 16;
+const TURN_CALLS: usize = 32;
 /// The server stops measuring if the client does not acknowledge so many frames.
 const UNACKNOWLEDGED_MAX: usize = 200;
 

@@ -17,7 +17,7 @@ pub(crate) enum Class {
     Recipe,
     /// Revocations of leases, administration, and the member's own requests. They can end an overload.
     Maintenance,
-    /// Health checks, renewals of leases, and administration by root. At gates, they have a queue of their own.
+    /// Health checks, renewals of leases, and the logins and administration of root. At gates, they have a queue of their own.
     Priority,
 }
 

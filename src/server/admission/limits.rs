@@ -13,8 +13,8 @@ use crate::node::Handles;
 /// Limit on the writes in progress. It stays below the 5,000 entries that may wait for the applier (G-12), at which raft
 /// would refuse the proposals of all owners.
 pub(crate) const PROPOSALS_MAX: usize = 4_000;
-/// Limit on their work: the size of their entries, and what the applier does for them (`plan`). A new write waits for
-/// about 10 ms of the applier's time. With fsyncs of 300 ms, there is still room for 5,000 small writes a second.
+/// Limit on their work: the size of their entries, and what the applier does for them (`plan`). A new write waits for 10
+/// to 40 ms of the applier's time. With fsyncs of 300 ms, there is still room for 5 MB of writes a second.
 const PROPOSAL_WORK_BYTES_MAX: usize = 3 << 20;
 /// Limits on the proposals that cannot wait behind the others: checkpoints of leases, and changes of limits.
 pub(crate) const URGENT_PROPOSALS_MAX: usize = 6_000;

@@ -4,13 +4,13 @@ use actd_kit::{
     actor::{LARGE_BYTES, ReadKind},
     memory::{Reservation, SMALL_REQUEST_BYTES},
 };
-use actd_store::mvcc::{self, cost::Cost, memory};
-
-use super::{
-    large_write_lock::LargeWriteLock,
-    plan::{Plan, search_bytes},
+use actd_store::{
+    mvcc::{self, cost::Cost, memory},
+    request::Request,
 };
-use crate::node::{Caller, Error, KeyRequest, Replica};
+
+use super::{large_write_lock::LargeWriteLock, plan::search_bytes};
+use crate::node::{Caller, Error, Replica};
 
 /// A deletion of so many keys passes even if the memory is short. Otherwise a full member could never be freed.
 const UNCHECKED_DELETED_KEYS_MAX: u64 = 1_000;
@@ -19,8 +19,13 @@ pub(super) fn must_reserve(cost: &Cost) -> bool {
     cost.memory_bytes > SMALL_REQUEST_BYTES || cost.new_row_bytes() >= LARGE_BYTES as u64
 }
 
-pub(super) async fn reserve(replica: &Replica, caller: &Caller, plan: &Plan<'_>) -> Result<Reservation, Error> {
-    let (free_memory, cost) = (&replica.limits().free_memory, &plan.cost);
+pub(super) async fn reserve(
+    replica: &Replica,
+    caller: &Caller,
+    request: &Request,
+    cost: &Cost,
+) -> Result<Reservation, Error> {
+    let free_memory = &replica.limits().free_memory;
     // The backup holds the new rows as records, as a block, and compressed.
     let backup_bytes = if replica.backup().target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
     // Other members may use more memory at the moment, for example until they have flushed an earlier deletion.
@@ -34,29 +39,20 @@ pub(super) async fn reserve(replica: &Replica, caller: &Caller, plan: &Plan<'_>)
         return Ok(reservation);
     }
     // The quick upper bound can be much too high. Estimate the write key by key before refusing it.
-    let (estimate, views) = (estimator(plan, free_memory.limit()), replica.view().clone());
-    let estimate = move || estimate(&views.load_full().kv);
+    let (request, views, bytes_max) = (request.clone(), replica.view().clone(), free_memory.limit());
+    let estimate = move || exact_bytes(&request, &views.load_full().kv, bytes_max);
     let reader = &replica.limits().reader;
     let admitted = reader.enter(ReadKind::Search, caller.source(), search_bytes(cost) as usize).await?;
     let bytes = admitted.run(estimate).await? + backup_bytes + margin_bytes;
     free_memory.reserve(bytes).await.map_err(Error::NoMemoryForWrite)
 }
 
-/// Returns a function that visits each key of the write's ranges, and can run on another thread.
-fn estimator(plan: &Plan<'_>, bytes_max: u64) -> Box<dyn FnOnce(&mvcc::View) -> u64 + Send> {
-    match plan.keys {
-        Some(KeyRequest::Put(put)) => {
-            let put = put.clone();
-            Box::new(move |view| memory::of_put(view, &put))
-        }
-        Some(KeyRequest::Delete(delete)) => {
-            let delete = delete.clone();
-            Box::new(move |view| memory::of_delete(view, &delete))
-        }
-        Some(KeyRequest::Txn(txn)) => {
-            let txn = txn.clone();
-            Box::new(move |view| memory::of_txn(view, &txn, bytes_max))
-        }
-        Some(KeyRequest::Range(_)) | None => Box::new(|_| 0),
+/// Visits each key of the request's ranges.
+fn exact_bytes(request: &Request, view: &mvcc::View, bytes_max: u64) -> u64 {
+    match request {
+        Request::Put(put) => memory::of_put(view, put),
+        Request::DeleteRange(delete) => memory::of_delete(view, delete),
+        Request::Txn(txn) => memory::of_txn(view, txn, bytes_max),
+        _ => 0,
     }
 }

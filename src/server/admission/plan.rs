@@ -16,6 +16,9 @@ const KEY_WORK_BYTES: u64 = 32;
 const ROW_WORK_BYTES: u64 = 640;
 /// The work of a request that is not estimated, such as a compaction. No revocation counts as more.
 const UNKNOWN_WORK_BYTES: u64 = 32 << 10;
+/// At the gate `proposals`, the applier's work counts only with this fraction. A write keeps its permit during the fsync,
+/// so with more, a slow disk would carry far fewer rows than the applier can do.
+const PROPOSALS_WORK_DIVISOR: u64 = 4;
 /// A write is long if its keys and rows count as more than this,
 const SHORT_SEARCH_BYTES_MAX: u64 = 256 << 10;
 /// or if the rows that it reads are larger than this. The update of a single large value is not long.
@@ -48,7 +51,7 @@ impl<'a> Plan<'a> {
                 return without_keys(Class::Maintenance, (1 + keys as u64) * ROW_WORK_BYTES);
             }
             other if other.kind().is_administration() => return without_keys(Class::Maintenance, UNKNOWN_WORK_BYTES),
-            _ => return without_keys(Class::NeverShed, UNKNOWN_WORK_BYTES),
+            _ => return without_keys(Class::NeverShed, ROW_WORK_BYTES),
         };
         // The applier will refuse it at once. Its caller must learn nothing about the keys, neither from an error nor
         // from a delay, and must not use up the budgets of others.
@@ -70,9 +73,12 @@ impl<'a> Plan<'a> {
 
     /// Returns the applier's work that counts at the gate `proposals`, if the write has this cost.
     pub(super) fn work_bytes(&self, cost: &Cost) -> u64 {
-        let writing = self.other_work_bytes + cost.puts * ROW_WORK_BYTES;
+        let mut bytes = self.other_work_bytes + cost.puts * ROW_WORK_BYTES;
         // The rest of a long write counts at `long_writes`. At `proposals`, it would leave no room for any other write.
-        if long_work_bytes(cost).is_some() { writing } else { writing + search_bytes(cost) + cost.read_bytes }
+        if long_work_bytes(cost).is_none() {
+            bytes += search_bytes(cost) + cost.read_bytes;
+        }
+        bytes / PROPOSALS_WORK_DIVISOR
     }
 
     /// Returns what the write adds below `prefix`.

@@ -26,8 +26,9 @@ impl Shares {
             whole.parts_weight = whole.parts_weight + weight - part.weight;
             part.weight = weight;
             part.calls += 1;
-            // A share of what the others send could be more than the member can answer.
-            let shared_calls = whole.calls.min(capacity);
+            // A share of what the others send could be more than the member can answer. But while it answers
+            // nothing in time, the quietest clients must still be spared.
+            let shared_calls = capacity.clamp(whole.calls / 4, whole.calls);
             is_quiet |= 2 * part.calls * whole.parts_weight <= shared_calls * weight;
             whole = part;
         }
@@ -71,6 +72,7 @@ mod tests {
             assert_eq!(are_quiet(1_000, [flood, (quiet, 1)]), [false, true], "{quiet:?}");
         }
         assert_eq!(are_quiet(1_000, [flood]), [false]);
+        assert_eq!(are_quiet(0, [flood, (source(2, 1, 2), 1)]), [false, true]);
         assert_eq!(are_quiet(1_000, [flood, (source(2, 1, 2), 15)]), [false, false]);
     }
 

@@ -29,6 +29,7 @@ const STALL_TIME_MIN: Duration = Duration::from_millis(500);
 /// So many calls must miss their deadlines, and at least this percentage of the slow ones.
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
+const COLLAPSED_PERCENT_MIN: u64 = 80;
 const ROUND_TIME: Duration = Duration::from_secs(5);
 const EVIDENCE_TIME: Duration = Duration::from_secs(20);
 /// All counts are halved at this interval, so they stand for about the last second.
@@ -134,7 +135,10 @@ impl Shedder {
         if is_quiet || !is_moving || !self.evidence.covers(&call, now) {
             return false;
         }
-        let waiting = reading.in_progress.saturating_sub(reading.in_service);
+        // If nearly all calls fail, rejections do no harm. And calls that seem to be in service may be in a queue that we
+        // cannot count, such as that of a thin link.
+        let has_collapsed = 100 * self.misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
+        let waiting = reading.in_progress.saturating_sub(if has_collapsed { 0 } else { reading.in_service });
         let wait = now - call.sent_at + Duration::from_secs_f64(waiting as f64 / answers_per_second);
         if call.exceeds_thirds(wait, 2) {
             self.rounds.mark(&call, now + ROUND_TIME);

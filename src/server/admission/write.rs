@@ -14,9 +14,7 @@ use actd_kit::{
 use actd_store::request::{self, LoggedRequest, Outcome, Response, durations::RequestKind};
 
 use super::{
-    Class,
-    branches::{self, ShortBranch},
-    budgets, classify, deletions,
+    Class, branches, budgets, classify, deletions,
     large_write_lock::LargeWriteLock,
     memory,
     plan::{self, Plan},
@@ -113,7 +111,7 @@ pub(crate) async fn admit(
 
     // Step 7. The prediction applies only to time and memory. Space is reserved for both branches.
     let predicted = branches::predict(replica, &plan);
-    held.predicted_success = predicted.map(|ShortBranch { succeeded, .. }| succeeded);
+    held.predicted_success = predicted.map(|branch| branch.succeeded);
     let likely = predicted.map_or(plan.cost, |branch| branch.cost);
     let long_work_bytes = plan::long_work_bytes(&likely);
     let queue = if long_work_bytes.is_some() { Queue::LongWrites } else { Queue::Writes };
@@ -137,8 +135,9 @@ pub(crate) async fn admit(
     }
 
     // Step 10. The applier cannot refuse a branch that was not predicted, so both must fit.
-    if memory::must_reserve(&plan.cost) {
-        let reserving = Box::pin(tokio::time::timeout_at(deadline.into(), memory::reserve(replica, caller, &plan)));
+    if let Some(logged) = logged.filter(|_| memory::must_reserve(&plan.cost)) {
+        let reserving = memory::reserve(replica, caller, &logged.request, &plan.cost);
+        let reserving = Box::pin(tokio::time::timeout_at(deadline.into(), reserving));
         held.memory = reserving.await.map_err(|_| request::Error::DeadlineExceeded)??;
         if predicted.is_some() {
             held.memory.shrink_to(likely.memory_bytes);

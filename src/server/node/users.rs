@@ -28,6 +28,7 @@ use actd_store::{
 };
 
 use super::{Caller, Error, Replica};
+use crate::admission::Class;
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 /// User names are truncated in the log, because any caller can send a name of a megabyte.
@@ -65,6 +66,9 @@ impl Users {
         loop {
             let revision = view.auth.revision();
             self.check_password(caller, &view.auth, name, password).await?;
+            // The login still counts for the client's address, whose budget must not lock root out.
+            let is_root = view.auth.user(name).is_some_and(|user| user.roles.iter().any(|role| role == auth::ROOT));
+            let caller = &caller.with_class(if is_root { Class::Priority } else { Class::Ordinary });
             let token = match &self.replica.logins.tokens {
                 TokenProvider::Disabled => return Err(auth::Error::LoginFailed.into()),
                 // The token contains the auth revision, so it becomes invalid when users or roles change.

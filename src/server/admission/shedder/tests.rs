@@ -92,12 +92,22 @@ fn missed_deadlines_beside_progress_start_shedding_at_a_third_of_the_timeout() {
 #[test]
 fn calls_that_wait_count_but_not_those_that_share_an_fsync() {
     let mut scene = Scene::overloaded();
-    // There are 100 answers a second.
+    scene.run(1_000, 0);
+    // There are 100 answers a second, and most slow calls were in time.
+    scene.shedder.slow_calls += 1_000;
     let mut rejections = |in_progress, in_service| {
         scene.reading = Reading { in_progress, in_service, ..scene.reading };
         scene.run(100, 0)
     };
     assert_eq!([rejections(30, 0), rejections(40, 0), rejections(90, 80)], [0, 10, 0]);
+}
+
+#[test]
+fn calls_in_service_count_while_nearly_all_calls_fail() {
+    let mut scene = Scene::overloaded();
+    scene.run(2_000, 1_000);
+    scene.reading = Reading { in_progress: 90, in_service: 90, ..scene.reading };
+    assert_eq!(scene.run(100, 0), 10);
 }
 
 #[test]
