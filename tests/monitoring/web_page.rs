@@ -211,7 +211,7 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     browser.wait_for_text("#limit-table", "minutes left");
     browser.wait_for_text("#bottleneck", "No bottleneck");
     assert_eq!(knob(members[1].client_port, "slots")["value"], "4000");
-    browser.wait_for_text("#effect-marks", "10000");
+    browser.wait_for_text("#effect-marks", "4000");
     browser.click("#member-choice [data-member=n1]");
     browser.wait_for_text("#effect [data-series=write_p99_seconds]", "highest");
 

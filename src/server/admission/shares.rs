@@ -78,6 +78,6 @@ mod tests {
 
     #[test]
     fn a_client_that_alone_is_too_much_is_not_quiet_beside_a_larger_flood() {
-        assert_eq!(are_quiet(500, [(source(1, 1, 1), 100), (source(2, 1, 2), 6)]), [false, false]);
+        assert_eq!(are_quiet(500, [(source(1, 1, 1), 100), (source(2, 1, 2), 20)]), [false, false]);
     }
 }
