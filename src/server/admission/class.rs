@@ -11,11 +11,11 @@ use crate::node::KeyRequest;
 pub(crate) enum Class {
     /// Reads and writes of keys, and grants of leases.
     Ordinary,
-    /// Logins, the v2 API, and each step of a client's lock or election whose failure would leave a key behind.
+    /// The v2 API, and each step of a client's lock or election whose failure would leave a key behind.
     NeverShed,
     /// The steps of our own locks and elections. A waiter must not be refused just when it gets the lock.
     Recipe,
-    /// Revocations of leases, administration, and the member's own requests. They can end an overload.
+    /// Revocations of leases, logins, administration, and the member's own requests. Some of them can end an overload.
     Maintenance,
     /// Health checks, renewals of leases, and the logins and administration of root. At gates, they have a queue of their own.
     Priority,

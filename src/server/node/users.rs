@@ -142,7 +142,7 @@ impl Users {
     async fn issue_simple_token(&self, caller: &Caller, name: &str, revision: u64) -> Result<Option<String>, Error> {
         let simple_token = random_letters(random_byte);
         let login = InternalAuthenticateRequest { name: name.to_owned(), simple_token, ..Default::default() };
-        let new = self.replica.propose(&caller.as_member(), login).await?;
+        let new = self.replica.propose(&caller.as_member().with_class(caller.class), login).await?;
         Ok((new.auth_revision == revision).then_some(new.token))
     }
 
