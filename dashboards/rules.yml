@@ -251,7 +251,7 @@ groups:
           summary: "{{ $labels.instance }}: This member has no room for a snapshot from the leader"
           description: "It cannot catch up, so its answers are old or time out. The other members work. Free space on its disk, or enlarge it. If its own data fills the disk and all other voters work, stop it, empty its data directory, and start it with --initial-cluster-state=auto."
       - alert: actdWritesPaused
-        expr: actd_problem{problem="writes_paused"} == 1
+        expr: actd_problem{problem="writes_paused", severity="critical"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -331,13 +331,13 @@ groups:
           summary: "{{ $labels.instance }}: The disk is slow"
           description: "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow. Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another one."
       - alert: actdSlowRequests
-        expr: count_over_time(max without (cause) (actd_problem{problem="slow_requests"})[15m:15s]) >= 16
+        expr: count_over_time(max without (cause) (actd_problem{problem="slow_requests", severity="warning"})[15m:15s]) >= 16
         for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdslowrequests
           summary: "{{ $labels.instance }}: Requests are slow"
-          description: "Requests wait longer than usual. `actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load."
+          description: "Requests wait more than 25 ms in one stage. From 100 ms on, this is a warning. `actdctl doctor` names the stage, and its cause if the evidence is clear. `actdctl slowlog` shows the slowest requests."
       - alert: actdMemberTrouble
         expr: count_over_time(max without (cause) (actd_problem{problem="member_trouble"})[15m:15s]) >= 16
         for: 1m
@@ -507,7 +507,7 @@ groups:
           summary: "{{ $labels.instance }}: The next start would fail"
           description: "Clients notice nothing yet. But after a restart, this member would not run, would be cut off from the others, or would have no data. Put the right files back, with their owner and permissions, before you restart it. A peer certificate needs the usage clientAuth, unless --peer-client-cert-file names one that has it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member."
       - alert: actdActorPaused
-        expr: actd_problem{problem="actor_paused"} == 1
+        expr: actd_problem{problem=~"actor_paused|writes_paused", severity="warning"} == 1
         for: 15m
         labels: {severity: warning}
         annotations:

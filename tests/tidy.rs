@@ -127,6 +127,7 @@ const LOCKS: &[Exception] = &[
 #[rustfmt::skip]
 const TASKS_AND_THREADS: &[Exception] = &[
     // The kit, and the start of a process.
+    ("kit/actor/freezes.rs", 1, "a thread that only sleeps, so that its delays show when the process did not run"),
     ("kit/actor/jobs.rs", 11, "implements jobs and workers"),
     ("kit/actor/placement.rs", 4, "starts the threads of actors, and the actors on them"),
     ("kit/actor/reader.rs", 2, "a request waits while the pool reads its rows"),

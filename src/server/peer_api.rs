@@ -16,7 +16,10 @@ use actd_client::pb::{
 use actd_kit::web::{self, BodyError, Response, method_not_allowed, not_found, ok, text_error};
 use actd_replica::peer::{
     CLUSTER_ID_HEADER, TrustedCertificate,
-    client::{AUTHORS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, STATUS_PATH, V2_KEYS_PATH},
+    client::{
+        AUTHORS_PATH, INCIDENTS_PATH, JOIN_PATH, JoinRequest, REPLACEMENTS_PATH, SLOW_LOG_PATH, STATUS_PATH,
+        V2_KEYS_PATH,
+    },
     errors,
     errors::{ErrorTable, JOIN_ERRORS, PROMOTION_ERRORS, RENEWAL_ERRORS, TIME_TO_LIVE_ERRORS},
 };
@@ -31,7 +34,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::{
-    admin::{cluster, incidents, version},
+    admin::{cluster, incidents, slow_log, version},
     node::{Caller, Error, Invalid, Node, lease::RenewalOutcome},
 };
 
@@ -60,7 +63,7 @@ impl MemberEndpoints {
         let path = head.uri.path();
         let method = match path {
             "/members" | "/version" | "/members/hashkv" | "/downgrade/enabled" | V2_KEYS_PATH | STATUS_PATH
-            | REPLACEMENTS_PATH | INCIDENTS_PATH => Method::GET,
+            | REPLACEMENTS_PATH | INCIDENTS_PATH | SLOW_LOG_PATH => Method::GET,
             "/leases" | "/leases/internal" | JOIN_PATH | AUTHORS_PATH => Method::POST,
             path if path.starts_with(PROMOTE_PATH) => Method::POST,
             _ => return not_found(),
@@ -80,6 +83,9 @@ impl MemberEndpoints {
             STATUS_PATH => json_response(&cluster::own_status(&self.node)),
             INCIDENTS_PATH => {
                 json_response(&incidents::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers)))
+            }
+            SLOW_LOG_PATH => {
+                json_response(&slow_log::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers)))
             }
             REPLACEMENTS_PATH => json_response(&Vec::from_iter(self.node.replica.view().load().members.replacements())),
             "/members" => self.members(),

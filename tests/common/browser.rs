@@ -3,10 +3,12 @@
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::TcpStream,
+    path::Path,
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,14 +23,20 @@ pub struct Browser {
 
 impl Browser {
     pub fn start(width: u32) -> Self {
+        Self::start_with(width, None)
+    }
+
+    /// The browser sends the client certificate in the PKCS #12 file `certificate`, which has no password. It trusts any server.
+    pub fn start_with(width: u32, certificate: Option<&Path>) -> Self {
         let (chromium, driver) = (crate::tool("chromium"), crate::tool("chromedriver"));
         let [port] = crate::free_ports();
         let profile = tempfile::tempdir().expect("create a directory");
-        let driver = Command::new(driver)
-            .arg(format!("--port={port}"))
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("chromedriver starts");
+        let mut driver = Command::new(driver);
+        if let Some(certificate) = certificate {
+            import_certificate(certificate, profile.path());
+            driver.env("HOME", profile.path());
+        }
+        let driver = driver.arg(format!("--port={port}")).stdout(Stdio::null()).spawn().expect("chromedriver starts");
         let mut browser = Self { driver, port, session: String::new(), _profile: profile };
         // chromedriver accepts connections a moment before it can start a browser.
         let is_ready = || browser.try_send("GET", "/status", &json!({})).is_ok_and(|status| status["ready"] == true);
@@ -49,12 +57,17 @@ impl Browser {
             args.push("--no-sandbox".into());
         }
         let mut options = json!({ "args": args, "binary": chromium });
+        if certificate.is_some() {
+            let any_certificate = json!({ "*,*": { "setting": { "filters": [{}] } } });
+            options["prefs"] =
+                json!({ "profile.content_settings.exceptions.auto_select_certificate": any_certificate });
+        }
         // Chromium makes no window narrower than 500 pixels.
         if width < 500 {
             options["mobileEmulation"] = json!({ "deviceMetrics": { "width": width, "height": 850, "pixelRatio": 1 } });
         }
         let logs = json!({ "browser": "ALL" });
-        let wanted = json!({ "browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": logs });
+        let wanted = json!({ "browserName": "chrome", "acceptInsecureCerts": true, "goog:chromeOptions": options, "goog:loggingPrefs": logs });
         let created = browser.send("POST", "/session", &json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.session = created["sessionId"].as_str().unwrap_or_else(|| panic!("{created}")).to_owned();
         browser
@@ -136,11 +149,30 @@ impl Browser {
         self.run(&format!("document.querySelector({selector:?}).click()"));
     }
 
+    /// Saves a picture of the whole page in the directory `SCREENSHOTS`, if that variable is set.
+    pub fn screenshot(&self, name: &str) {
+        let Some(dir) = std::env::var_os("SCREENSHOTS") else { return };
+        let command = json!({ "cmd": "Page.captureScreenshot", "params": { "captureBeyondViewport": true } });
+        let picture = self.send("POST", &format!("/session/{}/goog/cdp/execute", self.session), &command);
+        let png = STANDARD.decode(picture["data"].as_str().expect("a picture")).expect("base64");
+        std::fs::write(Path::new(&dir).join(format!("{name}.png")), png).expect("write the picture");
+    }
+
     /// Returns the errors in the console of the page.
     pub fn errors(&self) -> Vec<Value> {
         let log = self.send("POST", &format!("/session/{}/se/log", self.session), &json!({ "type": "browser" }));
         log.as_array().expect("a list").iter().filter(|entry| entry["level"] == "SEVERE").cloned().collect()
     }
+}
+
+/// On Linux, Chromium reads certificates from a database in the home directory.
+fn import_certificate(file: &Path, home: &Path) {
+    let dir = home.join(".pki/nssdb");
+    std::fs::create_dir_all(&dir).expect("create a directory");
+    let database = format!("sql:{}", dir.display());
+    let created = Command::new(crate::tool("certutil")).args(["-N", "--empty-password", "-d", &database]).status();
+    let imported = Command::new(crate::tool("pk12util")).args(["-W", "", "-d", &database, "-i"]).arg(file).status();
+    assert!(created.is_ok_and(|status| status.success()) && imported.is_ok_and(|status| status.success()));
 }
 
 impl Drop for Browser {

@@ -27,6 +27,17 @@ test("the sentence says what is intended, and what is unknown", () => {
   assert.equal(say([{ name: "a", role: "follower", parts: [part("wal")] }]).text, "Writes wait for a leader.");
 });
 
+test("slow requests are named without a bottleneck, and nothing is green beside a warning", () => {
+  const members = cluster([part("wal")], [part("wal")]);
+  members[1].latencies = [{ kind: "write", seconds: .006, stages: [{ stage: "gate", seconds: .001 }, { stage: "wal", seconds: .005 }] }];
+  assert.deepEqual([say(members).severity, say(members).advice], ["", "Writes through b take 6 ms on average, 5 ms of it in the stage wal."]);
+  members[0].problems = [{ id: "store_fills", severity: "warning" }];
+  assert.equal(say(members).severity, "unknown");
+  members[0].problems = [{ id: "slow_requests", severity: "warning", cause: "member", text: "Effect" }];
+  members[1].problems = [{ id: "slow_requests", severity: "warning", cause: "log", text: "Cause", advice: "Check." }];
+  assert.deepEqual([say(members), shownMember(members).name], [{ severity: "warning", text: "Cause.", advice: "Check." }, "b"]);
+});
+
 test("the own parts need no answer of the cluster", () => {
   const own = { members: [{ name: "a", is_self: true }, { name: "b" }], parts: [part("wal")] };
   assert.deepEqual(withOwnParts(own, null).map(member => member.parts), [own.parts, undefined]);

@@ -31,6 +31,11 @@ const REQUESTS: &[(&str, &str, &str)] = &[
         "Story",
         "The [incidents](incidents.md) of all members. Under authentication, only root sees prefixes. `public=true` omits them.",
     ),
+    (
+        "GET /slowlog?limit=20",
+        "SlowLog",
+        "The [slowest requests](monitoring.md#the-slow-log) of all members. Keys need the permission to read them, and a client port.",
+    ),
     ("GET /actors", "LoadReport", "The load of this member."),
     ("GET /actors/wal", "ActorLoad", "One actor."),
     (

@@ -9,7 +9,7 @@ use super::{cell, check_generated, check_generated_file, read, read_page, reposi
 /// The condition and the waiting time of the alerts that differ from the default. Most of them must also fire for members that
 /// run etcd, or that are down.
 #[rustfmt::skip]
-const CONDITIONS: [(&str, &str, &str); 9] = [
+const CONDITIONS: [(&str, &str, &str); 11] = [
     ("etcdMembersDown", r#"count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0"#, "10m"),
     ("etcdInsufficientMembers", r#"sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1"#, "3m"),
     ("etcdNoLeader", "etcd_server_has_leader == 0", "1m"),
@@ -18,7 +18,9 @@ const CONDITIONS: [(&str, &str, &str); 9] = [
     ("etcdDatabaseQuotaLowSpace", r#"actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95"#, "10m"),
     ("actdActorStuck", r#"actd_actor_doing_seconds{actor!="reader"} > 10"#, "30s"),
     ("actdBottleneck", r#"rate(actd_bottleneck_seconds_total{intended="false"}[5m]) > 0.5"#, "10m"),
-    ("actdActorPaused", r#"actd_problem{problem="actor_paused"} == 1"#, "15m"),
+    ("actdSlowRequests", r#"count_over_time(max without (cause) (actd_problem{problem="slow_requests", severity="warning"})[15m:15s]) >= 16"#, "1m"),
+    ("actdWritesPaused", r#"actd_problem{problem="writes_paused", severity="critical"} == 1"#, "1m"),
+    ("actdActorPaused", r#"actd_problem{problem=~"actor_paused|writes_paused", severity="warning"} == 1"#, "15m"),
 ];
 
 /// Returns the condition and the waiting time. Without pauses, an alert fires after one minute if it is critical, else after five.

@@ -9,5 +9,6 @@ mod logs;
 pub(crate) mod metrics_table;
 mod problems;
 mod prometheus;
+mod slow_log;
 mod tracing;
 mod web_page;

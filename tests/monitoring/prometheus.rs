@@ -47,7 +47,8 @@ const KNOWN_VALUES: [(&str, &str, usize, f64); 18] = [
     ("Refused or dropped messages", "{{instance}} {{actor}} {{reason}}", 0, 0.0),
 ];
 /// These panels are empty, or may be, until something is wrong.
-const TROUBLE_PANELS: [&str; 8] = [
+const TROUBLE_PANELS: [&str; 9] = [
+    "Where the time of slow requests goes",
     "Bottlenecks",
     "Critical problems",
     "Problems",
@@ -97,7 +98,9 @@ fn queries() -> Vec<Query> {
             found.push(Query { title: text(title), legend: text(&query["legendFormat"]), text: expr });
         };
         list(&board["annotations"]["list"]).iter().for_each(|annotation| add(&annotation["name"], annotation));
-        let panels = list(&board["panels"]);
+        let mut panels = list(&board["panels"]);
+        // A folded row contains its panels.
+        panels.extend(panels.clone().iter().flat_map(|row| list(&row["panels"])));
         let ids: BTreeSet<u64> = panels.iter().filter_map(|panel| panel["id"].as_u64()).collect();
         assert_eq!(ids.len(), panels.len(), "{path:?}: two panels have the same id, or a panel has no id");
         for panel in panels {
@@ -307,6 +310,9 @@ fn check_series(clients: u16) {
     let series = page.lines().filter(|line| !line.starts_with('#')).count();
     println!("{series} series, {} of actd alone", count("actd_"));
     assert!(series < 3_000, "{series}");
+    // Each of the 41 stages of all kinds can get four series.
+    let unused_stages = 41 - count("actd_request_stage_seconds_count");
+    assert!(series + 4 * unused_stages < 3_000, "{series} series, and {unused_stages} unused stages");
     assert!(page.contains(r#"actd_peer_link_up{actor="peer-n1",direction="outgoing"} 1"#));
     assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
     assert!(!page.contains(" 18446744073709"), "a number stands for no limit");

@@ -268,17 +268,17 @@ fn a_write_has_a_span_for_each_stage() {
     let server = start_server(port, 1_000_000, "50");
     block_on(async { Client::connect(&server).await.set("key", "").await });
     let call = collector.wait_for_span("etcdserverpb.KV/Put", ("rpc.response.status_code", "OK")).span;
-    let stages = eventually("six stages", || {
+    let stages = eventually("five stages", || {
         let stages = collector.received().into_iter().filter(|found| found.scope == "actd").map(|found| found.span);
-        Some(Vec::from_iter(stages)).filter(|stages| stages.len() == 6)
+        Some(Vec::from_iter(stages)).filter(|stages| stages.len() == 5)
     });
-    assert!(stages.iter().map(|stage| &stage.name).eq(["gate", "raft", "wal", "replicate", "apply", "respond"]));
+    assert!(stages.iter().map(|stage| &stage.name).eq(["gate", "raft", "wal", "apply", "respond"]));
     assert!(stages.iter().all(|stage| stage.parent_span_id == call.span_id));
     assert!(stages.windows(2).all(|pair| pair[0].end_time_unix_nano == pair[1].start_time_unix_nano));
     assert!(call.start_time_unix_nano <= stages[0].start_time_unix_nano);
     assert!(
-        stages[0].start_time_unix_nano < stages[5].end_time_unix_nano
-            && stages[5].end_time_unix_nano <= call.end_time_unix_nano
+        stages[0].start_time_unix_nano < stages[4].end_time_unix_nano
+            && stages[4].end_time_unix_nano <= call.end_time_unix_nano
     );
 }
 

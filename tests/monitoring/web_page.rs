@@ -129,7 +129,7 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
             (0..30).map(|_| post(&endpoint, "/v3/kv/put", body)).collect::<Vec<_>>()
         })
     });
-    browser.wait_for("/paused.*mailbox [1-9]/s.test(document.querySelector('#flow [data-part=apply]').innerText)");
+    browser.wait_for("/paused.*[1-9] queued/s.test(document.querySelector('#flow [data-part=apply]').innerText)");
     browser.click("#tab-overview");
     browser.wait_for_text("#status", "paused an actor that all writes need");
     browser.click("#tab-actors");
@@ -214,6 +214,10 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     browser.wait_for_text("#effect-marks", "4000");
     browser.click("#member-choice [data-member=n1]");
     browser.wait_for_text("#effect [data-series=write_p99_seconds]", "highest");
+    browser.wait_for_text("#stage-charts [data-series=write]", "highest");
+    browser.wait_for_text("#stage-legend", "gate");
+    browser.wait_for_text("#slow-log", "Put");
+    browser.screenshot("actors");
 
     browser.click("#flow [data-part=wal]");
     browser.click("#parts [aria-label='Reset… wal syncs_per_second']");
@@ -297,7 +301,7 @@ fn a_phone_tells_the_incidents_and_the_culprit_while_the_first_member_is_down() 
     }
     assert_eq!(browser.run("return document.querySelector('#status').innerText.includes('fast')"), json!(false));
     browser.wait_for_text("[data-tile=members].critical", "no quorum");
-    open("actors", "#flow", "mailbox");
+    open("actors", "#flow", "wait");
     open("overview", "#status", "No quorum");
 
     // When the quorum is back, the page still tells what has happened.
@@ -493,6 +497,43 @@ fn a_reload_keeps_the_login() {
     browser.run("sessionStorage.token = 'old.1'; location.reload()");
     browser.click("#expired:not([hidden]) button");
     browser.wait_for("document.querySelector('dialog').innerText.includes('Password')");
+}
+
+#[test]
+#[ignore = "needs chromium, certutil and openssl"]
+fn with_mtls_and_rbac_the_certificate_of_the_manual_can_log_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let manual = std::fs::read_to_string(common::repository().join("config/manual/certificates.md")).unwrap();
+    let mut script =
+        String::from_iter(manual.split("```sh\n").skip(1).take(2).filter_map(|block| block.split("```").next()));
+    script += "openssl pkcs12 -export -in client.crt -inkey client.key -out client.p12 -passout pass:";
+    let output = Command::new("bash").args(["-ec", &script]).env("PASSWORD", "").current_dir(&dir).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let flag = |flag: &str, file: &str| format!("--{flag}={}", dir.path().join(file).display());
+    let files = [flag("cert-file", "server.crt"), flag("key-file", "server.key"), flag("trusted-ca-file", "ca.crt")];
+    let server = Server::start_with_tls(common::actd(), &[&files[..], &["--client-cert-auth".to_owned()]].concat());
+    run_successfully(&server, "put /a value");
+    crate::support::enable_auth(&server);
+    let open = |certificate: &str| {
+        let browser = Browser::start_with(1280, Some(&dir.path().join(certificate)));
+        browser.open(&format!("{}/dashboard#/keys", server.tls_endpoint()));
+        browser
+    };
+
+    let browser = open("client.p12");
+    for tab in ["keys", "leases"] {
+        browser.click(&format!("#tab-{tab}"));
+        browser.wait_for_text(&format!("#{tab}"), "Use a certificate without a CommonName");
+    }
+    browser.screenshot("certificate_with_a_name");
+    drop(browser);
+
+    let browser = open("browser.p12");
+    browser.click("#login:not([hidden])");
+    submit(&browser, &[("name", "alice"), ("password", "pw")]);
+    browser.wait_for_text("#logout", "alice");
+    browser.wait_for_text("#tree", "/");
+    browser.screenshot("certificate_without_a_name");
 }
 
 #[test]

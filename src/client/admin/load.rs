@@ -21,6 +21,8 @@ pub struct LoadReport {
     pub knobs: Vec<KnobLoad>,
     /// The worst first. Empty up to release 0.3.0.
     pub parts: Vec<Part>,
+    /// For each kind of request that the member has served in the last five seconds. Empty up to release 0.4.0.
+    pub latencies: Vec<Latency>,
     /// The owners with the highest rates, in descending order of cost.
     pub owners: Vec<OwnerLoad>,
     /// The load by prefix, the highest cost first. While authentication is enabled, only root gets all prefixes.
@@ -98,12 +100,12 @@ pub struct ActorLoad {
     pub is_paused: bool,
 }
 
-/// An actor, a gate, `cpu` or `budget`: something for which work can wait.
+/// An actor, a gate, `cpu`, `budget` or `handshakes`: something for which work can wait.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Part {
     pub name: String,
-    /// `None` for `cpu` and `budget`.
+    /// `None` if the part is neither an actor nor a gate.
     pub kind: Option<Kind>,
     /// The messages in an actor's mailbox, or the callers that wait at a gate.
     pub queued: usize,
@@ -113,7 +115,10 @@ pub struct Part {
     pub capacity: Option<usize>,
     pub per_second: Option<f64>,
     pub busy: Option<f64>,
+    /// The wait for an actor. Of a gate, only the callers that have had to wait count.
     pub wait_p99_seconds: Option<f64>,
+    /// The time in which an actor handles a message.
+    pub work_p99_seconds: Option<f64>,
     pub is_paused: bool,
     /// Their `help` is empty.
     pub limits: Vec<KnobLoad>,
@@ -128,7 +133,7 @@ pub struct Part {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bottleneck {
-    /// The key of a limit, or `disk`, `link`, `work` or `quota`.
+    /// The key of a limit, or `disk`, `link`, `member`, `work` or `quota`.
     pub by: String,
     /// Whether a budget or the limit of background work causes the wait.
     pub intended: bool,
@@ -144,6 +149,37 @@ impl Part {
     pub fn rank(&self) -> impl Ord + use<> {
         let group = self.bottleneck.as_ref().map_or(2, |bottleneck| u8::from(bottleneck.intended));
         (group, std::cmp::Reverse((self.waited * 100.0).round() as u64))
+    }
+}
+
+/// The average time of one kind of request.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Latency {
+    /// `write`, `read`, `list`, `event` or `handshake`.
+    pub kind: String,
+    /// The sum of the stages.
+    pub seconds: f64,
+    pub stages: Vec<StageTime>,
+}
+
+impl Latency {
+    pub fn largest_stage(&self) -> Option<&StageTime> {
+        self.stages.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StageTime {
+    /// As in the label `stage` of `actd_request_stage_seconds`.
+    pub stage: String,
+    pub seconds: f64,
+}
+
+impl StageTime {
+    pub fn new(stage: &str, seconds: f64) -> Self {
+        Self { stage: stage.to_owned(), seconds }
     }
 }
 

@@ -9,6 +9,7 @@ pub mod limits;
 pub mod links;
 pub mod load;
 pub mod problems;
+pub mod slow_log;
 
 use links::Link;
 use load::{OwnerLoad, PrefixLoad};
@@ -71,6 +72,8 @@ pub struct MemberStatus {
     pub prefixes: Vec<PrefixLoad>,
     /// As in `/actors`.
     pub parts: Vec<load::Part>,
+    /// As in `/actors`.
+    pub latencies: Vec<load::Latency>,
     /// The last log entry that this member has synced. It may have applied later ones.
     pub last_index: u64,
     /// The term of the entry at `last_index`.

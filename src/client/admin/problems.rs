@@ -36,6 +36,7 @@ impl Severity {
 pub struct ProblemKind {
     /// The value of the label `problem` in `/metrics`.
     pub id: &'static str,
+    /// The highest severity. A mild case of `slow_requests` or `writes_paused` has the next lower one.
     pub severity: Severity,
     /// Name of the alert in `dashboards/rules.yml`. Where etcd has such an alert, it is etcd's name. Empty if there is no
     /// alert.
@@ -202,12 +203,17 @@ pub enum Cause {
     Logins,
     Expiry,
     Limit,
+    Handshakes,
     Throttling,
+    /// The process did not run.
+    Frozen,
     Log,
     Store,
     Member,
     Network,
     Cores,
+    /// A client is slow to send or to read, and the member is not.
+    Client,
     #[serde(other)]
     Unknown,
 }
@@ -478,8 +484,8 @@ problems! {
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
         scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Requests are slow",
-        "Requests wait longer than usual.",
-        "`actdctl doctor` names the cause as soon as the evidence is clear. `actdctl top` shows the load.";
+        "Requests wait more than 25 ms in one stage. From 100 ms on, this is a warning.",
+        "`actdctl doctor` names the stage, and its cause if the evidence is clear. `actdctl slowlog` shows the slowest requests.";
     MEMBER_TROUBLE, Warning, "member_trouble", "actdMemberTrouble",
         scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Another member has a problem",

@@ -1,6 +1,14 @@
 //! TLS handshakes in which this process is the server, with clients and other members.
 
-use std::{fmt, future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    future::{Future, poll_fn},
+    io,
+    net::SocketAddr,
+    sync::Arc,
+    task::Poll,
+    time::Duration,
+};
 
 use rustls::{
     ServerConfig,
@@ -28,13 +36,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the first byte on a port that accepts connections with and without TLS. It is as long as the limit
 /// for HTTP requests without TLS.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of concurrent handshakes. Further handshakes wait in arrival order. With an RSA key, a handshake
-/// takes 1 to 9 ms of CPU time. If all clients reconnect at once after an outage, the limit ensures that at least the
-/// first handshakes finish in time. Without it, all of them might time out.
-const HANDSHAKES_MAX: usize = 500;
-/// After this time, a handshake does not count towards [`HANDSHAKES_MAX`] anymore, because its client may have stopped
-/// responding.
-const HANDSHAKE_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of handshakes that are ready for their first step, the signature. With an RSA key, it takes 1 to 9 ms of CPU time.
+/// Further handshakes wait in arrival order, so that the later steps of earlier ones overtake them. Otherwise all handshakes might time
+/// out if all clients reconnect at once.
+const HANDSHAKES_MAX: usize = 8;
 /// The first byte of every TLS connection. No HTTP request begins with this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
 
@@ -108,15 +113,18 @@ impl Acceptor {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        self.accept_with(socket, client_address, AcceptOptions::default()).await
+        self.accept_with(socket, client_address, AcceptOptions::default(), |_| {}).await
     }
 
     /// Like [`Self::accept`], with other options than the defaults.
+    ///
+    /// `on_queued` is called with true when the handshake begins to wait for its turn, and with false when that wait ends.
     pub async fn accept_with<S>(
         &self,
         mut socket: S,
         client_address: Option<SocketAddr>,
         options: AcceptOptions,
+        on_queued: impl Fn(bool),
     ) -> Result<Stream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -128,7 +136,7 @@ impl Acceptor {
         }
         let socket = PeekedSocket { first_byte, socket };
         match first_byte {
-            None | Some(TLS_FIRST_BYTE) => self.handshake(socket, client_address, options).await,
+            None | Some(TLS_FIRST_BYTE) => self.handshake(socket, client_address, options, on_queued).await,
             Some(_) => Ok(Stream::plain(socket)),
         }
     }
@@ -138,6 +146,7 @@ impl Acceptor {
         socket: PeekedSocket<S>,
         client_address: Option<SocketAddr>,
         options: AcceptOptions,
+        on_queued: impl Fn(bool),
     ) -> Result<Stream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -146,19 +155,24 @@ impl Acceptor {
         let hello = hello.map_err(|e| self.rejected(client_address, e))?;
         let server_name = hello.client_hello().server_name().unwrap_or_default().to_owned();
 
+        on_queued(true);
         self.reloader.reload().await;
         // `acquire` fails only if the semaphore is closed, which never happens.
         let handshake_slot = self.handshake_slots.acquire().await;
+        // Handshakes that have begun go first.
+        tokio::task::yield_now().await;
+        on_queued(false);
         let mut config = self.config.get();
         if options.prefers_http1 {
             Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
         }
         let mut handshake = Box::pin(with_time_limit(self.timeout, hello.into_stream(config)));
-        let finished = timeout(HANDSHAKE_SLOT_TIMEOUT, &mut handshake).await;
+        let first_step = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
+        // From here on, the client decides how long the handshake takes. It must not delay the others.
         drop(handshake_slot);
-        let stream = match finished {
-            Ok(stream) => stream,
-            Err(_) => handshake.await,
+        let stream = match first_step {
+            Poll::Ready(stream) => stream,
+            Poll::Pending => handshake.await,
         };
         let stream = match stream {
             Ok(stream) => stream,

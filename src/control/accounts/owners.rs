@@ -34,6 +34,11 @@ const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
 const HEAVY_APPLY_SHARE: f64 = 0.4;
 const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
+/// From this rate on, writes can slow down the disks, the links and the CPUs.
+const HEAVY_WRITTEN_BYTES_PER_SECOND: f64 = (5 << 20) as f64;
+/// A write is large if the applier needs so many seconds for it. Such writes count from this part of the applier's time on.
+const LARGE_WRITE_SECONDS: f64 = 500e-6;
+const LARGE_WRITES_APPLY_SHARE: f64 = 0.01;
 /// An owner with more than this share of a load is its main cause.
 const MAIN_SHARE: f64 = 0.6;
 /// An owner whose responses have this size on average sends mostly lists.
@@ -416,13 +421,32 @@ pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = Details> {
 pub fn greedy_writer(reports: &[Report], voters: usize) -> Option<Greedy> {
     let share_min = HEAVY_APPLY_SHARE.min(MAIN_SHARE / voters.max(1) as f64);
     let owner = main_cause(reports, |report| report.per_second.apply_seconds, share_min)?;
+    Some(busy_applier(reports, owner))
+}
+
+/// Returns the owner whose writes take most of the applier's time, if they are large.
+pub fn large_writer(reports: &[Report]) -> Option<Greedy> {
+    let owner = main_cause(reports, |report| report.per_second.apply_seconds, LARGE_WRITES_APPLY_SHARE)?;
+    let Totals { apply_seconds, applied_writes, .. } = owner.per_second;
+    (apply_seconds >= LARGE_WRITE_SECONDS * applied_writes).then(|| busy_applier(reports, owner))
+}
+
+/// Returns the owner that writes most of the data, if that is much.
+pub fn bulk_writer(reports: &[Report]) -> Option<Greedy> {
+    let owner = main_cause(reports, |report| report.per_second.written_bytes, HEAVY_WRITTEN_BYTES_PER_SECOND)?;
+    let bytes = owner.per_second.written_bytes;
+    let text = format!("{} writes {} a second", owner.name, format_bytes(bytes as u64));
+    Some(greedy(reports, owner, text, quarter_of_bytes(bytes)))
+}
+
+fn busy_applier(reports: &[Report], owner: &Report) -> Greedy {
     let percent = 100.0 * owner.per_second.apply_seconds.min(1.0);
     let text = format!("the writes of {} take {percent:.0} % of the applier's time", owner.name);
     // A client whose requests time out sends many more than are applied.
     let applied_writes = owner.per_second.applied_writes;
     let found = greedy(reports, owner, text, quarter_of_requests(applied_writes));
     // The lowest budget is one request a second. It is no advice if it does not even halve the load.
-    Some(if applied_writes < 2.0 { Greedy { budget: None, ..found } } else { found })
+    if applied_writes < 2.0 { Greedy { budget: None, ..found } } else { found }
 }
 
 /// Returns the owner for which this member reads and sends most of the data.
@@ -435,9 +459,13 @@ pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
     // would hit the owner's small requests, too.
     let limit = match bytes(owner) > requests * LIST_BYTES_MIN {
         true => quarter_of_requests(requests),
-        false => ("bytes_per_second", format!("{:.0}KiB", sent_bytes / 4.0 / 1024.0)),
+        false => quarter_of_bytes(sent_bytes),
     };
     Some(greedy(reports, owner, text, limit))
+}
+
+fn quarter_of_bytes(per_second: f64) -> (&'static str, String) {
+    ("bytes_per_second", format!("{:.0}KiB", per_second / 4.0 / 1024.0))
 }
 
 fn quarter_of_requests(per_second: f64) -> (&'static str, String) {

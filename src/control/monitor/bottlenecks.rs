@@ -6,8 +6,10 @@
 //!
 //! `doctor`, the dashboard and `actdctl actors` all show this result. It steers nothing.
 
-mod advice;
+pub(crate) mod advice;
 mod counters;
+mod cpu;
+mod links;
 mod measure;
 #[cfg(test)]
 pub(super) mod tests;
@@ -21,14 +23,15 @@ use std::{
 use actd_client::admin::load::BOTTLENECK_SHARE;
 use actd_kit::actor::stopwatch::Stopwatch;
 
-use self::measure::{Period, UsualRoundTrips, Wait};
+pub(crate) use self::advice::{MANY_LEASES, Reason, millis};
 pub use self::{
     advice::Finding,
     counters::{ActorTimes, Counters, GateTimes, Greedy, LimitState, PeerLag, Requests, Waits},
 };
-pub(crate) use self::{
-    advice::{MANY_LEASES, millis},
-    counters::RequestKind,
+use self::{
+    cpu::RecentCpu,
+    links::Links,
+    measure::{Period, Wait},
 };
 use super::problems::Observation;
 use crate::guard::disks::LogSyncs;
@@ -47,6 +50,7 @@ pub(crate) enum Path {
     Writes,
     Lists,
     Logins,
+    Handshakes,
     /// No request waits: watchers, background work, or a follower that no quorum needs.
     Other,
 }
@@ -77,6 +81,7 @@ pub struct RankedPart {
 struct Sample {
     uptime: Duration,
     log_syncs: LogSyncs,
+    log_write_time: Duration,
     counters: Counters,
 }
 
@@ -86,18 +91,24 @@ pub(crate) struct Bottlenecks {
     /// The length of each period in the last [`WINDOW`], and its waits. The newest comes first.
     periods: VecDeque<(f64, Vec<Wait>)>,
     histories: BTreeMap<String, VecDeque<u8>>,
-    round_trips: UsualRoundTrips,
+    pub(crate) links: Links,
+    pub(crate) cpu: RecentCpu,
+    /// The leases that have expired in the last period.
+    pub(crate) expired_leases: f64,
     /// The longest share first.
     ranked: Vec<RankedPart>,
 }
 
 impl Bottlenecks {
     pub(crate) fn update(&mut self, now: &Observation) {
-        let sample = Sample { uptime: now.uptime, log_syncs: now.log_syncs, counters: now.counters.clone() };
+        self.cpu.update(now);
+        let Observation { uptime, log_syncs, log_write_time, .. } = *now;
+        let sample = Sample { uptime, log_syncs, log_write_time, counters: now.counters.clone() };
         let Some(last) = self.last.replace(sample).filter(|last| last.uptime < now.uptime) else { return };
         let seconds = (now.uptime - last.uptime).as_secs_f64();
-        self.round_trips.update(now, seconds);
-        let waits = Period { old: &last, now, seconds, round_trips: &self.round_trips }.measure();
+        self.links.update(now, seconds);
+        self.expired_leases = now.counters.expired_leases - last.counters.expired_leases;
+        let waits = Period { old: &last, now, seconds, links: &self.links }.measure();
         self.add_to_histories(&waits);
         self.periods.push_front((seconds, waits));
         while self.periods.iter().rev().skip(1).map(|(seconds, _)| seconds).sum::<f64>() >= WINDOW {

@@ -218,6 +218,7 @@ impl Monitor {
             health.problems = problems;
             health.links.clear();
             health.parts = Arc::default();
+            health.latencies.clear();
         });
     }
 
@@ -252,7 +253,12 @@ impl Monitor {
         let is_slow = self.detector.is_slow(&now);
         let parts = Arc::new(self.detector.bottlenecks.ranked().to_vec());
         self.detector.bottlenecks.add_last_period(Arc::make_mut(&mut self.health.bottleneck_times), turn.now);
+        let (latencies, quorum_time) =
+            (self.detector.slow_requests.latencies(), self.detector.bottlenecks.links.quorum_time(&now));
         let before = self.update(|health| {
+            Arc::make_mut(&mut health.slow_log).add(std::mem::take(&mut now.slow_calls), now.unix_time);
+            health.latencies = latencies;
+            health.quorum_time = quorum_time;
             health.parts = parts;
             health.is_slow = is_slow;
             health.links = now.members.iter().filter_map(|member| member.shown_link()).collect();

@@ -10,7 +10,6 @@ use actd_kit::{
     actor::{Registry, Stats, knobs::Reading},
     metrics::BucketCounts,
 };
-use actd_store::request::stages::STAGE_NAMES;
 
 /// A copy of all counters at one moment. Rates are computed from the difference between this copy and the current
 /// values.
@@ -21,8 +20,10 @@ pub struct EarlierCounters {
     pub knobs: Vec<Reading>,
     /// The total busy time of each thread.
     pub threads: BTreeMap<Arc<str>, Duration>,
-    /// For each stage of a write, the number of writes and their total time.
-    pub stages: [(u64, Duration); STAGE_NAMES.len()],
+    /// The waits at each gate, by duration.
+    pub gate_waits: BTreeMap<&'static str, BucketCounts>,
+    /// The waits of calls before their start, by duration.
+    pub call_waits: BucketCounts,
     pub calls: u64,
     pub failed_calls: u64,
     /// The numbers of reads and of writes, by duration.

@@ -1,4 +1,4 @@
-//! The actor `monitor`: measures the load, finds [`bottlenecks`] and problems, keeps the history of load and key sizes, and remembers [`incidents`].
+//! The actor `monitor`: measures the load, finds [`bottlenecks`] and problems, keeps the history of load and key sizes and the [`slow_log`], and remembers [`incidents`].
 //! It only reads, and the member serves without it. Acting on faults is the job of the [guard](crate::guard).
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
@@ -31,6 +31,7 @@ mod main_writer;
 mod messages;
 pub(crate) mod periods;
 pub mod problems;
+pub mod slow_log;
 #[cfg(test)]
 mod tests;
 
@@ -38,7 +39,8 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::admin::{
     links::Link,
-    problems::{Problem, REQUESTS_FAIL, Scope},
+    load::Latency,
+    problems::{Problem, REQUESTS_FAIL, Scope, Severity},
 };
 use actd_kit::actor::{Mailbox, Sender};
 use actd_store::mvcc::growth::GrowthHistory;
@@ -47,6 +49,7 @@ use arc_swap::{ArcSwap, Guard};
 use self::{
     bottlenecks::{RankedPart, Totals},
     load::Load,
+    slow_log::{SlowCall, SlowLog},
 };
 pub use self::{
     core::{Monitor, Wiring},
@@ -65,6 +68,11 @@ pub struct Health {
     /// How long work has waited for each part in the last seconds.
     pub parts: Arc<Vec<RankedPart>>,
     pub bottleneck_times: Arc<Totals>,
+    /// The average stages of requests in the last seconds.
+    pub latencies: Vec<Latency>,
+    pub slow_log: Arc<SlowLog>,
+    /// The usual time that a write spends on the links between members.
+    pub quorum_time: Duration,
     /// The links to the other members, from the same moment as `problems`.
     pub links: Vec<Link>,
     /// The files with certificates, and when they expire: time since 1970.
@@ -91,7 +99,7 @@ impl Health {
 
     /// Returns the ids of the problems that this member tells the others.
     pub fn reported_problems(&self) -> Vec<String> {
-        let kinds = self.problems.iter().filter_map(Problem::kind);
+        let kinds = self.problems.iter().filter(|problem| problem.severity != Severity::Note).filter_map(Problem::kind);
         kinds.filter(|kind| kind.scope == Scope::ToldToOthers).map(|kind| kind.id.to_owned()).collect()
     }
 }
@@ -101,17 +109,22 @@ pub struct Handle {
     /// Only the actor writes this.
     health: ArcSwap<Health>,
     pub sender: Sender<Message, Control>,
+    slow_calls_tx: flume::Sender<SlowCall>,
+    slow_calls_rx: flume::Receiver<SlowCall>,
 }
 
 pub type MonitorMailbox = Mailbox<Message, Control>;
 
 /// Events come from operators, so there are few of them.
 const MAILBOX_MESSAGES_MAX: usize = 256;
+/// For each second. That is enough for 100 owners whose calls are all slow.
+const SLOW_CALLS_MAX: usize = 1_024;
 
 impl Handle {
     pub fn new() -> (Self, MonitorMailbox) {
         let (sender, mailbox) = Mailbox::new("monitor", MAILBOX_MESSAGES_MAX, usize::MAX);
-        (Self { health: ArcSwap::default(), sender }, mailbox)
+        let (slow_calls_tx, slow_calls_rx) = flume::bounded(SLOW_CALLS_MAX);
+        (Self { health: ArcSwap::default(), sender, slow_calls_tx, slow_calls_rx }, mailbox)
     }
 
     /// Returns the newest state. Takes no lock.
@@ -128,6 +141,16 @@ impl Handle {
     /// Adds an event to the incidents.
     pub fn report(&self, event: incidents::Event) {
         let _ = self.sender.try_send(Message::Event(event));
+    }
+
+    /// Drops the call if too many are queued.
+    pub fn add_slow_call(&self, call: SlowCall) {
+        let _ = self.slow_calls_tx.try_send(call);
+    }
+
+    /// Only for [`Effect::Observe`].
+    pub fn take_slow_calls(&self) -> Vec<SlowCall> {
+        self.slow_calls_rx.drain().collect()
     }
 
     pub fn set_membership_problems(&self, found: Found) {

@@ -20,7 +20,7 @@ mod old_revisions;
 pub mod overload;
 pub mod settings;
 pub(crate) mod silence;
-mod slowness;
+mod slow_requests;
 #[cfg(test)]
 pub(super) mod tests;
 

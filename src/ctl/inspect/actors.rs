@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     limits::{Kind, KnobLoad},
-    load::{ActorLoad, LoadReport, Part},
+    load::{ActorLoad, LoadReport, Part, StageTime},
+    problems::{DISK_SLOW, Problem, SLOW_REQUESTS},
 };
 use actd_kit::actor::placement::kind_of;
 use actd_kit::go::GoDuration;
@@ -79,21 +80,31 @@ fn has_row(part: &Part) -> bool {
     part.waited >= SHOWN_SHARE || part.is_paused
 }
 
-/// Returns a sentence for each bottleneck, and a row for each part that work waits for.
+/// Returns a sentence for each member with slow requests and for each bottleneck, and a row for each part that work waits for.
 fn ranking(members: &[(String, LoadReport)]) -> String {
     let parts = members.iter().flat_map(|(member, report)| report.parts.iter().map(move |part| (member, part)));
     let mut parts = Vec::from_iter(parts.filter(|(_, part)| has_row(part)));
     parts.sort_by_key(|(_, part)| part.rank());
-    let bottlenecks = Vec::from_iter(parts.iter().filter_map(|(_, part)| part.bottleneck.as_ref()));
+    let mut bottlenecks = Vec::from_iter(parts.iter().filter_map(|(_, part)| part.bottleneck.as_ref()));
     let mut text = String::new();
     let has_leader = members.iter().flat_map(|(_, report)| &report.members).any(|member| member.role == "leader");
+    let mut slow = Vec::from_iter(
+        members.iter().flat_map(|(_, report)| &report.problems).filter(|problem| is_about_delays(problem)),
+    );
+    slow.sort_by_key(|problem| problem.rank());
     if !has_leader {
         text += "Writes wait for a leader. `actdctl doctor` says why there is none.\n";
-    } else if bottlenecks.iter().all(|bottleneck| bottleneck.intended)
+    } else if slow.is_empty()
+        && bottlenecks.iter().all(|bottleneck| bottleneck.intended)
         && members.iter().any(|(_, report)| !report.parts.is_empty())
     {
-        text += "No bottleneck found.\n";
+        text += &format!("No bottleneck found.{}\n", describe_latencies(members));
     }
+    for same in slow.chunk_by(|a, b| a.advice == b.advice) {
+        text.extend(same.iter().map(|problem| format!("{}.\n", problem.text)));
+        text += &format!("  {}\n", same[0].advice);
+    }
+    bottlenecks.retain(|bottleneck| !slow.iter().any(|problem| problem.text.contains(&bottleneck.text)));
     for same in bottlenecks.chunk_by(|a, b| a.advice == b.advice) {
         for bottleneck in same {
             text += &format!("{}: {}.\n", if bottleneck.intended { "Intended" } else { "Bottleneck" }, bottleneck.text);
@@ -104,6 +115,24 @@ fn ranking(members: &[(String, LoadReport)]) -> String {
     }
     let rows = Vec::from_iter(parts.iter().map(|(member, part)| part_row(member, part)));
     text + &table_unless_empty(&["part", "member", "waited for", "by", "queued", "per second"], &rows)
+}
+
+fn is_about_delays(problem: &Problem) -> bool {
+    problem.is(&SLOW_REQUESTS) || problem.is(&DISK_SLOW)
+}
+
+/// Returns a sentence each for the writes and the reads of the member on which they take longest.
+fn describe_latencies(members: &[(String, LoadReport)]) -> String {
+    let describe = |(kind, words): (&str, &str)| {
+        let all =
+            members.iter().flat_map(|(member, report)| report.latencies.iter().map(move |latency| (member, latency)));
+        let (member, latency) =
+            all.filter(|(_, latency)| latency.kind == kind).max_by(|a, b| a.1.seconds.total_cmp(&b.1.seconds))?;
+        let StageTime { stage, seconds } = latency.largest_stage()?;
+        let (total, in_stage) = (format_seconds(Some(latency.seconds)), format_seconds(Some(*seconds)));
+        Some(format!(" {words} through {member} take {total} on average, {in_stage} of it in the stage {stage}."))
+    };
+    [("write", "Writes"), ("read", "Reads")].into_iter().filter_map(describe).collect()
 }
 
 fn part_row(member: &str, part: &Part) -> Vec<String> {

@@ -8,4 +8,5 @@ pub(crate) mod du;
 mod incidents;
 pub(crate) mod limits;
 mod load;
+pub(crate) mod slow_log;
 pub(crate) mod top;

@@ -30,6 +30,7 @@ use super::{
     stopwatch::{LONG_WAIT, Reason, Stopwatch},
     tuning::Setting,
 };
+use crate::metrics::{AtomicHistogram, SHORT_TIME_BUCKETS};
 
 /// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of the
 /// queue.
@@ -57,8 +58,8 @@ struct Inner {
     /// Runs while callers wait because of the window.
     window_reached: Stopwatch,
     long_waits: Stopwatch,
-    /// The sum of the waits of all callers, as far as they have ended.
-    wait_nanos: AtomicU64,
+    /// The waits that have ended. Callers that are admitted at once do not count.
+    wait_times: AtomicHistogram,
 }
 
 /// Number of slots or bytes of a gate that are in use, and their limit.
@@ -200,7 +201,7 @@ struct WaitGuard<'a> {
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         let waited = self.began.elapsed();
-        self.gate.0.wait_nanos.fetch_add(waited.as_nanos() as u64, Relaxed);
+        self.gate.0.wait_times.record(waited);
         if waited > LONG_WAIT {
             self.gate.0.long_waits.add(self.began + LONG_WAIT, self.began + waited);
         }
@@ -238,7 +239,7 @@ impl Gate {
             window: usize::MAX.into(),
             window_reached: Stopwatch::default(),
             long_waits: Stopwatch::default(),
-            wait_nanos: 0.into(),
+            wait_times: AtomicHistogram::new(SHORT_TIME_BUCKETS),
         }))
     }
 
@@ -426,7 +427,11 @@ impl Gate {
 
     /// The sum of the waits of all callers, as far as they have ended.
     pub fn total_wait_time(&self) -> Duration {
-        Duration::from_nanos(self.0.wait_nanos.load(Relaxed))
+        self.0.wait_times.sum()
+    }
+
+    pub fn wait_times(&self) -> &AtomicHistogram {
+        &self.0.wait_times
     }
 
     /// The total time in which a caller had waited for more than [`LONG_WAIT`], as far as these waits have ended.

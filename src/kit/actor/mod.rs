@@ -20,6 +20,7 @@ mod call_error;
 mod channel;
 pub mod control;
 pub(crate) mod fair_queue;
+pub mod freezes;
 pub mod gate;
 pub mod jobs;
 pub mod knobs;

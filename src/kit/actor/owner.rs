@@ -52,8 +52,20 @@ pub struct Usage {
     pub connections: AtomicU64,
     /// Grants minus revocations through this member. Leases that have expired still count, because a lease has no owner.
     pub unrevoked_leases: AtomicI64,
+    slowest: SlowestCalls,
     pub listed_prefix: MainPrefix,
     pub watched_prefix: MainPrefix,
+}
+
+/// In each second, so many slow calls of an owner pass [`Usage::is_among_slowest`] in any case.
+const FIRST_SLOW_CALLS: u64 = 8;
+
+/// The slow calls of an owner in one second.
+#[derive(Debug, Default)]
+struct SlowestCalls {
+    second: AtomicU64,
+    count: AtomicU64,
+    longest_micros: AtomicU64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -125,6 +137,23 @@ impl Usage {
         self.applied_writes.fetch_add(1, Relaxed);
         self.apply_nanos.fetch_add(time.as_nanos() as u64, Relaxed);
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Returns whether a slow call is worth an entry in the slow log: it is one of the first of this second, or clearly the slowest.
+    /// Concurrent calls can both pass, which does no harm.
+    pub fn is_among_slowest(&self, time: Duration, unix_time: Duration) -> bool {
+        let SlowestCalls { second, count, longest_micros } = &self.slowest;
+        if second.swap(unix_time.as_secs(), Relaxed) != unix_time.as_secs() {
+            count.store(0, Relaxed);
+            longest_micros.store(0, Relaxed);
+        }
+        let micros = time.as_micros() as u64;
+        let longest = longest_micros.load(Relaxed);
+        let passes = count.fetch_add(1, Relaxed) < FIRST_SLOW_CALLS || micros > longest + longest / 4;
+        if passes {
+            longest_micros.fetch_max(micros, Relaxed);
+        }
+        passes
     }
 
     pub fn apply_time(&self) -> Duration {

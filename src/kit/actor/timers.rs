@@ -9,6 +9,7 @@
 //! | checks of the free disk space | each 100 ms | a disk is nearly full |
 //! | the lease timer | each 50 ms | a lease may expire within 3 s, or renewals depend on entries that wait for the applier |
 //! | checkpoints | each 500 ms | much is written |
+//! | the measurement of `freezes`, which otherwise has no timer | each 25 ms | keys are read or written |
 //!
 //! So a sudden load is measured up to a second late. Threads for RPCs, the log and the applier have no regular timer. A
 //! put of a single client causes eight switches between threads: two for the RPC thread (request, response), two for

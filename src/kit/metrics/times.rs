@@ -115,11 +115,16 @@ pub struct MetricFamily {
 impl MetricFamily {
     /// Returns the histogram with these labels, and creates it if necessary.
     pub fn with(&self, labels: &[(&str, &str)]) -> Arc<AtomicHistogram> {
+        self.with_buckets(labels, self.buckets)
+    }
+
+    /// Like [`Self::with`], but a new histogram gets these buckets. Without any, it has only three series.
+    pub fn with_buckets(&self, labels: &[(&str, &str)], buckets: &'static [f64]) -> Arc<AtomicHistogram> {
         let mut labels: Vec<String> =
             labels.iter().map(|(name, text)| format!("{name}=\"{}\"", escape(text))).collect();
         labels.sort_unstable();
         let mut histograms = self.histograms.lock().unwrap_or_else(PoisonError::into_inner);
-        histograms.entry(labels.join(",")).or_insert_with(|| Arc::new(AtomicHistogram::new(self.buckets))).clone()
+        histograms.entry(labels.join(",")).or_insert_with(|| Arc::new(AtomicHistogram::new(buckets))).clone()
     }
 }
 

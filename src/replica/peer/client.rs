@@ -175,6 +175,8 @@ pub const STATUS_PATH: &str = "/members/status";
 pub const AUTHORS_PATH: &str = "/members/authors";
 /// HTTP path with the incidents that the member has recorded. It does not exist on members that run etcd.
 pub const INCIDENTS_PATH: &str = "/members/incidents";
+/// HTTP path with the member's slow log. It does not exist on members that run etcd or a release up to 0.4.0.
+pub const SLOW_LOG_PATH: &str = "/members/slowlog";
 /// HTTP path through which a member joins the cluster. It does not exist on members that run etcd.
 pub const JOIN_PATH: &str = "/members/join";
 /// HTTP path with the records of replaced members. It does not exist on members that run etcd.
@@ -304,9 +306,15 @@ impl Client {
         serde_json::from_slice(&body).map_err(|e| no_valid_response(url, format!("invalid response: {e}")))
     }
 
-    /// Returns the incidents that the member has recorded. `secret` is [`super::MemberConnections::own_secret`].
-    pub async fn incidents<T: DeserializeOwned>(&self, url: &str, secret: &str, timeout: Duration) -> Result<T, Error> {
-        let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(INCIDENTS_PATH) }, timeout).await?;
+    /// Gets a page that names keys and users only to members. `secret` is [`super::MemberConnections::own_secret`].
+    pub async fn get_as_member<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        path: &'static str,
+        secret: &str,
+        timeout: Duration,
+    ) -> Result<T, Error> {
+        let (_, body) = self.call(url, Call { token: Some(secret.to_owned()), ..get(path) }, timeout).await?;
         from_json(url, &body)
     }
 

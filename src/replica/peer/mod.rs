@@ -206,6 +206,8 @@ pub struct MemberReport {
     /// Whether the member's own log or CPU is a bottleneck, so that late acknowledgements say nothing about its links.
     #[serde(skip_serializing_if = "is_default")]
     pub is_log_late: bool,
+    /// `None` if the member runs etcd or a release up to 0.4.0.
+    pub stalls: Option<Stalls>,
     /// When this member asked for the report. So the report describes a later moment.
     #[serde(skip)]
     pub asked_at: Option<Instant>,
@@ -253,6 +255,16 @@ pub struct DiskRoom {
     pub free_bytes: u64,
     /// The size of the member's rows at the time of the report. It shows others how much was written since.
     pub used_bytes: u64,
+}
+
+/// The time that a member has lost since its start. It tells the others why the member has acknowledged late.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stalls {
+    /// Its process did not run.
+    pub frozen_ms: u64,
+    /// What each sync of its log has taken beyond 25 ms.
+    pub disk_ms: u64,
 }
 
 /// The delays that a member measures, so that a slow leader can find a faster one. `None` if a delay is unknown.

@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::pb::raftpb;
+use actd_client::pb::raftpb::{self, MessageType};
 use actd_kit::{
     actor::{
-        Actor, Knob, NoEffect, Sender, Stats, Turn,
+        Actor, Knob, NoEffect, Sender, Stats, Turn, freezes,
         placement::{ActorThreads, StopSignal},
         shell::Flow,
         timers::QUIET_INTERVAL,
@@ -68,6 +68,11 @@ pub struct RaftActor {
     wiring: Wiring,
     output: Output,
     write_times: WriteTimes,
+    /// The members whose messages have last advanced the commit index, and last answered a heartbeat or a read.
+    committed_by: u64,
+    confirmed_by: u64,
+    /// As of the last turn.
+    is_only_member: bool,
     dropped_message_log_limiter: LogRateLimiter,
     /// Whether this member was a candidate at the end of the last turn.
     was_candidate: bool,
@@ -96,6 +101,9 @@ impl RaftActor {
             wiring,
             output: Output::default(),
             write_times: WriteTimes::default(),
+            committed_by: 0,
+            confirmed_by: 0,
+            is_only_member: false,
             dropped_message_log_limiter: LogRateLimiter::default(),
             was_candidate: false,
             is_removed: false,
@@ -112,7 +120,19 @@ impl RaftActor {
 
     fn step(&mut self, message: raftpb::Message) {
         let (kind, from) = (message.r#type(), message.from.unwrap_or(0));
-        if let Err(reason) = self.core.step(message) {
+        if !message.entries.is_empty() {
+            // Proposals, appends and reads have entries. So clients of other members wait for this one.
+            freezes::note_work();
+        }
+        if matches!(kind, MessageType::MsgHeartbeatResp | MessageType::MsgReadIndexResp) {
+            self.confirmed_by = from;
+        }
+        let commit_before = self.core.commit_index();
+        let stepped = self.core.step(message);
+        if self.core.commit_index() > commit_before {
+            self.committed_by = from;
+        }
+        if let Err(reason) = stepped {
             self.wiring.status.messages_refused.fetch_add(1, Ordering::Relaxed);
             if let Some(suppressed) = self.dropped_message_log_limiter.admit() {
                 tracing::warn!(from = format!("{from:x}"), ?kind, suppressed, "dropped a peer's message: {reason}");
@@ -166,12 +186,13 @@ impl RaftActor {
             let entries: Vec<CommittedEntry> = std::mem::take(committed);
             for entry in &entries {
                 if let Some(ticket) = &entry.ticket {
+                    ticket.reply.set_waited_for(self.committed_by);
                     self.write_times.on_committed(entry.index, &ticket.reply, is_leader, now);
                 }
             }
             self.write_times.forget_below(entries.last().map_or(0, |entry| entry.index));
             self.wiring.status.proposals_committed.fetch_add(entries.len() as u64, Ordering::Relaxed);
-            if self.wiring.apply.send_unlimited(apply::CommittedEntries { entries }).is_err() {
+            if self.wiring.apply.send_unlimited(apply::CommittedEntries { entries, sent_at: now }).is_err() {
                 panic!("the applier has failed");
             }
         }
@@ -181,12 +202,10 @@ impl RaftActor {
                 if outcome.is_err() {
                     self.wiring.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
                 }
-                // Most of these answers are errors: the proposals have waited for other members, but were not
-                // committed. So the time since the last measured stage counts as the stage `Replicate`.
-                reply.end_stage(Stage::Replicate, now);
                 batch.add(reply, outcome);
             }
             for (reply, index) in read_answers.drain(..) {
+                reply.set_waited_for(self.confirmed_by);
                 batch.add_read_index(reply, index);
             }
             batch.send();
@@ -238,7 +257,9 @@ impl Actor for RaftActor {
     fn on_message(&mut self, input: Input, turn: &mut Turn<Self>) {
         match input {
             Input::Propose(proposal) => {
-                proposal.ticket.reply.end_stage(Stage::Raft, turn.now);
+                // `write_times` splits this time after the commit. A request that ends before has waited for its quorum.
+                let until_commit = if self.is_only_member { Stage::Wal } else { Stage::Replicate };
+                proposal.ticket.reply.enter_stage(until_commit, turn.now);
                 self.core.propose(proposal);
             }
             Input::Read(request) => self.core.read(request),
@@ -324,6 +345,7 @@ impl Actor for RaftActor {
         // Update the status before any message or answer is sent. Otherwise a client could learn of a new leader or
         // term from another member, and then get an older status from this member (H-41).
         let state = self.core.current_state();
+        self.is_only_member = state.is_only_member;
         self.log_elections(&state);
         if let Some(change) = self.leader_changes.update(&state, || self.core.is_disk_stalled(), turn.now) {
             self.wiring.status.add_leader_change(change);

@@ -178,6 +178,10 @@ impl Core {
         matches!(self.node.raft.state, StateRole::Candidate | StateRole::PreCandidate)
     }
 
+    pub(crate) fn commit_index(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }

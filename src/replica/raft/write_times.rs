@@ -43,16 +43,17 @@ impl WriteTimes {
     /// order of the log.
     pub(crate) fn on_committed(&mut self, index: u64, reply: &ReplySender, is_leader: bool, now: Instant) {
         self.forget_below(index);
+        let Some(stages) = &reply.stages else { return };
         if let Some(write) = self.0.front() {
             // On a follower, the time before the log write also contains the proposal's way to the leader and back, so
             // it counts as replication.
-            reply.end_stage(if is_leader { Stage::Raft } else { Stage::Replicate }, write.appended_at);
+            stages.count_as(if is_leader { Stage::Raft } else { Stage::Replicate }, write.appended_at);
             // An entry that the others have committed first has not waited for this disk.
             if let Some(persisted_at) = write.persisted_at {
-                reply.end_stage(Stage::Wal, persisted_at);
+                stages.count_as(Stage::Wal, persisted_at);
             }
         }
-        reply.end_stage(Stage::Replicate, now);
+        stages.enter(Stage::Apply, now);
     }
 
     /// Removes writes whose last entry is below `index`.
@@ -65,9 +66,9 @@ impl WriteTimes {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::time::Duration;
 
-    use actd_store::request::stages::Stages;
+    use actd_store::request::stages::{Class, Stages};
 
     use super::*;
 
@@ -82,15 +83,14 @@ mod tests {
         let mut committed = |index, is_leader, commit_ms| {
             let (mut reply, _answer) =
                 ReplySender::new(0, actd_kit::actor::Gate::new("test", 1, 1).try_enter(1).unwrap());
-            let stages = Arc::new(Stages::new(start));
+            let stages = Stages::new(Class::Write, Stage::Replicate, start);
             reply.stages = Some(stages.clone());
             times.on_committed(index, &reply, is_leader, start + ms(commit_ms));
-            // Milliseconds in each stage: gate, raft, wal, replicate, apply, respond.
-            stages.times().map(|time| time.as_millis())
+            [Stage::Raft, Stage::Wal, Stage::Replicate].map(|stage| stages.times()[stage as usize].as_millis())
         };
-        assert_eq!(committed(5, true, 14), [0, 1, 9, 4, 0, 0]);
-        assert_eq!(committed(7, false, 14), [0, 0, 8, 6, 0, 0], "the entry came from the leader");
-        assert_eq!(committed(9, true, 20), [0, 3, 0, 17, 0, 0], "a quorum stored the entry before this member did");
+        assert_eq!(committed(5, true, 14), [1, 9, 4]);
+        assert_eq!(committed(7, false, 14), [0, 8, 6], "the entry came from the leader");
+        assert_eq!(committed(9, true, 20), [3, 0, 17], "a quorum stored the entry before this member did");
         times.forget_below(10);
         assert!(times.0.is_empty());
     }

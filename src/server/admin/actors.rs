@@ -34,7 +34,6 @@ use actd_kit::{
 use actd_store::{
     cluster::{Member, ids::hex, version::ETCD_VERSION},
     mvcc::prefix_sizes::prefix_summary,
-    request::stages::STAGE_NAMES,
 };
 use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
@@ -305,12 +304,12 @@ impl StatusReport<'_> {
             actors: actors.iter().filter_map(|(name, actors)| self.combined_load(name, actors)).collect(),
             knobs: node.knob_loads(),
             parts: self.parts(),
+            latencies: self.health.latencies.clone(),
             owners,
             prefixes: node.prefix_reports(is_root).into_iter().map(|report| report.load).collect(),
         };
         // Only the dashboard reads the other fields.
         let mut overview = json!(report);
-        overview["stages"] = self.average_stage_times();
         overview["threads"] = node.registry.threads().iter().map(|thread| self.thread_json(thread)).collect();
         overview["thread_cpu_seconds"] =
             threads::cpu_times().into_iter().map(|(name, time)| (name, time.as_secs_f64())).collect();
@@ -318,16 +317,15 @@ impl StatusReport<'_> {
     }
 
     fn writes_per_second(&self) -> Option<f64> {
-        let write_count = |stages: &[(u64, Duration)]| stages.first().map_or(0, |(count, _)| *count);
-        let writes = write_count(&self.node.replica.metrics().stages.write_totals());
-        self.earlier.map(|earlier| self.rate(earlier, write_count(&earlier.stages), writes))
+        let writes = self.node.replica.metrics().write_times.counts().total();
+        self.earlier.map(|earlier| self.rate(earlier, earlier.write_times.total(), writes))
     }
 
-    /// Returns the actors, the gates, `cpu` and `budget`, the worst first. Those that cannot be a bottleneck and have no limit are
+    /// Returns the actors, the gates, `cpu`, `budget` and `handshakes`, the worst first. Those that cannot be a bottleneck and have no limit are
     /// left out, unless they are paused.
     fn parts(&self) -> Vec<Part> {
         let (actors, gates, knobs) = (self.node.actors_by_name(), self.node.registry.gates(), self.node.knob_loads());
-        let others = ["cpu", "budget"].map(|name| Part { name: name.to_owned(), ..Part::default() });
+        let others = ["cpu", "budget", "handshakes"].map(|name| Part { name: name.to_owned(), ..Part::default() });
         let of_actors = actors.iter().filter_map(|(name, actors)| self.actor_part(name, actors));
         let all = of_actors.chain(gates.iter().map(|gate| self.gate_part(gate))).chain(others);
         let complete = |mut part: Part| {
@@ -348,6 +346,8 @@ impl StatusReport<'_> {
         let load = self.combined_load(name, actors)?;
         let capacities = actors.iter().map(|actor| actor.controls.capacity.load(Relaxed));
         let has_capacity = placement::actor_info(name).mailbox_limit != MailboxLimit::Clients;
+        // Calls wait in their sockets, and not in the mailbox of `rpc`.
+        let call_wait = || self.node.recent_p99(&self.node.replica.metrics().call_waits, |earlier| &earlier.call_waits);
         Some(Part {
             name: load.name,
             kind: Some(Kind::Actor),
@@ -356,14 +356,18 @@ impl StatusReport<'_> {
             // The mailbox of `rpc` has only the answers of other actors.
             per_second: if name == "rpc" { self.node.calls_per_second() } else { Some(load.per_second) },
             busy: Some(load.busy),
-            wait_p99_seconds: load.wait_p99_seconds,
+            wait_p99_seconds: if name == "rpc" { call_wait() } else { load.wait_p99_seconds },
+            work_p99_seconds: load.service_p99_seconds,
             is_paused: load.is_paused,
             ..Part::default()
         })
     }
 
     fn gate_part(&self, gate: &Gate) -> Part {
+        let earlier_waits = self.earlier.and_then(|earlier| earlier.gate_waits.get(gate.name()));
+        let waits = gate.wait_times();
         Part {
+            wait_p99_seconds: earlier_waits.and_then(|earlier| waits.quantile(0.99, &waits.counts().since(earlier))),
             name: gate.name().to_owned(),
             kind: Some(Kind::Gate),
             queued: gate.waiting(),
@@ -377,16 +381,6 @@ impl StatusReport<'_> {
     /// Returns how much a counter has grown per second since `earlier`, from `old_value` to `new_value`.
     fn rate(&self, earlier: &EarlierCounters, old_value: u64, new_value: u64) -> f64 {
         new_value.saturating_sub(old_value) as f64 / (self.now - earlier.copied_at).as_secs_f64().max(0.001)
-    }
-
-    /// Returns the average time that writes have spent in each stage since `self.earlier`, in seconds.
-    fn average_stage_times(&self) -> Value {
-        let earlier_totals = self.earlier.map(|earlier| earlier.stages).unwrap_or_default();
-        let totals = self.node.replica.metrics().stages.write_totals().into_iter().zip(earlier_totals);
-        let average = |((count, time), (count_before, time_before)): ((u64, Duration), (u64, Duration))| {
-            (time.saturating_sub(time_before)).as_secs_f64() / (count - count_before).max(1) as f64
-        };
-        STAGE_NAMES.iter().map(|stage| (*stage).to_owned()).zip(totals.map(average).map(Value::from)).collect()
     }
 
     fn thread_json(&self, thread: &ThreadStats) -> Value {

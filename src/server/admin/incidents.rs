@@ -18,9 +18,9 @@ use crate::{admin::query_values, api::Handler, node::Node};
 
 /// Limit for requests that ask other members at the same time. Lease renewals need the same connections.
 pub(crate) const REQUESTS_MAX: usize = 4;
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// To check a new token, this member may have to ask the leader. Without a quorum, it then shows the public texts.
-const LOGIN_TIMEOUT: Duration = Duration::from_millis(300);
+pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_port: bool) -> Response {
     let (node, query) = (&handler.node, request.uri().query().unwrap_or(""));
@@ -67,7 +67,8 @@ async fn ask_all_members(node: &Node) -> Vec<Account> {
 
 async fn ask_member(node: &Node, member: &Member) -> Result<Answer, String> {
     let secret = node.replica.member_connections().own_secret();
-    let ask = |url| node.replica.peer_client().incidents::<Answer>(url, secret, MEMBER_TIMEOUT);
+    let ask =
+        |url| node.replica.peer_client().get_as_member::<Answer>(url, client::INCIDENTS_PATH, secret, MEMBER_TIMEOUT);
     match client::ask_member(&member.peer_urls, ask).await {
         Ok(answer) if answer.member_id == member.id => Ok(answer),
         Ok(_) => Err("another member has its peer URL".to_owned()),

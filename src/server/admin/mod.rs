@@ -30,6 +30,7 @@ pub(crate) mod load_metrics;
 pub(crate) mod metrics;
 pub(crate) mod pprof;
 pub(crate) mod revision;
+pub(crate) mod slow_log;
 
 pub(crate) use debug::resident_bytes;
 
@@ -44,7 +45,7 @@ pub(crate) async fn respond(
     if path == "/metrics" {
         return metrics::respond(handler.clone(), accepts_gzip(request.headers())).await;
     }
-    // A metrics listener serves only metrics, the history, incidents, health checks and the dashboard.
+    // A metrics listener serves only metrics, the history, incidents, the slow log, health checks and the dashboard.
     let serves_all = endpoints != ServedEndpoints::Metrics;
     if serves_all
         && handler.node.replica.settings().profiles
@@ -52,11 +53,12 @@ pub(crate) async fn respond(
     {
         return pprof::respond(&handler.node, path, request, body).await;
     }
-    let is_get_path =
-        matches!(path, "/health" | "/livez" | "/readyz" | "/dashboard" | "/cluster" | "/history" | "/incidents")
-            || (serves_all && matches!(path, "/version" | "/debug/vars" | "/du" | "/blame" | "/revision"))
-            || health::is_check(path)
-            || dashboard::is_script(path);
+    let is_get_path = matches!(
+        path,
+        "/health" | "/livez" | "/readyz" | "/dashboard" | "/cluster" | "/history" | "/incidents" | "/slowlog"
+    ) || (serves_all && matches!(path, "/version" | "/debug/vars" | "/du" | "/blame" | "/revision"))
+        || health::is_check(path)
+        || dashboard::is_script(path);
     if is_get_path && request.method() != Method::GET {
         return web::method_not_allowed("GET");
     }
@@ -66,6 +68,7 @@ pub(crate) async fn respond(
         "/cluster" => cluster::respond(&handler.node).await,
         "/history" => history::respond(&handler.node, query),
         "/incidents" => incidents::respond(handler, request, serves_all).await,
+        "/slowlog" => slow_log::respond(handler, request, serves_all).await,
         "/version" if serves_all => version(&handler.node),
         "/debug/vars" if serves_all => debug::vars(&handler.node).await,
         "/du" if serves_all => du::respond(handler, request).await,

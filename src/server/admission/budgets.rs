@@ -17,6 +17,7 @@ use actd_kit::{
     actor::{BUDGET_WAIT_MAX, Owner, ReachedLimit},
     logs::PerCauseLogLimiter,
 };
+use actd_store::request::stages::{self, Stage};
 
 use crate::node::{Branches, Caller, Error, KeyRequest, Replica};
 
@@ -30,7 +31,7 @@ struct LimitedUse<'a> {
 pub(crate) async fn wait(delay: Duration) {
     if !delay.is_zero() {
         // Boxed, so that the future of a call that does not wait stays small.
-        Box::pin(tokio::time::sleep(delay)).await;
+        Box::pin(stages::during(Stage::Budget, tokio::time::sleep(delay))).await;
     }
 }
 

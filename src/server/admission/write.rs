@@ -11,7 +11,7 @@ use actd_kit::{
     actor::{Gate, LARGE_BYTES, Permit, tuning::AUTO},
     memory::Reservation,
 };
-use actd_store::request::{self, LoggedRequest, Outcome, Response, durations::RequestKind};
+use actd_store::request::{self, LoggedRequest, Outcome, Response, durations::RequestKind, stages};
 
 use super::{
     Class, branches, budgets, classify, deletions,
@@ -98,7 +98,8 @@ pub(crate) async fn admit(
     // Steps 5 and 6. The lock comes first, so that nobody waits for it with a permit that its holder needs.
     let needs_lock = LargeWriteLock::is_needed(replica, &plan.cost);
     if needs_lock {
-        held.lock = LargeWriteLock::acquire(replica, caller).await?;
+        // The proposal for the lock must not change the stage of this call.
+        held.lock = stages::scope(None, LargeWriteLock::acquire(replica, caller)).await?;
     }
     let has_large_response = plan.cost.response_bytes >= LARGE_BYTES as u64;
     if has_large_response {

@@ -47,6 +47,8 @@ pub(crate) struct Encoded {
     buffer: BytesMut,
     /// Counts the memory until the last frame is sent.
     memory: Option<Arc<dyn Send + Sync>>,
+    /// For a frame of a stream: whether the connection was waiting for it. Otherwise it has waited for the connection.
+    pub was_awaited: bool,
 }
 
 struct Part {
@@ -98,6 +100,7 @@ pub(crate) fn stream_response<T, M: Send + 'static>(
 ) -> Response<ResponseStream<M>> {
     let mut end: Option<Box<Status>> = None;
     let mut last_frame_bytes = 0;
+    let mut is_awaited = false;
     let source = stream::poll_fn(move |cx| {
         let mut frame: Option<Encoded> = None;
         while end.is_none() && frame.as_ref().is_none_or(|frame| frame.has_room(&client)) {
@@ -106,10 +109,11 @@ pub(crate) fn stream_response<T, M: Send + 'static>(
                 // Bursts tend to repeat, and a buffer that grows in steps is copied at each step.
                 frame.buffer.reserve(usize::saturating_sub(last_frame_bytes, frame.buffer.len()));
             }
-            let frame = frame.get_or_insert_default();
+            let frame = frame.get_or_insert_with(|| Encoded { was_awaited: is_awaited, ..Encoded::default() });
             let appended = next.unwrap_or_else(|| Err(Status::ok(""))).and_then(|message| encode(message, frame));
             end = appended.err().map(Box::new);
         }
+        is_awaited = frame.is_none();
         match frame.filter(|frame| frame.len() > 0) {
             None => end.take().map_or(Poll::Pending, |status| Poll::Ready(Some(Err(*status)))),
             Some(frame) => {

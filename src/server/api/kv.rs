@@ -5,6 +5,7 @@ use actd_client::pb::etcdserverpb::{
     TxnRequest, TxnResponse,
 };
 use actd_kit::actor::ReadKind;
+use actd_store::request::stages::{self, Stage};
 use futures_util::{Stream, StreamExt, stream};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -85,7 +86,9 @@ impl Handler {
     async fn encode_whole(&self, response: impl Message + 'static, memory: WholeMemory) -> Result<Encoded, Status> {
         let limits = self.node.replica.limits();
         let encode = move || (Encoded::of(&response), memory);
-        let (encoded, memory) = limits.reader.queue(ReadKind::List).run(encode).await.map_err(status::internal)?;
+        let (encoded, memory) = stages::during(Stage::Read, limits.reader.queue(ReadKind::List).run(encode))
+            .await
+            .map_err(status::internal)?;
         let encoded = encoded?;
         let WholeMemory { mut permit, reservation } = memory;
         drop(reservation);

@@ -1,6 +1,7 @@
 //! Wraps the request and response bodies of a call.
 //!
 //! For each call, the wrappers count messages and bytes and record the final status. They also:
+//! * measure the time in which the call waits for its client, and record the call's stages,
 //! * refuse requests that arrive too slowly,
 //! * count the memory of requests and responses for their client,
 //! * split large data frames, so that several responses can share a connection,
@@ -22,6 +23,7 @@ use actd_kit::{
     actor::CallError,
     web::clients::{Client, HeldMemory, LongCall, SMALL_BYTES},
 };
+use actd_store::request::stages::{self, Class, Stage, Stages};
 use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::{task::AbortHandle, time::Sleep};
@@ -34,7 +36,7 @@ use super::{
     outcome::Origin,
     status,
 };
-use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic};
+use crate::telemetry::{MethodMetrics, Metrics, Span, Traffic, stages::Ended};
 
 /// A message may announce any length. Beyond this one, only the bytes that have arrived are counted.
 const ANNOUNCED_BYTES_MAX: usize = 2 << 20;
@@ -119,6 +121,8 @@ pub(crate) struct Call {
     method_index: usize,
     began: Instant,
     span: Span,
+    /// `None` if the call is not measured.
+    pub stages: Option<Arc<Stages>>,
 }
 
 impl Call {
@@ -127,7 +131,7 @@ impl Call {
         let metrics = origin.replica.metrics();
         metrics.rpcs.method_metrics(method_index).started.increment(1);
         origin.owner.usage.requests.fetch_add(1, Relaxed);
-        Self { metrics: metrics.clone(), method_index, began, span }
+        Self { metrics: metrics.clone(), method_index, began, span, stages: None }
     }
 
     pub(crate) fn method(&self) -> &MethodMetrics {
@@ -137,7 +141,17 @@ impl Call {
     /// `error` is `None` if the call has succeeded. `waited` is the time for which the member has kept the client waiting.
     fn record_end(&self, origin: &Origin, error: Option<&Status>, waited: Duration) {
         let code = error.map_or(Code::Ok, Status::code);
-        let duration = self.began.elapsed();
+        let now = Instant::now();
+        let duration = now - self.began;
+        if let Some(stages) = &self.stages {
+            origin.replica.record_stages(&Ended {
+                stages,
+                at: now,
+                method: &self.method().name,
+                owner: &origin.owner,
+                code,
+            });
+        }
         self.metrics.rpcs.record_completion(self.method_index, code, duration);
         self.span.end_call(code, error.map_or("", Status::message));
         if !self.method().may_wait {
@@ -187,7 +201,9 @@ impl<'a> PendingCall<'a> {
     }
 
     pub(crate) fn record_shed(mut self) {
-        if let Some((call, origin)) = self.call.take() {
+        if let Some((mut call, origin)) = self.call.take() {
+            // A rejection must be cheap.
+            call.stages = None;
             call.record_refusal(&origin, &status::SHED, Duration::ZERO);
         }
     }
@@ -335,6 +351,9 @@ impl<B> RequestBody<B> {
         };
         self.progress.messages.fetch_add(messages, Relaxed);
         self.bytes += data.len();
+        if let Some(stages) = self.call.as_ref().and_then(|call| call.stages.as_ref()) {
+            stages.request_bytes.store(self.bytes as u64, Relaxed);
+        }
         if self.is_request_stream && messages > 0 {
             self.bytes = self.message_counter.partial_bytes();
             self.timer = None;
@@ -361,6 +380,7 @@ impl<B> RequestBody<B> {
         if self.is_request_stream && self.bytes == 0 {
             return Ok(()); // the client may pause between two requests
         }
+        stages::enter(Stage::Client, Instant::now());
         let timeout = self.timeout;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         match timer.as_mut().poll(cx) {
@@ -389,7 +409,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin> http_body:
             && polled.is_ready()
             && let Some(call) = &this.call
         {
-            this.progress.upload_millis.store(call.began.elapsed().as_millis() as u64, Relaxed);
+            let now = Instant::now();
+            this.progress.upload_millis.store((now - call.began).as_millis() as u64, Relaxed);
+            stages::enter(Stage::Handler, now);
         }
         match polled {
             Poll::Ready(Some(Ok(frame))) => {
@@ -459,6 +481,13 @@ impl ResponseBody {
         }
     }
 
+    /// A list is read while it is sent. All other responses are complete, and only wait for their client.
+    fn enter_stage(&self, next: Stage) {
+        if let Some(stages) = self.call.stages.as_ref().filter(|stages| stages.class() == Class::List) {
+            stages.enter(next, Instant::now());
+        }
+    }
+
     fn is_within_message(&self) -> bool {
         !self.unsent_data.is_empty() || self.message_counter.partial_bytes() > 0
     }
@@ -478,10 +507,15 @@ impl http_body::Body for ResponseBody {
         if !this.unsent_data.is_empty() {
             return Poll::Ready(Some(Ok(this.next_frame())));
         }
+        this.enter_stage(Stage::Read);
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         match polled {
             Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
+                    this.enter_stage(Stage::Client);
+                    if let Some(stages) = &this.call.stages {
+                        stages.response_bytes.fetch_add(data.len() as u64, Relaxed);
+                    }
                     this.message_counter.add(&data, &this.call.method().sent);
                     this.origin.owner.take_sent(data.len());
                     this.unsent_data = match &this.client {
@@ -648,7 +682,7 @@ mod tests {
     fn start_call(path: &str) -> Call {
         let metrics = Metrics::default();
         let method_index = metrics.rpcs.method_index(path).expect("the method exists");
-        Call { metrics, method_index, began: Instant::now(), span: Span::NONE }
+        Call { metrics, method_index, began: Instant::now(), span: Span::NONE, stages: None }
     }
 
     #[test]

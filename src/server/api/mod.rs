@@ -28,7 +28,7 @@ use std::{
 use actd_control::accounts::owners::ConnectionOwner;
 use actd_kit::{actor::Owner, web::clients::Client};
 use http::HeaderMap;
-pub(crate) use routes::{RECEIVE_TIMEOUT, Routes};
+pub(crate) use routes::{RECEIVE_TIMEOUT, Routes, Sent};
 pub(crate) use shedding::Arrival;
 
 use crate::{

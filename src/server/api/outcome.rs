@@ -134,6 +134,7 @@ mod tests {
             node::Error::RequestTooLarge,
             node::Error::TooManyKeys { limit: 1 },
             node::Error::Unhealthy,
+            node::Error::TooManyPasswords,
             node::Error::PrefixFull { prefix: "/a/".into() },
             node::Error::RateLimit { budget: String::new() },
         ];

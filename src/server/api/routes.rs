@@ -9,7 +9,7 @@ use std::{
 };
 
 use actd_kit::web::clients::Client;
-use actd_store::request::stages;
+use actd_store::request::stages::{self, Class, Stage, Stages};
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use prost::Message;
@@ -31,6 +31,30 @@ pub struct Routes {
     receive_bytes_max: usize,
     /// The server's address on this client's connection, for trace spans.
     pub server_address: Option<SocketAddr>,
+}
+
+/// What has happened to a call before the member begins it.
+#[derive(Clone, Copy)]
+pub struct Sent {
+    /// When the client has sent it.
+    pub at: Instant,
+    /// The time from then until its task has started.
+    pub waited: Duration,
+    /// Its wait before `at`, while the process did not run.
+    pub frozen: Duration,
+}
+
+impl Sent {
+    pub(crate) fn now() -> Self {
+        Self { at: Instant::now(), waited: Duration::ZERO, frozen: Duration::ZERO }
+    }
+
+    fn begin_stages(self) -> Arc<Stages> {
+        let stages = Stages::new(Class::Other, Stage::Socket, self.at);
+        stages.add(Stage::Frozen, self.frozen);
+        stages.enter(Stage::Handler, self.at + self.waited);
+        stages
+    }
 }
 
 /// A call is refused if its request has not arrived completely after this time.
@@ -67,8 +91,7 @@ impl Routes {
         &self.handler
     }
 
-    /// `waited` is the time since the client has sent the call.
-    pub async fn call<B>(&self, mut request: Request<B>, waited: Duration) -> Response<Body>
+    pub async fn call<B>(&self, mut request: Request<B>, sent: Sent) -> Response<Body>
     where
         B: http_body::Body<Data = bytes::Bytes> + Unpin + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
@@ -93,18 +116,23 @@ impl Routes {
             }
             _ => Span::NONE,
         };
+        let is_measured = method_index.is_some_and(|index| metrics.rpcs.method_metrics(index).has_stages);
+        let stages = is_measured.then(|| sent.begin_stages());
         let checked = self.check_call(uri.path(), method_index, request.headers());
         let selected = checked.and_then(|()| select_compression(request.headers_mut()));
         let mut timeout = selected.and_then(|()| timeout_of(request.headers()));
         if let Ok(limit) = timeout
             && needs_leader(request.headers())
         {
-            timeout = self.require_leader(limit).await;
+            timeout = self.require_leader(limit, stages.as_deref()).await;
         }
         let began = Instant::now();
         self.handler.node.traffic.count_call();
         let origin = self.handler.origin_of(request.headers());
-        let call = method_index.map(|index| Call::start(&origin, index, began, span.clone()));
+        let mut call = method_index.map(|index| Call::start(&origin, index, began, span.clone()));
+        if let Some(call) = &mut call {
+            call.stages.clone_from(&stages);
+        }
         let timeout = match timeout {
             Ok(timeout) => timeout,
             Err(status) => {
@@ -122,8 +150,8 @@ impl Routes {
         let is_server_stream = call.as_ref().is_some_and(|call| call.method().kind == "server_stream");
         let client = &self.handler.client;
         let may_wait = call.as_ref().is_some_and(|call| call.method().may_wait);
-        self.handler.note_start(waited, timeout.filter(|_| !may_wait));
-        let first_data = shedding::attach_wait(&mut request, waited);
+        self.handler.note_start(sent.waited, timeout.filter(|_| !may_wait));
+        let first_data = shedding::attach_wait(&mut request, sent.waited);
         let progress = Arc::new(RequestProgress::new(client));
         let budget_wait = budgets::wait_max(&self.handler.node.replica, &origin.owner);
         let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
@@ -136,7 +164,7 @@ impl Routes {
             ("etcdserverpb.KV", "Txn") if !is_compressed => self.call_unary(method, request, Handler::txn),
             _ => self.dispatch(service, method, request.map(Body::new)),
         };
-        let (response, stages) = stages::run_with_stages(with_deadline(timeout, client, response)).await;
+        let response = stages::scope(stages.clone(), with_deadline(timeout, client, response)).await;
         if status::is_shed(&response) {
             pending_call.into_iter().for_each(PendingCall::record_shed);
             return status::shed_response();
@@ -151,16 +179,18 @@ impl Routes {
         if takes_one_request && progress.is_broken.load(Ordering::Relaxed) {
             return response;
         }
-        if let Some(stages) = stages.as_ref().filter(|stages| stages.is_write) {
-            span.add_stages(stages);
+        let now = Instant::now();
+        let took = now - began;
+        if let Some(stages) = &stages {
+            stages.enter(Stage::Client, now);
+            if stages.class() == Class::Write {
+                span.add_stages(stages);
+            }
         }
-        let took = began.elapsed();
         let expected = self.handler.node.replica.settings().slow_request_threshold;
         let is_slow = !expected.is_zero() && took > expected;
         if is_slow && !is_stream {
             let remote = self.handler.caller.address.map(tracing::field::display);
-            // Time spent in each stage, such as `gate`, `raft` and `wal`. Reads on a cluster's only member have no
-            // stages.
             let stages = stages.map(|stages| stages.to_string());
             tracing::warn!("response type" = uri.path(), "time spent" = ?took, expected = ?expected, remote, stages, "request stats");
         }
@@ -246,11 +276,20 @@ impl Routes {
     }
 
     /// Fails if there is no leader, and no election brings one soon. Returns what is left of the call's `timeout`.
-    async fn require_leader(&self, timeout: Option<Duration>) -> Result<Option<Duration>, Status> {
+    async fn require_leader(
+        &self,
+        timeout: Option<Duration>,
+        stages: Option<&Stages>,
+    ) -> Result<Option<Duration>, Status> {
         let began = Instant::now();
-        match self.handler.node.replica.has_leader(timeout).await {
-            true => Ok(timeout.map(|timeout| timeout.saturating_sub(began.elapsed()))),
-            false => Err(node::Error::NoLeader.into()),
+        stages.inspect(|stages| _ = stages.enter(Stage::Replicate, began));
+        let has_leader = self.handler.node.replica.has_leader(timeout).await;
+        let ended = Instant::now();
+        stages.inspect(|stages| _ = stages.enter(Stage::Handler, ended));
+        if has_leader {
+            Ok(timeout.map(|timeout| timeout.saturating_sub(ended - began)))
+        } else {
+            Err(node::Error::NoLeader.into())
         }
     }
 

@@ -46,6 +46,7 @@ fn kind_of_error(error: &node::Error) -> Option<CallError> {
     Some(match error {
         Request(TooManyRequests) | TooManyLongResponses { .. } | OtherLargeWrite => CallError::Overload,
         Shed => CallError::Shed,
+        TooManyPasswords => CallError::AboveShare,
         Request(Timeout) | TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost => CallError::Timeout,
         Request(LeaderChanged | ProposalDropped) | NoLeader => CallError::NoLeader,
         Request(NoSpace) | NotCaughtUp => CallError::NoSpace,
@@ -141,7 +142,7 @@ fn node_status(e: node::Error) -> Status {
     use node::Error::*;
     let code = match e {
         Request(e) => return request_status(e),
-        Shed => Code::Unknown,
+        Shed | TooManyPasswords => Code::Unknown,
         Invalid(e) => return e.into(),
         Storage(_) => return Status::internal(e.to_string()),
         PrefixFull { prefix } => {

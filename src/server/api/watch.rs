@@ -6,19 +6,20 @@ use std::{
     future::poll_fn,
     sync::{Arc, atomic::Ordering::Relaxed},
     task::Poll,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use actd_client::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
 use actd_kit::{actor::Owner, web::clients::HeldMemory};
 use actd_store::{
-    auth, request,
+    auth,
+    request::{self, stages::Stage},
     watch::{self, watched_range},
 };
 use futures_util::{StreamExt, stream};
 use opentelemetry::KeyValue;
 use tokio::sync::mpsc;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{
     Handler, body,
@@ -30,7 +31,7 @@ use super::{
 use crate::admission::budgets;
 use crate::{
     node::{self, Caller, Node},
-    telemetry::{Span, spans::text_attribute},
+    telemetry::{Span, spans::text_attribute, stages::Ended},
 };
 
 impl Handler {
@@ -74,7 +75,20 @@ impl Handler {
             }
         });
         let responses = stream::poll_fn(move |cx| responses.poll_response(cx));
-        Ok(body::stream_response(responses, self.client.clone(), move |response, out| {
+        Ok(body::stream_response(responses, self.client.clone(), move |(response, stages), out| {
+            if let Some(stages) = &stages {
+                let now = Instant::now();
+                if !out.was_awaited {
+                    stages.count_as(Stage::Client, now);
+                }
+                origin.replica.record_stages(&Ended {
+                    stages,
+                    at: now,
+                    method: "Event",
+                    owner: &origin.owner,
+                    code: Code::Ok,
+                });
+            }
             prefixes::count_events(origin.replica.accounts(), runtime_number, &response);
             if response.message.compact_revision > 0 {
                 count_failed_watcher(&origin, &to_status(request::Error::Compacted));

@@ -12,7 +12,7 @@ pub mod routes;
 mod tests;
 mod websocket;
 
-use std::{pin::pin, time::Duration};
+use std::pin::pin;
 
 use actd_kit::web::clients::HeldMemory;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use tonic::{Status, body::Body};
 
 use crate::{
-    api::{RECEIVE_TIMEOUT, Routes, headers::FROM_GATEWAY, status::receive_bytes_max},
+    api::{RECEIVE_TIMEOUT, Routes, Sent, headers::FROM_GATEWAY, status::receive_bytes_max},
     http::{connection::Connection, request_body::RequestBody},
 };
 
@@ -70,9 +70,7 @@ where
         return response::error(&Status::unimplemented("Method Not Allowed"));
     }
     match grpc_request(rpc, headers, body, json_bytes_max(routes), routes.handler().client.hold(0)).await {
-        Ok(request) => {
-            response::convert(routes.call(request, Duration::ZERO).await, rpc, &routes.handler().client).await
-        }
+        Ok(request) => response::convert(routes.call(request, Sent::now()).await, rpc, &routes.handler().client).await,
         Err(status) => response::error(&status),
     }
 }

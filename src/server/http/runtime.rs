@@ -6,10 +6,10 @@ use std::{
     convert::Infallible,
     future::{poll_fn, ready},
     net::SocketAddr,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{
         Arc, LazyLock,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::Poll,
     time::{Duration, Instant},
@@ -18,6 +18,7 @@ use std::{
 use actd_client::tls::{AcceptOptions, Acceptor, Rejected, Stream};
 use actd_kit::{
     actor::{
+        freezes,
         shell::{exit_on_panic, exit_on_thread_panic},
         threads,
     },
@@ -28,7 +29,13 @@ use actd_kit::{
         clients::{Client, OpenConnection},
     },
 };
-use actd_store::{request::AnswerReceiver, watch};
+use actd_store::{
+    request::{
+        AnswerReceiver,
+        stages::{Class, Stage, Stages},
+    },
+    watch,
+};
 use futures_util::{FutureExt, future::join};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -37,7 +44,7 @@ use hyper_util::{
     server::{conn::auto, graceful::GracefulConnection},
 };
 use tokio::io::{AsyncRead, AsyncWrite};
-use tonic::body::Body;
+use tonic::{Code, body::Body};
 
 use super::{
     allow_lists::AllowLists,
@@ -50,8 +57,9 @@ use super::{
 };
 use crate::{
     admin::metrics,
-    api::{Arrival, Handler, Routes},
+    api::{Arrival, Handler, Routes, Sent},
     node::{Caller, Node},
+    telemetry::stages::Ended,
 };
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -83,15 +91,25 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
+    /// Does the handshake, and measures it in `stages`.
     pub(crate) async fn accept(
         &self,
         socket: AnySocket,
         address: Option<SocketAddr>,
         prefers_http1: bool,
+        stages: &Stages,
     ) -> Result<Stream<AnySocket>, Rejected> {
-        self.acceptor
-            .accept_with(socket, address, AcceptOptions { allows_plain: self.accepts_plain, prefers_http1 })
-            .await
+        let is_queued = AtomicBool::new(false);
+        let options = AcceptOptions { allows_plain: self.accepts_plain, prefers_http1 };
+        let on_queued = |value| is_queued.store(value, Ordering::Relaxed);
+        let mut handshake = pin!(self.acceptor.accept_with(socket, address, options, on_queued));
+        poll_fn(|cx| {
+            stages.enter(Stage::Tls, Instant::now());
+            let polled = handshake.as_mut().poll(cx);
+            stages.enter(if is_queued.load(Ordering::Relaxed) { Stage::Gate } else { Stage::Client }, Instant::now());
+            polled
+        })
+        .await
     }
 }
 
@@ -368,7 +386,18 @@ async fn serve_socket(
     let prefers_http1 =
         is_aside(&routes, endpoints) || endpoints.has_grpc() && must_wait_for_join(&routes.handler().node);
     let common_name_is_user = tls.common_name_is_user;
-    let handshake = HANDSHAKES.spawn(async move { tls.accept(socket, address, prefers_http1).await });
+    let Handler { node, owner, .. } = routes.handler().clone();
+    let stages = Stages::new(Class::Handshake, Stage::Socket, Instant::now());
+    let handshake = HANDSHAKES.spawn(async move {
+        let accepted = tls.accept(socket, address, prefers_http1, &stages).await;
+        if accepted.as_ref().is_ok_and(|stream| !stream.is_tls()) {
+            return accepted;
+        }
+        let code = if accepted.is_ok() { Code::Ok } else { Code::Unavailable };
+        let owner = owner.owner_without_token();
+        node.replica.record_stages(&Ended { stages: &stages, at: Instant::now(), method: "Handshake", owner, code });
+        accepted
+    });
     connection.client().add_task(handshake.abort_handle());
     let stream = match handshake.await? {
         Ok(stream) => stream,
@@ -424,7 +453,14 @@ where
         }
     };
     let routes = Arc::new(routes);
+    // The calls of one read have the same time.
+    let last_read = Cell::new(Sent::now());
     let handle = move |mut request: Request<RequestBody>, sent_at| {
+        if sent_at != last_read.get().at {
+            let frozen = freezes::before_read(last_read.get().at, sent_at);
+            last_read.set(Sent { at: sent_at, waited: Duration::ZERO, frozen });
+        }
+        let sent = last_read.get();
         let may_be_grpc = request.version() == http::Version::HTTP_2 && endpoints.has_grpc();
         let arrival = if may_be_grpc { routes.handler().shed_early(&mut request, sent_at) } else { None };
         if let Some(Arrival::Shed(rejection)) = arrival {
@@ -434,7 +470,7 @@ where
         let (routes, allow_lists) = (routes.clone(), allow_lists.clone());
         let task = async move {
             drop(queued);
-            handle(&routes, &allow_lists, endpoints, is_tls, request, sent_at).await
+            handle(&routes, &allow_lists, endpoints, is_tls, request, sent).await
         };
         // Boxed, because the HTTP library moves this large future several times.
         Box::pin(task).right_future()
@@ -558,6 +594,7 @@ pub(crate) fn is_about_state(path: &str) -> bool {
         "metrics",
         "readyz",
         "revision",
+        "slowlog",
     ];
     pages.contains(&first_part)
 }
@@ -580,9 +617,9 @@ async fn handle(
     endpoints: ServedEndpoints,
     is_tls: bool,
     request: Request<RequestBody>,
-    sent_at: Instant,
+    sent: Sent,
 ) -> Response<Body> {
-    let waited = sent_at.elapsed();
+    let sent = Sent { waited: sent.at.elapsed(), ..sent };
     if let Some(rejection) = allow_lists.reject_web_page(&request) {
         return rejection.map(Body::new);
     }
@@ -598,7 +635,7 @@ async fn handle(
                 let authority = request.uri().authority().map_or("", |authority| authority.as_str());
                 eprintln!("http2: decoded hpack field header field \":authority\" = {authority:?}");
             }
-            return routes.call(request.map(RequestBody::counted_by_reader), waited).await;
+            return routes.call(request.map(RequestBody::counted_by_reader), sent).await;
         }
         // With TLS, clients such as curl use HTTP/2 for all requests, so HTTP/2 requests that are not gRPC calls are
         // accepted, too. Without TLS, such requests are refused below, as in etcd.

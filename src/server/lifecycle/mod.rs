@@ -362,6 +362,11 @@ fn start_actors(
     lease_expiry::start(&mut actor_threads, lease_mailbox, wiring::expirer(config), &node);
     compactor::start(&mut actor_threads, config, &node)?;
     actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
+    if actd_kit::sim::machine().is_none()
+        && let Err(e) = actor::freezes::start()
+    {
+        tracing::warn!("cannot start the thread that measures freezes: {e}; they will count for other stages");
+    }
     startup::defragment_at_start(&node, config);
     let for_membership = ((membership, membership_mailbox), identity);
     Ok(Actors { peer_port, monitor, node, transport, wal, actor_threads, handles, runtime_parts, for_membership })

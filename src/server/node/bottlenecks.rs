@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use actd_control::monitor::bottlenecks::{ActorTimes, Counters, GateTimes, LimitState, PeerLag, Requests, Waits};
+use actd_control::monitor::bottlenecks::{ActorTimes, Counters, GateTimes, LimitState, PeerLag, Waits};
 use actd_kit::{
     actor::{
-        Gate, ReadKind, Stats,
+        Gate, Stats, freezes,
         knobs::Reading,
         placement::{kind_of, rpc_thread_of},
         threads::CpuWaits,
@@ -14,9 +14,9 @@ use actd_kit::{
     metrics::AtomicHistogram,
     sim,
 };
-use actd_store::{cluster::ids::hex, request::stages::Class};
+use actd_store::cluster::ids::hex;
 
-use super::{Limits, Node};
+use super::Node;
 
 /// The actors whose threads can be saturated, and the log writer.
 const MEASURED_ACTORS: [&str; 5] = ["wal", "apply", "raft", "rpc", "watch_hub"];
@@ -28,33 +28,18 @@ fn waits(times: &AtomicHistogram, oldest: Duration) -> Waits {
 impl Node {
     pub(crate) fn bottleneck_counters(&self, now: Instant) -> Counters {
         let (metrics, actors) = (self.replica.metrics(), self.registry.actors());
-        let requests = |times: &AtomicHistogram, class| Requests {
-            count: times.counts().total() as f64,
-            time: times.sum().as_secs_f64(),
-            stages: metrics.stages.totals(&[class]).map(|(_, time)| time.as_secs_f64()),
-        };
         let gate_times = |gate: &Gate| GateTimes {
             name: gate.name(),
             busy: gate.busy_time(now).as_secs_f64(),
             long_waits: gate.long_wait_time(now).as_secs_f64(),
             ended_waits: gate.total_wait_time().as_secs_f64(),
         };
-        let Limits { passwords, whole_answers, reader, .. } = self.replica.limits();
-        let list_gates = [reader.gate(ReadKind::List), reader.gate(ReadKind::Search), whole_answers];
+        let reader = &self.replica.limits().reader;
         let measured = actors.iter().filter(|actor| MEASURED_ACTORS.contains(&kind_of(actor.name)));
         Counters {
-            writes: requests(&metrics.write_times, Class::Write),
-            reads: requests(&metrics.read_times, Class::Read),
-            logins: Requests {
-                count: passwords.total_waits() as f64,
-                time: passwords.total_wait_time().as_secs_f64(),
-                ..Requests::default()
-            },
-            lists: Requests {
-                count: list_gates.iter().map(|gate| gate.total_waits() as f64).sum(),
-                ..Requests::default()
-            },
-            waiting_lists: list_gates.iter().map(|gate| gate.waiting() as f64).sum(),
+            requests: metrics.stages.totals(),
+            frozen: freezes::total(now).as_secs_f64(),
+            slow_syncs: waits(&metrics.wal_sync_excess.with(&[]), Duration::ZERO),
             actors: measured.map(|actor| self.actor_times(actor, now)).collect(),
             gates: self.registry.gates().iter().map(gate_times).collect(),
             limits: self.limit_states(now),

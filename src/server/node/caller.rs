@@ -13,7 +13,7 @@ use actd_kit::{
 };
 use actd_store::{
     auth::ROOT,
-    request::{Error, ReplySender, Request},
+    request::{Error, ReplySender, Request, stages},
 };
 use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
@@ -199,6 +199,7 @@ impl Caller {
     pub(super) fn reply_channel<T>(&self, permit: Permit) -> (ReplySender<T>, oneshot::Receiver<Result<T, Error>>) {
         let (mut reply, answer) = ReplySender::new(self.runtime_number(), permit);
         reply.owner.clone_from(&self.owner);
+        reply.stages = stages::current();
         (reply, answer)
     }
 }

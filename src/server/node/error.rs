@@ -48,6 +48,9 @@ pub enum Error {
     /// The rate limit of an owner or a prefix is reached. `budget` describes it. Clients get etcd's error for overload.
     #[error("{}", request::Error::TooManyRequests)]
     RateLimit { budget: String },
+    /// The owner of the call has too many passwords that wait for their check.
+    #[error("{}", request::Error::TooManyRequests)]
+    TooManyPasswords,
     /// Load shedding has rejected the call, which has had no effect.
     #[error("{}", request::Error::TooManyRequests)]
     Shed,

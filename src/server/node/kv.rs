@@ -10,7 +10,10 @@ use actd_control::accounts::prefixes::Count;
 use actd_kit::actor::Permit;
 use actd_store::{
     mvcc::txn,
-    request::{self, Replicated},
+    request::{
+        self, Replicated,
+        stages::{self, Class},
+    },
 };
 use bytes::Bytes;
 use prost::Message;
@@ -86,6 +89,7 @@ impl Keys {
 
     /// Checks a write, in the order of etcd's errors. A caller without the permission learns nothing about the keys.
     async fn check_write(&self, caller: &Caller, request: KeyRequest<'_>) -> Result<(), Error> {
+        stages::describe(Class::Write, request.first_key());
         let replica = &self.replica;
         // Boxed, so that the future of a plain write stays small.
         let check_permission =

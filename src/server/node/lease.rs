@@ -26,6 +26,7 @@ use actd_store::{
     },
     mvcc::txn::LEASE_GRANT_COST,
     request,
+    request::stages,
 };
 use bytes::Bytes;
 use opentelemetry::KeyValue;
@@ -97,6 +98,7 @@ impl Leases {
         caller: &Caller,
         mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
+        stages::describe(stages::Class::Write, b"");
         self.replica.check_quota(LEASE_GRANT_COST)?;
         while request.id == 0 {
             // Choose an unused positive id. If another request uses the same id first, the applier rejects this one.

@@ -106,7 +106,7 @@ pub struct Node {
     pub cluster_status: tokio::sync::Mutex<Option<CachedClusterStatus>>,
     /// Only scrapes use it, one after another.
     pub(crate) load_series: std::sync::Mutex<crate::admin::load_metrics::LoadSeries>,
-    /// Limits the requests for `/incidents` that ask other members.
+    /// Limits the requests for `/incidents` and `/slowlog` that ask other members.
     pub(crate) incident_requests: tokio::sync::Semaphore,
     pub snapshotter: Snapshotter,
     pub registry: Registry,

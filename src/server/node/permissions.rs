@@ -100,9 +100,9 @@ impl Replica {
         })
     }
 
-    /// Returns a function that checks whether the caller may watch a range. The function is called again whenever users
-    /// or roles change. The watch keeps its user even if the token of the user expires.
-    pub(crate) async fn watch_permission(&self, caller: &Caller) -> MayRead {
+    /// Returns a function that checks whether the caller may read a range. A watch calls it again whenever users
+    /// or roles change, and keeps its user even if the token of the user expires.
+    pub(crate) async fn read_permission(&self, caller: &Caller) -> MayRead {
         let user = match self.user(caller).await {
             Ok(User::Member) => User::Member,
             Ok(User::Named { name, .. }) => User::Named { name, revision: None },

@@ -14,8 +14,9 @@ use actd_store::{
     cluster::{Change, Members, Version, learners},
     limits,
     request::{
-        self, LoggedRequest, Replicated, Request, Response, Ticket, durations::RequestKind, log_format::Mark,
-        stages::Stage,
+        self, LoggedRequest, Replicated, Request, Response, Ticket,
+        log_format::Mark,
+        stages::{self, Stage},
     },
 };
 use bytes::Bytes;
@@ -105,7 +106,9 @@ impl Replica {
         let data = Bytes::from(logged.encode(Version::RELEASE_3_5));
         let permit = self.limits.urgent_proposals.try_enter(data.len());
         let permit = permit.ok_or(request::Error::TooManyRequests)?;
-        let (reply, _) = Caller::MEMBER.reply_channel(permit);
+        let (mut reply, _) = Caller::MEMBER.reply_channel(permit);
+        // The current call does not wait for this.
+        reply.stages = None;
         let deadline = Instant::now() + self.settings.request_timeout;
         let ticket = Ticket { request: Some(Box::new(logged)), reply, deadline };
         let proposal = Proposal { data, is_conf_change: false, id, required_leader_term, ticket };
@@ -236,15 +239,14 @@ impl Replica {
     ) -> Result<Response, Error> {
         let is_conf_change = request.is_none();
         sim::machine().inspect(|machine| machine.on_proposal(id, is_conf_change, &data));
-        let kind = request.as_ref().map_or(RequestKind::MemberChange, |logged| logged.request.kind());
         let began = Instant::now();
-        let timer = self.metrics.stages.start(kind, began);
+        stages::enter(Stage::Gate, began);
         let Admitted { permit, deadline } =
             write::admit(self, caller, request.as_deref(), data.len(), &mut write.held).await?;
         let admitted_at = Instant::now();
-        timer.stages.end(Stage::Gate, admitted_at);
+        stages::enter(Stage::Raft, admitted_at);
         let (mut reply, answer) = write.reply_channel(permit);
-        reply.stages = Some(timer.stages.clone());
+        let waiting = reply.cancel_on_drop();
         let ticket = Ticket { request, reply, deadline };
         let proposal = Proposal { data, is_conf_change, id, required_leader_term, ticket };
         if self.raft.send_unlimited(Input::Propose(proposal)).is_err() {
@@ -252,7 +254,7 @@ impl Replica {
         }
         let outcome = write.wait(answer).await;
         write.held.check_prediction(self, &outcome, admitted_at);
-        drop(timer);
+        drop(waiting);
         match outcome {
             Err(request::Error::Timeout) => Err(self.explain_timeout(began)),
             outcome => Ok(outcome?),

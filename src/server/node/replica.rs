@@ -33,7 +33,10 @@ use actd_store::{
 };
 
 use super::Error;
-use crate::{admission::Limits, telemetry::Metrics};
+use crate::{
+    admission::Limits,
+    telemetry::{Metrics, stages::Ended},
+};
 
 /// If raft is overloaded, it does not respond within this time.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -124,6 +127,15 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Only for the monitor.
+    pub(crate) fn take_slow_calls(&self) -> Vec<monitor::slow_log::SlowCall> {
+        self.monitor.take_slow_calls()
+    }
+
+    pub(crate) fn record_stages(&self, ended: &Ended<'_>) {
+        self.metrics.stages.record(ended, &self.monitor);
+    }
+
     /// Adds an event to the timeline of incidents.
     pub(crate) fn report_event(&self, event: monitor::incidents::Event) {
         self.monitor.report(event);

@@ -1,6 +1,9 @@
 //! Users, roles, passwords and logins.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
 
 use actd_client::pb::{
     authpb::{Permission, permission::Type},
@@ -24,6 +27,7 @@ use actd_kit::{
 use actd_store::{
     auth::{self, Auth, PASSWORD_BYTES_MAX, ROOT, TokenProvider, User, random_letters},
     cluster::Version,
+    request::stages::{self, Stage},
     request::{self, Replicated, Request},
 };
 
@@ -157,11 +161,15 @@ impl Users {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let source = caller.source();
-        let _waiting =
-            self.replica.logins.add_waiting_password(source.owner, name).ok_or(request::Error::TooManyRequests)?;
+        let _waiting = self.replica.logins.add_waiting_password(source.owner, name).ok_or(Error::TooManyPasswords)?;
         caller.owner.iter().for_each(|owner| _ = owner.usage.checked_passwords.fetch_add(1, Relaxed));
         let gate = self.replica.limits.passwords.clone();
+        let stages = stages::current();
+        stages::enter(Stage::Gate, Instant::now());
         let work = move || {
+            if let Some(stages) = stages {
+                stages.enter(Stage::Handler, Instant::now());
+            }
             if gate.waiting() > 0 {
                 threads::lower_priority();
             }

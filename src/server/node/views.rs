@@ -10,7 +10,10 @@ use actd_replica::raft::{Input, ReadRequest};
 use actd_store::{
     apply::View,
     mvcc,
-    request::{self, durations::RequestKind, stages::Stage},
+    request::{
+        self,
+        stages::{self, Stage},
+    },
 };
 
 use super::{Caller, Error, Replica};
@@ -51,26 +54,20 @@ impl Replica {
         }
         let began = Instant::now();
         let deadline = caller.deadline_within(self.settings.request_timeout);
-        let timer = self.metrics.stages.start(RequestKind::Range, began);
-        let stages = &timer.stages;
+        let previous_stage = stages::enter(Stage::Gate, began);
         let read = async {
-            let on_admitted = || {
-                let now = Instant::now();
-                // Reads do not use the log, so that stage ends at once. The read now waits for other members.
-                stages.end(Stage::Gate, now);
-                stages.end(Stage::Wal, now);
-            };
-            let index = self.read_index(caller, deadline, on_admitted).await?;
-            stages.end(Stage::Replicate, Instant::now());
-            let view = self.view.until(|view| view.applied_index >= index).await;
-            stages.end(Stage::Apply, Instant::now());
-            Ok(view)
+            let index =
+                self.read_index(caller, deadline, || _ = stages::enter(Stage::Replicate, Instant::now())).await?;
+            stages::enter(Stage::Apply, Instant::now());
+            Ok(self.view.until(|view| view.applied_index >= index).await)
         };
         let view = tokio::time::timeout_at(deadline.into(), read).await.map_err(|_| request::Error::Timeout).flatten();
         if view.is_err() {
             self.metrics.reads_failed.increment(1);
         }
-        if began.elapsed() > SLOW_READ {
+        let ended = Instant::now();
+        stages::enter(previous_stage, ended);
+        if ended - began > SLOW_READ {
             self.metrics.reads_slow.increment(1);
         }
         Ok(view?)

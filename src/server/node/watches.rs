@@ -33,7 +33,7 @@ impl Watches {
 
     /// Opens a watch stream in the RPC runtime of the caller. Returns `None` if the member has stopped.
     pub async fn open(&self, caller: &Caller) -> Option<(watch::Requests, watch::Responses)> {
-        let may_read = self.replica.watch_permission(caller).await;
+        let may_read = self.replica.read_permission(caller).await;
         let client = watch::StreamClient {
             owner: caller.owner.clone(),
             source: caller.source(),

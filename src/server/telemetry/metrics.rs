@@ -9,10 +9,7 @@ use actd_kit::metrics::{
     APPLY_TIME_BUCKETS, AtomicHistogram, COARSE_TIME_BUCKETS, Counter, DISK_TIME_BUCKETS, Gauge, Histogram, Labeled,
     MetricFamily, SHORT_TIME_BUCKETS, doubling,
 };
-use actd_store::request::{
-    durations::{RequestDurations, RequestKind},
-    stages::StageMetrics,
-};
+use actd_store::request::durations::{RequestDurations, RequestKind};
 
 use super::rpcs::{CallsByClientVersion, Rpcs};
 
@@ -22,6 +19,7 @@ const RPC_TIME_BUCKETS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0
 const HASH_TIME_BUCKETS: &[f64] = &doubling::<15>(0.01);
 /// Histogram buckets from 0.1 s to 409.6 s.
 const DEFRAGMENT_TIME_BUCKETS: &[f64] = &doubling::<13>(0.1);
+use super::stages::StageMetrics;
 
 actd_kit::metrics_table! {
     /// Metrics that are updated while the member works.
@@ -40,7 +38,9 @@ actd_kit::metrics_table! {
         call_wait_times: MetricFamily, "actd_call_wait_seconds",
             "Time from when a client has sent a gRPC call until the member begins it: in the client's queue, in the socket and among the tasks of the RPC thread.", COARSE_TIME_BUCKETS;
         stage_times: MetricFamily, "actd_request_stage_seconds",
-            "Time that writes and linearizable reads spent in each stage: gate (waiting for admission), raft, wal (this member's disk), replicate (other members), apply, respond.", COARSE_TIME_BUCKETS;
+            "Time in each stage, by kind: write, read, list, event (one of each batch) or handshake. The stages of a call add up to its time in the member. Stages that a call has not passed are not counted. Only the stages of writes and reads from gate to apply have buckets.", COARSE_TIME_BUCKETS;
+        stage_excess: MetricFamily, "actd_request_stage_excess_seconds_total",
+            "The time beyond 25 ms in each stage, added up for each request. It shows where the time of slow requests goes.";
         reads_slow: Counter, "etcd_server_slow_read_indexes_total",
             "Number of linearizable reads that waited more than 500 ms for the leader's confirmation.";
         reads_failed: Counter, "etcd_server_read_indexes_failed_total",
@@ -74,6 +74,8 @@ actd_kit::metrics_table! {
 
         wal_sync_times: MetricFamily, "etcd_disk_wal_fsync_duration_seconds",
             "Time to sync the write-ahead log to disk.", DISK_TIME_BUCKETS;
+        wal_sync_excess: MetricFamily, "actd_wal_fsync_excess_seconds_total",
+            "The time beyond 25 ms, added up for each fsync of the WAL. Time in which the process did not run does not count.";
         wal_write_times: Histogram, "etcd_disk_wal_write_duration_seconds",
             "Time to write a batch to the write-ahead log, without the sync.", DISK_TIME_BUCKETS;
         wal_bytes: Gauge, "etcd_disk_wal_write_bytes_total",
@@ -322,7 +324,7 @@ impl Metrics {
             rpcs: Rpcs::new(&handles, extensive),
             calls_by_client_version: CallsByClientVersion::new(&handles.client_requests),
             requests: RequestDurations::new(&handles.request_times, "type", None),
-            stages: StageMetrics::new(&handles.stage_times),
+            stages: StageMetrics::new(&handles.stage_times, &handles.stage_excess),
             range_times_by_success: ["false", "true"].map(|success| handles.range_times.with(&[("success", success)])),
             read_times: handles.key_request_times.with(&[("kind", "read")]),
             write_times: handles.key_request_times.with(&[("kind", "write")]),

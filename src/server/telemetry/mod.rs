@@ -3,6 +3,7 @@
 mod metrics;
 mod rpcs;
 pub(crate) mod spans;
+pub(crate) mod stages;
 
 pub use metrics::{Metrics, Readings};
 pub(crate) use rpcs::code_label;

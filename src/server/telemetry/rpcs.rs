@@ -58,6 +58,8 @@ pub struct MethodMetrics {
     pub kind: &'static str,
     /// Whether a call may take any time: a stream, or one that waits for another client.
     pub may_wait: bool,
+    /// Whether the stages of its calls are measured.
+    pub has_stages: bool,
     pub started: Counter,
     /// Number of completed calls for each gRPC status code.
     handled: [OnceLock<Counter>; CODES],
@@ -166,11 +168,13 @@ impl Rpcs {
                 messages: all.messages_by_method.with(&labels),
                 bytes: all.bytes.clone(),
             };
+            let may_wait = method.kind != "unary" || ["Lock", "Campaign"].contains(&&*method.name);
             MethodMetrics {
                 service: method.service.clone(),
                 name: method.name.clone(),
                 kind: method.kind,
-                may_wait: method.kind != "unary" || ["Lock", "Campaign"].contains(&&*method.name),
+                may_wait,
+                has_stages: !may_wait || method.name == "RangeStream",
                 started: self.started.with(&labels),
                 handled: Default::default(),
                 received: traffic(&self.received),

@@ -18,7 +18,7 @@ use std::{
 };
 
 use actd_kit::actor::timers::unix_time;
-use actd_store::request::stages::{STAGE_NAMES, Stages};
+use actd_store::request::stages::{Stage, Stages};
 use http::HeaderMap;
 use opentelemetry::{
     Context, InstrumentationScope, KeyValue,
@@ -163,10 +163,13 @@ impl Span {
         let Some(TracedSpan { context, tracers }) = self.0.as_deref() else { return };
         let age = stages.start.elapsed();
         let mut time = SystemTime::UNIX_EPOCH + unix_time() - age;
-        for (name, duration) in STAGE_NAMES.into_iter().zip(stages.times()) {
-            let builder = SpanBuilder::from_name(name).with_kind(SpanKind::Internal).with_start_time(time);
+        for (stage, duration) in stages.passed() {
+            let builder = SpanBuilder::from_name(stage.name()).with_kind(SpanKind::Internal).with_start_time(time);
             time += duration;
-            tracers.stages.build_with_context(builder, context).end_with_timestamp(time);
+            // These begin before the span of the call.
+            if !matches!(stage, Stage::Socket | Stage::Client | Stage::Handler) {
+                tracers.stages.build_with_context(builder, context).end_with_timestamp(time);
+            }
         }
     }
 

@@ -20,7 +20,7 @@ use actd_kit::{
 };
 
 use super::{
-    AnswerBatch, AnswerQueues, ApplySender, CommittedEntries, ConfChanged, Control, Core, InstallSnapshot,
+    AnswerBatch, AnswerQueues, ApplySender, BatchTimes, CommittedEntries, ConfChanged, Control, Core, InstallSnapshot,
     PublishedView, View, ViewCell,
     core::{AppliedRequest, Effects},
 };
@@ -232,6 +232,8 @@ pub struct ApplyActor {
     entry_timer: EntryTimer,
     /// The time that the entries since the last commit have taken.
     batch_time: Duration,
+    /// When raft has sent the first of these entries.
+    committed_at: Option<Instant>,
     apply_times: RequestDurations,
     /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
     end_signal: Option<StopSignal>,
@@ -262,13 +264,20 @@ fn queue_for_hubs<'a>(
     view: &View,
     changes: Vec<Change>,
     large_revision: Option<Arc<LargeRevision>>,
+    committed_at: Option<Instant>,
 ) -> Vec<&'a dyn Hub> {
     let mut active = hubs.iter().map(Box::as_ref).filter(|hub| hub.is_active()).peekable();
     if active.peek().is_none() {
         return Vec::new();
     }
-    let published =
-        PublishedView { view: view.kv.clone(), changes: changes.into(), large_revision, raft_term: view.applied_term };
+    let times = committed_at.map(|committed_at| BatchTimes { committed_at, applied_at: Instant::now() });
+    let published = PublishedView {
+        view: view.kv.clone(),
+        changes: changes.into(),
+        large_revision,
+        raft_term: view.applied_term,
+        times,
+    };
     // Hubs must check new permissions at once, and release the views that keep compacted revisions in memory.
     let has_only_key_changes = view.auth.is_same(&old.auth)
         && view.applied_term == old.applied_term
@@ -287,6 +296,7 @@ impl ApplyActor {
             wiring,
             answers,
             defragment_waiters: Vec::new(),
+            committed_at: None,
             compacting_since: None,
             is_urgent: IsUrgent::default(),
             clean_up_paused_until: None,
@@ -344,6 +354,7 @@ impl ApplyActor {
 
     /// Commits the current batch. Then publishes the new view, answers the callers and notifies other actors.
     fn commit(&mut self) {
+        let committed_at = self.committed_at.take();
         self.batch_time = Duration::ZERO;
         let began = Instant::now();
         let effects = match self.core.commit_and_copy(self.wiring.recorder.needs_rows()) {
@@ -387,7 +398,8 @@ impl ApplyActor {
             large_revision = Some(Arc::new(LargeRevision::new(view.kv.revision, self.core.pin(&view))));
         }
         // Queue the changes before the answers, so that one wake-up of a runtime serves its callers and its hub.
-        let hubs_to_wake = queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes, large_revision);
+        let hubs_to_wake =
+            queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes, large_revision, committed_at);
         self.answers.send();
         hubs_to_wake.into_iter().for_each(Hub::wake);
         if effects.needs_space_alarm {
@@ -493,6 +505,7 @@ impl Actor for ApplyActor {
                 self.commit();
                 self.entry_timer.begin_entry(Instant::now());
             }
+            self.committed_at.get_or_insert(committed.sent_at);
             let index = entry.index;
             let bytes = entry.data.len();
             let owner = entry.ticket.as_mut().and_then(|ticket| ticket.reply.owner.take());

@@ -46,7 +46,7 @@ use bytes::Bytes;
 pub use epochs::{Epochs, Link, LogState};
 pub use revisions::{RevisionMark, RevisionMarks};
 pub use rules::check_name_length;
-pub use view::{NextCompaction, PublishedView, View, ViewCell};
+pub use view::{BatchTimes, NextCompaction, PublishedView, View, ViewCell};
 
 pub use crate::request::{
     AnswerBatch, AnswerQueues, AnswerReceiver, ConfChanged, Error, InstallSnapshot, Outcome, ReplySender, Response,
@@ -68,6 +68,8 @@ pub fn can_apply(data: &Bytes) -> bool {
 #[derive(Debug)]
 pub struct CommittedEntries {
     pub entries: Vec<CommittedEntry>,
+    /// When raft has sent them.
+    pub sent_at: std::time::Instant,
 }
 
 impl Message for CommittedEntries {

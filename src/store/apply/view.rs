@@ -221,12 +221,20 @@ pub struct PublishedView {
     pub large_revision: Option<Arc<LargeRevision>>,
     /// Term of the last applied entry. Watch responses contain it in their headers.
     pub raft_term: u64,
+    pub times: Option<BatchTimes>,
+}
+
+/// When a batch of entries was committed and applied. The stages of its events begin here.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchTimes {
+    pub committed_at: std::time::Instant,
+    pub applied_at: std::time::Instant,
 }
 
 impl PublishedView {
     /// Watchers read the revisions that the hub has missed from the store.
     pub fn without_changes(view: Arc<mvcc::View>, raft_term: u64) -> Self {
-        Self { view, changes: Arc::from([]), large_revision: None, raft_term }
+        Self { view, changes: Arc::from([]), large_revision: None, raft_term, times: None }
     }
 
     /// Iterates over the changes in groups. Each group contains all changes of one revision.

@@ -29,13 +29,24 @@ pub struct ReplySender<T = Response> {
     answer_channel: oneshot::Sender<Result<T, Error>>,
     /// Admits the request to raft and the applier.
     permit: Permit,
-    /// Measures how long each stage of the request takes. `None` if the request is not measured.
+    /// The stages of the call that has made the request. `None` if it is not measured.
     pub stages: Option<Arc<Stages>>,
+    /// Set when the caller has stopped waiting.
+    is_canceled: Option<Arc<AtomicBool>>,
     /// The owner of the request. `None` if the request comes from the member itself.
     pub owner: Option<Owner>,
     /// The applier sets this flag if the request changes keys. `None` unless the response hides whether keys have
     /// changed, as for a lease revocation.
     pub has_changed_keys: Option<Arc<AtomicBool>>,
+}
+
+/// See [`ReplySender::cancel_on_drop`].
+pub struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
 }
 
 /// A request in flight through raft and the applier.
@@ -123,7 +134,7 @@ pub struct AnswerBatch {
 
 impl AnswerBatch {
     pub fn add(&mut self, reply: ReplySender, outcome: Outcome) {
-        reply.end_stage(Stage::Apply, *self.first_answer_at.get_or_insert_with(Instant::now));
+        reply.enter_stage(Stage::Respond, *self.first_answer_at.get_or_insert_with(Instant::now));
         self.answers[reply.runtime].push(Delivery::RequestOutcome(reply.answer_channel, outcome, reply.permit));
     }
 
@@ -173,7 +184,23 @@ fn send_to_caller<T>(channel: oneshot::Sender<T>, answer: T, permit: Permit) {
 impl<T> ReplySender<T> {
     pub fn new(runtime: usize, permit: Permit) -> (Self, oneshot::Receiver<Result<T, Error>>) {
         let (answer_channel, receiver) = oneshot::channel();
-        (Self { runtime, answer_channel, permit, stages: None, owner: None, has_changed_keys: None }, receiver)
+        (
+            Self {
+                runtime,
+                answer_channel,
+                permit,
+                stages: None,
+                is_canceled: None,
+                owner: None,
+                has_changed_keys: None,
+            },
+            receiver,
+        )
+    }
+
+    /// The request counts as canceled when the result is dropped.
+    pub fn cancel_on_drop(&mut self) -> CancelOnDrop {
+        CancelOnDrop(self.is_canceled.insert(Arc::default()).clone())
     }
 
     /// Whether the caller still waits for the answer. An open channel does not prove this, because a canceled write
@@ -184,13 +211,19 @@ impl<T> ReplySender<T> {
 
     /// Whether the caller has stopped waiting. False for a request whose answer was never awaited.
     pub fn is_canceled(&self) -> bool {
-        self.stages.as_ref().is_some_and(|stages| stages.has_ended.load(Relaxed))
+        self.is_canceled.as_ref().is_some_and(|is_canceled| is_canceled.load(Relaxed))
     }
 
-    /// Records when the request has finished `stage`.
-    pub fn end_stage(&self, stage: Stage, now: Instant) {
+    pub fn enter_stage(&self, next: Stage, now: Instant) {
         if let Some(stages) = &self.stages {
-            stages.end(stage, now);
+            stages.enter(next, now);
+        }
+    }
+
+    /// Notes the member whose message has completed the quorum.
+    pub fn set_waited_for(&self, member: u64) {
+        if let Some(stages) = &self.stages {
+            stages.waited_for.store(member, Relaxed);
         }
     }
 

@@ -1,173 +1,276 @@
-//! Measures how long a request spends in each stage of its processing, from the wait for admission until the caller
-//! receives the answer.
+//! Measures where the time of one call goes. The same measurement serves for watch events and TLS handshakes.
+//!
+//! **There are no gaps.** A call is in exactly one [`Stage`] at any moment, from its socket until its response is handed to HTTP/2.
+//! Whoever passes it on names the next stage, and the time since the last change counts for the previous one. So a call that is
+//! canceled ends in the stage in which it was waiting. Time in which the process did not run counts as [`Stage::Frozen`] instead.
+//!
+//! The handler of a call finds its [`Stages`] through the task ([`scope`]). Raft and the applier get them with the channel for the
+//! reply. Only one of them works on a call at a time, so the atomic fields need no order.
+//!
+//! `actd_server::telemetry::stages` adds up the results, and `actd_control::monitor::problems::slow_requests` draws the conclusions.
 
 use std::{
-    cell::RefCell,
     fmt,
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+        Arc, OnceLock,
+        atomic::{AtomicU8, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
-use actd_kit::metrics::{AtomicHistogram, MetricFamily};
+use actd_kit::actor::{freezes, stopwatch::LONG_WAIT};
 
-use crate::request::durations::RequestKind;
+/// So many bytes of a key are kept for the slow log.
+const KEY_BYTES_MAX: usize = 128;
 
-/// The stages of a request, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Waiting for admission, because the number of requests in progress is limited.
+    /// The client has sent the call, and the member has not begun it yet.
+    Socket,
+    /// Waiting for the client, which sends its request or reads a response.
+    Client,
+    /// Decoding and checking the request. Also the work of methods that neither read nor write keys.
+    Handler,
+    /// Waiting for a rate limit that an operator has set.
+    Budget,
+    /// Waiting for admission, because the work in progress is limited.
     Gate,
     /// Waiting until raft adds the request to the log.
     Raft,
-    /// Writing the log entry to this member's disk.
+    /// Writing and syncing the log entry on this member.
     Wal,
-    /// Waiting until a quorum of members has stored the log entry.
+    /// Waiting for the quorum, which stores the log entry or confirms the leader.
     Replicate,
-    /// Executing the request on the key space.
+    /// Waiting for the applier.
     Apply,
-    /// Delivering the answer to the caller.
+    /// Reading rows from memory or the disk.
+    Read,
+    /// Waiting until the watch hub has queued an event for its stream.
+    Hub,
+    /// The computations of a TLS handshake.
+    Tls,
+    /// Passing the answer to the connection's thread, and encoding it.
     Respond,
+    /// The process did not run.
+    Frozen,
 }
 
-/// The names of the stages in metrics and logs, in the order of [`Stage`].
-pub const STAGE_NAMES: [&str; 6] = ["gate", "raft", "wal", "replicate", "apply", "respond"];
+impl Stage {
+    pub const ALL: [Self; 14] = {
+        use Stage::*;
+        [Socket, Client, Handler, Budget, Gate, Raft, Wal, Replicate, Apply, Read, Hub, Tls, Respond, Frozen]
+    };
 
-/// The time that one request has spent in each stage. This struct travels with the request, and each actor ends its
-/// stage when its work is done.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Socket => "socket",
+            Self::Client => "client",
+            Self::Handler => "handler",
+            Self::Budget => "budget",
+            Self::Gate => "gate",
+            Self::Raft => "raft",
+            Self::Wal => "wal",
+            Self::Replicate => "replicate",
+            Self::Apply => "apply",
+            Self::Read => "read",
+            Self::Hub => "hub",
+            Self::Tls => "tls",
+            Self::Respond => "respond",
+            Self::Frozen => "frozen",
+        }
+    }
+}
+
+/// One value for each stage, in the order of [`Stage::ALL`].
+pub type ByStage<T> = [T; Stage::ALL.len()];
+
+/// The kinds of work whose stages are added up separately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    /// Puts, deletions, transactions that write, and grants of leases.
+    Write,
+    /// Gets, and short ranges and transactions that only read.
+    Read,
+    /// Reads that are too long for the connection's thread.
+    List,
+    Event,
+    Handshake,
+    /// All other calls. They appear only in the slow log.
+    Other,
+}
+
+impl Class {
+    pub const ALL: [Self; 6] = [Self::Write, Self::Read, Self::List, Self::Event, Self::Handshake, Self::Other];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Write => "write",
+            Self::Read => "read",
+            Self::List => "list",
+            Self::Event => "event",
+            Self::Handshake => "handshake",
+            Self::Other => "other",
+        }
+    }
+}
+
+/// One value for each class, in the order of [`Class::ALL`].
+pub type ByClass<T> = [T; Class::ALL.len()];
+
+/// The beginning of the first key of a request. It is a copy, because a slice would keep the whole request in memory.
+#[derive(Debug)]
+pub struct FirstKey {
+    bytes: [u8; KEY_BYTES_MAX],
+    whole_len: usize,
+}
+
+impl FirstKey {
+    pub fn beginning(&self) -> &[u8] {
+        &self.bytes[..self.whole_len.min(KEY_BYTES_MAX)]
+    }
+
+    pub fn is_truncated(&self) -> bool {
+        self.whole_len > KEY_BYTES_MAX
+    }
+}
+
+/// The time that one call has spent in each stage, and the facts about it that the slow log shows.
 #[derive(Debug)]
 pub struct Stages {
     pub start: Instant,
-    /// Whether the request goes into the log.
-    pub is_write: bool,
-    /// Nanoseconds from `start` until the end of the stage that ended last.
-    last_end_nanos: AtomicU64,
-    stage_nanos: [AtomicU64; STAGE_NAMES.len()],
-    /// The stage that ended last, counted from 1. 0 if none has ended.
-    last_stage: AtomicUsize,
-    /// Whether the caller has its answer, or has canceled the request.
-    pub(super) has_ended: AtomicBool,
+    /// The time up to so many nanoseconds after `start` is counted.
+    counted_until: AtomicU64,
+    nanos: ByStage<AtomicU64>,
+    current: AtomicU8,
+    class: AtomicU8,
+    key: OnceLock<FirstKey>,
+    /// The member whose message has ended the stage `Replicate`, or 0.
+    pub waited_for: AtomicU64,
+    pub request_bytes: AtomicU64,
+    pub response_bytes: AtomicU64,
 }
 
 impl Stages {
-    pub fn new(start: Instant) -> Self {
-        Self {
+    pub fn new(class: Class, first: Stage, start: Instant) -> Arc<Self> {
+        Arc::new(Self {
             start,
-            is_write: true,
-            last_end_nanos: 0.into(),
-            stage_nanos: Default::default(),
-            last_stage: 0.into(),
-            has_ended: false.into(),
+            counted_until: 0.into(),
+            nanos: Default::default(),
+            current: (first as u8).into(),
+            class: (class as u8).into(),
+            key: OnceLock::new(),
+            waited_for: 0.into(),
+            request_bytes: 0.into(),
+            response_bytes: 0.into(),
+        })
+    }
+
+    /// Ends the current stage, and returns it.
+    pub fn enter(&self, next: Stage, now: Instant) -> Stage {
+        let current = Stage::ALL[usize::from(self.current.load(Relaxed))];
+        self.count_as(current, now);
+        self.current.store(next as u8, Relaxed);
+        current
+    }
+
+    /// Counts the time until `end` as `stage`, as far as it is not counted yet. For stages that are known only afterwards.
+    pub fn count_as(&self, stage: Stage, end: Instant) {
+        let end_nanos = end.saturating_duration_since(self.start).as_nanos() as u64;
+        let Some(nanos) = end_nanos.checked_sub(self.counted_until.load(Relaxed)) else { return };
+        self.counted_until.store(end_nanos, Relaxed);
+        let mut time = Duration::from_nanos(nanos);
+        // No freeze is shorter.
+        if time > LONG_WAIT {
+            let frozen = freezes::between(end - time, end);
+            self.add(Stage::Frozen, frozen);
+            time = time.saturating_sub(frozen);
         }
+        self.add(stage, time);
     }
 
-    /// Ends `stage`: the time since the last call of this function counts as time in this stage. A stage can end
-    /// several times.
-    pub fn end(&self, stage: Stage, now: Instant) {
-        let now = now.saturating_duration_since(self.start).as_nanos() as u64;
-        let previous_end = self.last_end_nanos.fetch_max(now, Relaxed);
-        self.stage_nanos[stage as usize].fetch_add(now.saturating_sub(previous_end), Relaxed);
-        self.last_stage.store(stage as usize + 1, Relaxed);
+    /// Adds a time from before `start`.
+    pub fn add(&self, stage: Stage, time: Duration) {
+        let nanos = &self.nanos[stage as usize];
+        nanos.store(nanos.load(Relaxed) + time.as_nanos() as u64, Relaxed);
     }
 
-    pub fn times(&self) -> [Duration; STAGE_NAMES.len()] {
-        std::array::from_fn(|stage| Duration::from_nanos(self.stage_nanos[stage].load(Relaxed)))
+    pub fn times(&self) -> ByStage<Duration> {
+        self.nanos.each_ref().map(|nanos| Duration::from_nanos(nanos.load(Relaxed)))
+    }
+
+    /// Returns the stages that have taken any time.
+    pub fn passed(&self) -> impl Iterator<Item = (Stage, Duration)> + use<> {
+        Stage::ALL.into_iter().zip(self.times()).filter(|(_, time)| !time.is_zero())
+    }
+
+    pub fn class(&self) -> Class {
+        Class::ALL[usize::from(self.class.load(Relaxed))]
+    }
+
+    pub fn key(&self) -> Option<&FirstKey> {
+        self.key.get()
+    }
+
+    /// Only the first key of a call is kept.
+    pub fn set_key(&self, key: &[u8]) {
+        self.key.get_or_init(|| {
+            let mut bytes = [0; KEY_BYTES_MAX];
+            let len = key.len().min(KEY_BYTES_MAX);
+            bytes[..len].copy_from_slice(&key[..len]);
+            FirstKey { bytes, whole_len: key.len() }
+        });
     }
 }
 
 /// The stages for a log line: `gate 1.2ms, raft 80µs, …`.
 impl fmt::Display for Stages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, (name, time)) in STAGE_NAMES.iter().zip(self.times()).enumerate() {
-            write!(f, "{}{name} {time:.1?}", if index == 0 { "" } else { ", " })?;
+        for (index, (stage, time)) in self.passed().enumerate() {
+            write!(f, "{}{} {time:.1?}", if index == 0 { "" } else { ", " }, stage.name())?;
         }
         Ok(())
     }
 }
 
 tokio::task_local! {
-    static CALL_STAGES: RefCell<Option<Arc<Stages>>>;
+    static CALL: Option<Arc<Stages>>;
 }
 
-/// Runs the handler of a call and returns its output. Also returns the stages of the last request that the handler has
-/// measured, or `None` if it has measured no request.
-pub async fn run_with_stages<F: Future>(call: F) -> (F::Output, Option<Arc<Stages>>) {
-    CALL_STAGES
-        .scope(RefCell::default(), async {
-            let output = call.await;
-            (output, CALL_STAGES.with(RefCell::take))
-        })
-        .await
+/// Runs the handler of a call. The functions below refer to `stages`, and do nothing if no call is measured.
+pub fn scope<F: Future>(stages: Option<Arc<Stages>>, handler: F) -> impl Future<Output = F::Output> {
+    CALL.scope(stages, handler)
 }
 
-/// The requests whose stages are added up.
-#[derive(Clone, Copy, Debug)]
-pub enum Class {
-    /// Linearizable reads. Only their wait for a read round has stages.
-    Read,
-    /// Puts, deletions and transactions.
-    Write,
-    /// All other proposals.
-    Other,
+fn with_call<T>(action: impl FnOnce(&Arc<Stages>) -> T) -> Option<T> {
+    CALL.try_with(|call| call.as_ref().map(action)).ok().flatten()
 }
 
-/// The times in each stage, by [`Class`].
-#[derive(Debug)]
-pub struct StageMetrics([[Arc<AtomicHistogram>; STAGE_NAMES.len()]; 3]);
-
-impl StageMetrics {
-    pub fn new(family: &MetricFamily) -> Self {
-        let times = |kind| STAGE_NAMES.map(|stage| family.with(&[("kind", kind), ("stage", stage)]));
-        Self([times("read"), times("write"), std::array::from_fn(|_| Arc::new(AtomicHistogram::new(&[])))])
-    }
-
-    /// Starts to measure a request. Dropping the returned timer ends the measurement and updates the metrics, even if
-    /// the caller has canceled the request.
-    pub fn start(&self, kind: RequestKind, now: Instant) -> RequestTimer<'_> {
-        let class = match kind {
-            RequestKind::Range => Class::Read,
-            RequestKind::Put | RequestKind::Txn | RequestKind::DeleteRange => Class::Write,
-            _ => Class::Other,
-        };
-        let stages = Stages { is_write: kind != RequestKind::Range, ..Stages::new(now) };
-        RequestTimer { times: &self.0[class as usize], stages: Arc::new(stages) }
-    }
-
-    /// Returns for each stage the number of these requests, and the total time that they have spent in this stage.
-    pub fn totals(&self, classes: &[Class]) -> [(u64, Duration); STAGE_NAMES.len()] {
-        std::array::from_fn(|stage| {
-            let times = classes.iter().map(|class| &self.0[*class as usize][stage]);
-            times.fold((0, Duration::ZERO), |(count, sum), t| (count + t.counts().total(), sum + t.sum()))
-        })
-    }
-
-    /// Like [`Self::totals`], for all proposals.
-    pub fn write_totals(&self) -> [(u64, Duration); STAGE_NAMES.len()] {
-        self.totals(&[Class::Write, Class::Other])
-    }
+pub fn current() -> Option<Arc<Stages>> {
+    with_call(Arc::clone)
 }
 
-/// The measurement of a request in progress.
-pub struct RequestTimer<'a> {
-    times: &'a [Arc<AtomicHistogram>],
-    pub stages: Arc<Stages>,
+/// Returns the stage that has ended.
+pub fn enter(next: Stage, now: Instant) -> Stage {
+    with_call(|call| call.enter(next, now)).unwrap_or(Stage::Handler)
 }
 
-impl Drop for RequestTimer<'_> {
-    fn drop(&mut self) {
-        // The request was completed or canceled in the stage after `last_stage`, so add the remaining time to that
-        // stage. `last_stage` counts from 1, so its value is also the index of the next stage.
-        let stages = &self.stages;
-        let unfinished = stages.last_stage.load(Relaxed).min(STAGE_NAMES.len() - 1);
-        let last_end = Duration::from_nanos(stages.last_end_nanos.load(Relaxed));
-        let time = stages.start.elapsed().saturating_sub(last_end);
-        stages.stage_nanos[unfinished].fetch_add(time.as_nanos() as u64, Relaxed);
-        stages.has_ended.store(true, Relaxed);
-        self.times.iter().zip(stages.times()).for_each(|(times, time)| times.record(time));
-        let _ = CALL_STAGES.try_with(|call_stages| call_stages.replace(Some(stages.clone())));
-    }
+/// Counts `wait` as `stage`, and then returns to the previous stage.
+pub async fn during<F: Future>(stage: Stage, wait: F) -> F::Output {
+    let previous = enter(stage, Instant::now());
+    let output = wait.await;
+    enter(previous, Instant::now());
+    output
+}
+
+/// Says what the call is. `key` is empty if it has none.
+pub fn describe(class: Class, key: &[u8]) {
+    freezes::note_work();
+    with_call(|call| {
+        call.class.store(class as u8, Relaxed);
+        if !key.is_empty() {
+            call.set_key(key);
+        }
+    });
 }
 
 #[cfg(test)]
@@ -175,37 +278,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_stage_begins_when_the_previous_stage_ends() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
-        let stages = Stages::new(start);
-        stages.end(Stage::Gate, start);
-        stages.end(Stage::Raft, start + ms(2));
-        stages.end(Stage::Replicate, start + ms(5));
-        // This stage ends before the end of the previous one, so it has no duration.
-        stages.end(Stage::Wal, start + ms(4));
-        stages.end(Stage::Replicate, start + ms(6));
-        assert_eq!(stages.times(), [0, 2, 0, 4, 0, 0].map(ms));
+    fn each_moment_counts_for_one_stage() {
+        let start = Instant::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let stages = Stages::new(Class::Write, Stage::Gate, start);
+        assert_eq!(stages.enter(Stage::Replicate, at(2)), Stage::Gate);
+        stages.count_as(Stage::Wal, at(5));
+        // This time is counted already.
+        stages.count_as(Stage::Raft, at(4));
+        stages.enter(Stage::Apply, at(9));
+        assert_eq!(stages.to_string(), "gate 2.0ms, wal 3.0ms, replicate 4.0ms");
     }
 
     #[tokio::test]
-    async fn a_call_returns_the_stages_of_its_request() {
-        actd_kit::metrics_table! {
-            Table { times: MetricFamily, "actd_request_stage_seconds", "", actd_kit::metrics::DISK_TIME_BUCKETS; }
-        }
-        let table = Table::default();
-        let metrics = StageMetrics::new(&table.times);
-        let start = Instant::now().checked_sub(Duration::from_secs(9)).unwrap();
-        // The caller cancels the request during the stage Wal.
-        let call = async {
-            let request = metrics.start(RequestKind::Put, start);
-            request.stages.end(Stage::Gate, start + Duration::from_secs(1));
-            request.stages.end(Stage::Raft, start + Duration::from_secs(3));
+    async fn a_canceled_call_ends_in_the_stage_of_its_wait() {
+        let stages = Stages::new(Class::Other, Stage::Handler, Instant::now());
+        let handler = async {
+            describe(Class::Read, &[b'k'; 200]);
+            during(Stage::Budget, async {}).await;
+            assert_eq!(enter(Stage::Read, Instant::now()), Stage::Handler);
+            during(Stage::Gate, std::future::pending::<()>()).await;
         };
-        let times = run_with_stages(call).await.1.unwrap().times().map(|time| time.as_secs());
-        assert_eq!(times, [1, 2, 6, 0, 0, 0]);
-        assert!(run_with_stages(async {}).await.1.is_none());
-        let (count, sum) = metrics.write_totals()[Stage::Wal as usize];
-        assert!(count == 1 && sum.as_secs() == 6);
-        assert!(table.render().contains(r#"actd_request_stage_seconds_count{kind="write",stage="wal"} 1"#));
+        assert!(futures_util::FutureExt::now_or_never(scope(Some(stages.clone()), handler)).is_none());
+        assert_eq!((stages.enter(Stage::Client, Instant::now()), stages.class()), (Stage::Gate, Class::Read));
+        let key = stages.key().unwrap();
+        assert!(key.is_truncated() && key.beginning() == [b'k'; KEY_BYTES_MAX]);
+        assert!(current().is_none());
     }
 }

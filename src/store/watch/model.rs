@@ -146,6 +146,7 @@ impl Model {
             changes,
             large_revision: None,
             raft_term: 5,
+            times: None,
         }
     }
 }

@@ -34,6 +34,7 @@ use super::{
 use crate::{
     apply,
     mvcc::{KeyRange, KeySet},
+    request::stages::Stages,
 };
 
 /// Maximum number of queued messages from the applier. It sends about one message per millisecond, so the queue covers
@@ -163,6 +164,7 @@ pub(super) struct QueuedResponse {
     pub _memory: Option<Box<(Permit, Claim)>>,
     /// Whether the stream is paused until the connection takes this response.
     pub resumes: bool,
+    pub stages: Option<Arc<Stages>>,
 }
 
 /// Sends messages of RPC handlers to the hub.

@@ -38,8 +38,9 @@ use super::{
     watcher::Slot,
 };
 use crate::{
-    apply::ViewCell,
+    apply::{BatchTimes, ViewCell},
     auth::Auth,
+    request::stages::{Class, Stage, Stages},
     storage::{Fetch, Storage},
 };
 
@@ -102,6 +103,12 @@ struct Shell {
     lag_updated_ms: u64,
     /// Units of work since the hub last yielded.
     work: usize,
+    /// Of the message in progress, until one of its responses is chosen for `measured`.
+    batch_times: Option<BatchTimes>,
+    /// The stages of one response of each batch are measured. It is the next one that is sent to this stream.
+    measured: Option<(StreamId, Arc<Stages>)>,
+    /// The number of responses that were measured.
+    measured_count: usize,
 }
 
 enum LoadResult {
@@ -149,6 +156,9 @@ pub async fn run(
         start: Instant::now(),
         lag_updated_ms: 0,
         work: 0,
+        batch_times: None,
+        measured: None,
+        measured_count: 0,
     };
     loop {
         if shell.streams.is_empty() {
@@ -338,12 +348,14 @@ impl Shell {
     /// Passes a message from the applier to the hub, one revision at a time.
     async fn on_published(&mut self, message: PublishedView) {
         self.refresh();
+        self.batch_times = message.times;
         for changes in message.changes_by_revision() {
             self.hub.on_revision(changes, message.raft_term, &mut self.history, &mut self.out);
             self.forward();
             self.yield_if_busy().await;
         }
         self.pass_view_to_hub(&message);
+        self.batch_times = None;
         self.yield_if_busy().await;
     }
 
@@ -521,6 +533,7 @@ impl Shell {
     fn forward(&mut self) {
         self.run_loads();
         self.work += self.out.len();
+        self.begin_measurement();
         if self.out.len() <= STREAMS_PER_BURST_MAX && self.unsent_streams.is_empty() {
             let mut out = std::mem::take(&mut self.out);
             out.drain(..).for_each(|outgoing| self.send(outgoing));
@@ -536,6 +549,21 @@ impl Shell {
         }
         if self.pause_turns == 0 {
             self.send_unsent();
+        }
+    }
+
+    /// Chooses a response with events of the current batch. The responses take turns, because the last ones wait longest.
+    fn begin_measurement(&mut self) {
+        if self.measured.is_some() || self.out.is_empty() {
+            return;
+        }
+        let Outgoing { stream, response, .. } = &self.out[self.measured_count % self.out.len()];
+        let has_events = !response.message.events.is_empty() || !response.long_events.is_empty();
+        if let Some(BatchTimes { committed_at, applied_at }) = self.batch_times.take_if(|_| has_events) {
+            let stages = Stages::new(Class::Event, Stage::Apply, committed_at);
+            stages.enter(Stage::Hub, applied_at);
+            self.measured = Some((*stream, stages));
+            self.measured_count += 1;
         }
     }
 
@@ -576,10 +604,15 @@ impl Shell {
     /// Adds a response to the queue of its stream. If the queue grows, counts its memory. While that is short, the stream is then
     /// paused until its connection has taken this response.
     fn send(&mut self, Outgoing { stream: id, response, bytes }: Outgoing) {
+        let stages = self.measured.take_if(|(stream, _)| *stream == id).map(|(_, stages)| stages);
+        if let Some(stages) = &stages {
+            stages.enter(Stage::Respond, Instant::now());
+            stages.response_bytes.store(bytes as u64, Ordering::Relaxed);
+        }
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let earlier_bytes = if stream.responses.is_empty() { 0 } else { stream.uncounted_bytes };
         stream.uncounted_bytes = earlier_bytes + RESPONSE_OVERHEAD_BYTES + bytes - response.long_events.len();
-        let mut queued = QueuedResponse { response, bytes, _memory: None, resumes: false };
+        let mut queued = QueuedResponse { response, bytes, _memory: None, resumes: false, stages };
         if stream.uncounted_bytes >= COUNTED_BYTES_MIN {
             let bytes = std::mem::take(&mut stream.uncounted_bytes);
             let StreamClient { memory, source, .. } = &stream.client;
@@ -602,6 +635,9 @@ async fn wait_for_memory(clients: Clients, source: Source, bytes: usize) {
     let gate = clients.response_gate();
     clients.wait_at(gate, loader::enter(gate, source, bytes)).await;
 }
+
+/// A response, and its stages if they are measured.
+type MeasuredResponse = (Response, Option<Arc<Stages>>);
 
 /// The response stream of a Watch call.
 pub struct Responses {
@@ -668,13 +704,13 @@ impl tokio_stream::Stream for Responses {
     type Item = Result<WatchResponse, Status>;
 
     fn poll_next(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_response(cx).map_ok(Response::into_message)
+        self.poll_response(cx).map_ok(|(response, _)| response.into_message())
     }
 }
 
 impl Responses {
     /// Like `poll_next`, but long events stay in one piece.
-    pub fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Response, Status>>> {
+    pub fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<MeasuredResponse, Status>>> {
         match self.queue.poll_next_unpin(cx) {
             Poll::Ready(Some(Ok(queued))) => {
                 self.unreported_bytes += queued.bytes;
@@ -685,7 +721,7 @@ impl Responses {
                 if queued.resumes {
                     self.hub.sender.control(HubRequest::Resume { stream: self.stream });
                 }
-                Poll::Ready(Some(Ok(queued.response)))
+                Poll::Ready(Some(Ok((queued.response, queued.stages))))
             }
             Poll::Ready(Some(Err(status))) => Poll::Ready(Some(Err(*status))),
             Poll::Ready(None) => Poll::Ready(None),

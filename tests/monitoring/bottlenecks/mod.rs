@@ -5,8 +5,12 @@
 
 mod healthy;
 mod planted;
+mod troubles;
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use common::{Client, Server, browser::Browser, calls::put, disk::SyncTime, eventually};
 use serde_json::json;
@@ -42,7 +46,7 @@ struct Member {
     /// Its number in the network.
     id: u64,
     server: Server,
-    sync_time: SyncTime,
+    sync_time: Arc<SyncTime>,
 }
 
 impl Scene {
@@ -68,7 +72,7 @@ impl Scene {
         let prometheus =
             Prometheus::start(servers[0].dir(), &json!([{ "job_name": "actd", "static_configs": targets }]));
         let start = |(id, mut server): (u64, Server)| {
-            let sync_time = SyncTime::preload(&mut server, SYNC_TIME);
+            let sync_time = Arc::new(SyncTime::preload(&mut server, SYNC_TIME));
             server.add_flags(flags);
             server.spawn();
             network.set_process(id, server.pid());
@@ -179,13 +183,14 @@ impl Scene {
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
             let (found, doctor) = (self.ask_guide(), self.doctor());
-            assert!(found.is_empty() && !names_bottleneck(&doctor), "{found:?}, {doctor}");
+            assert!(found.is_empty() && !names_bottleneck(&doctor) && !doctor.contains("slow"), "{found:?}, {doctor}");
             common::long_pause();
         }
         let text = run_successfully(self.server(LEADER), "actors");
         assert!(text.starts_with("No bottleneck found."), "{text}");
         self.open_dashboard();
         self.browser.wait_for_text("#bottleneck", "No bottleneck:");
+        println!("{text}");
     }
 
     fn open_dashboard(&self) {

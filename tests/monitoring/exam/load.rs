@@ -49,7 +49,7 @@ struct Ended {
 pub(crate) struct Times(Arc<Mutex<Vec<Option<Ended>>>>);
 
 impl Times {
-    pub(super) fn p99_of_next(&self, count: usize) -> f64 {
+    pub(crate) fn p99_of_next(&self, count: usize) -> f64 {
         self.percentile_of_next(99, count)
     }
 

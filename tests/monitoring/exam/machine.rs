@@ -44,11 +44,11 @@ pub(super) fn use_peer_certificates(authority: &Authority, members: &mut [Server
 }
 
 /// The packet filter of a new network namespace.
-pub(super) struct Firewall(());
+pub(crate) struct Firewall(());
 
 impl Firewall {
     /// Moves this thread, and the threads and processes that it starts later, to the namespace.
-    pub(super) fn enter() -> Self {
+    pub(crate) fn enter() -> Self {
         // SAFETY: The call accesses no memory.
         assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0, "a network namespace needs root");
         assert!(Command::new("ip").args(["link", "set", "lo", "up", "mtu", "1500"]).status().unwrap().success());
@@ -56,7 +56,7 @@ impl Firewall {
         Self(())
     }
 
-    pub(super) fn drop_packets(&self, condition: &str) {
+    pub(crate) fn drop_packets(&self, condition: &str) {
         nft(&format!("add rule ip exam input {condition} drop"));
     }
 }

@@ -142,7 +142,7 @@ async fn one_port_accepts_connections_with_and_without_tls() {
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     client.shutdown().await.unwrap();
     let options = crate::tls::AcceptOptions { allows_plain: true, ..Default::default() };
-    let mut plain = acceptor.accept_with(server, Some(client_address), options).await.unwrap();
+    let mut plain = acceptor.accept_with(server, Some(client_address), options, |_| {}).await.unwrap();
     let mut received = String::new();
     plain.read_to_string(&mut received).await.unwrap();
     assert_eq!(received, "GET / HTTP/1.1\r\n\r\n");
@@ -150,7 +150,7 @@ async fn one_port_accepts_connections_with_and_without_tls() {
 
     let (server, client_address, client) = connect_sockets().await;
     let connector = Connector::new(&settings).unwrap();
-    let accepting = acceptor.accept_with(server, Some(client_address), options);
+    let accepting = acceptor.accept_with(server, Some(client_address), options, |_| {});
     let connection = tokio::join!(accepting, connector.connect("localhost", client));
     assert!(check_connection(connection).await.0.is_tls());
 
@@ -221,15 +221,11 @@ async fn clients_that_do_not_respond_do_not_delay_others() {
     rustls::ClientConnection::new(Arc::new(config), name).unwrap().write_tls(&mut hello).unwrap();
     client.write_all(&hello).await.unwrap();
     let mut accepting = Box::pin(acceptor.accept(server, Some(client_address)));
-    let slot_is_taken = async {
-        while acceptor.handshake_slots.available_permits() > 0 {
-            tokio::task::yield_now().await;
-        }
-    };
     tokio::select! {
         _ = &mut accepting => panic!("the handshake has ended"),
-        () = slot_is_taken => {}
+        answer = client.read_u8() => assert!(answer.is_ok()),
     }
+    assert_eq!(acceptor.handshake_slots.available_permits(), 1, "the handshake waits for its client with a permit");
     tokio::select! {
         _ = accepting => panic!("the server has waited until the timeout"),
         connection = handshake(&acceptor, &connector) => drop(check_connection(connection).await),

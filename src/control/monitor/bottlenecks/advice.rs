@@ -24,22 +24,34 @@ pub struct Finding {
 }
 
 /// A finding without the part that it is about.
-struct Reason {
-    cause: Cause,
-    text: String,
-    advice: String,
-    trial: Option<Suggestion>,
-    about: About,
+pub(crate) struct Reason {
+    pub cause: Cause,
+    pub text: String,
+    pub advice: String,
+    pub trial: Option<Suggestion>,
+    pub about: About,
 }
 
 impl Reason {
-    fn new(cause: Cause, text: impl Into<String>, advice: impl Into<String>) -> Self {
+    pub(crate) fn new(cause: Cause, text: impl Into<String>, advice: impl Into<String>) -> Self {
         Self { cause, text: text.into(), advice: advice.into(), trial: None, about: About::default() }
+    }
+
+    pub(crate) fn about_member(self, name: &str) -> Self {
+        Self { about: About { member: Some(name.to_owned()), ..About::default() }, ..self }
+    }
+
+    /// Returns the advice with the command for the trial.
+    pub(crate) fn full_advice(&self) -> String {
+        let command = self.trial.as_ref().map(|trial| format!(" Try: `actdctl limit {trial} --for=10m`"));
+        format!("{}{}", self.advice, command.unwrap_or_default()).trim_start().to_owned()
     }
 }
 
 pub(super) fn explain(wait: &Wait, now: &Observation) -> Finding {
-    let Reason { cause, text, advice, trial, about } = find_reason(wait, now);
+    let reason = find_reason(wait, now);
+    let advice = reason.full_advice();
+    let Reason { cause, text, trial, about, .. } = reason;
     let Series { name, by, intended } = wait.series.clone();
     let background = BACKGROUND_LIMITS.iter().find(|(actor, key, _)| *actor == name && *key == by);
     let work = match (background, wait.path) {
@@ -50,11 +62,10 @@ pub(super) fn explain(wait: &Wait, now: &Observation) -> Finding {
         (_, Path::Writes) if name != "reads" => "writes",
         (_, Path::Writes | Path::Lists) => "reads",
         (_, Path::Logins) => "logins",
+        (_, Path::Handshakes) => "new connections",
         (_, Path::Other) => "events",
     };
     let text = format!("on {}, {work} wait for {name}, because {text}", now.name_of(now.own_id));
-    let command = trial.as_ref().map(|trial| format!(" Try: `actdctl limit {trial} --for=10m`"));
-    let advice = (advice + &command.unwrap_or_default()).trim_start().to_owned();
     Finding { shown: Bottleneck { by, intended, text, advice, trial }, cause, about }
 }
 
@@ -74,17 +85,16 @@ fn find_reason(wait: &Wait, now: &Observation) -> Reason {
             let resume = Suggestion { kind: Kind::Actor, name: name.clone(), setting, value, member: Some(member) };
             Reason::new(Cause::Limit, "somebody has paused it", format!("Resume it with `actdctl limit {resume}`."))
         }
-        ("cpu", "quota") => {
-            let advice = "Raise or remove the CPU limit of its container or service.";
-            Reason::new(Cause::Throttling, "the member is throttled by a CPU limit", advice)
-        }
+        ("cpu", "quota") => throttled(),
         ("cpu", _) => lack_of_cores(wait, now),
+        ("handshakes", _) => many_handshakes(None),
         ("wal", "disk") => {
-            Reason::new(Cause::Log, format!("a sync of the log takes {}", millis(wait.evidence)), DISK_SLOW.advice)
+            let text = format!("a sync of the log takes {}", millis(wait.evidence));
+            after_bulk_writer(Reason::new(Cause::Log, text, DISK_SLOW.advice), now)
         }
         ("store_writer", _) => {
             let advice = "Use a faster disk for the data directory, or write less.";
-            Reason::new(Cause::Store, "the disk does not store new data fast enough", advice)
+            after_bulk_writer(Reason::new(Cause::Store, "the disk does not store new data fast enough", advice), now)
         }
         ("reader", _) => {
             let reason = Reason::new(
@@ -95,7 +105,8 @@ fn find_reason(wait: &Wait, now: &Observation) -> Reason {
             let cache = now.counters.limits.iter().find(|limit| limit.setting.key == "cache_bytes");
             Reason { trial: cache.and_then(|cache| higher_value(cache, now)), ..reason }
         }
-        ("peer", "link") => slow_link(wait, now),
+        ("peer", "link") => after_bulk_writer(slow_link(peer_of(wait, now), wait.evidence, now), now),
+        ("peer", "member") => after_bulk_writer(acknowledges_late(peer_of(wait, now)), now),
         ("budget", _) => Reason::new(
             Cause::Limit,
             "their owner or prefix has used up its rate limit",
@@ -122,7 +133,7 @@ fn find_reason(wait: &Wait, now: &Observation) -> Reason {
 /// Names the client or the leases behind a wait, if that is clear.
 fn of_load(wait: &Wait, now: &Observation) -> Option<Reason> {
     match (wait.series.name.as_str(), wait.series.by.as_str(), wait.path) {
-        (_, "state" | "disk" | "link", _) => None,
+        (_, "state" | "disk" | "link" | "member", _) => None,
         ("passwords", ..) => {
             let owner = now.main_login.as_ref().map(|owner| format!(", mostly from {owner}")).unwrap_or_default();
             let text = format!("more arrive than the member can check{owner}");
@@ -142,15 +153,31 @@ fn of_load(wait: &Wait, now: &Observation) -> Option<Reason> {
             let text = format!("{:.0} leases expire in each second", wait.evidence);
             Some(Reason { trial: Some(trial), ..Reason::new(Cause::Expiry, text, "") })
         }
-        ("apply" | "long_writes" | "proposals", ..) | (_, "queue_delay", _) => {
-            now.greedy_writer.as_ref().map(|owner| blame(Cause::Writer, owner))
-        }
+        ("apply" | "long_writes" | "proposals" | "raft", ..) => blame_writer(now),
+        ("rpc", ..) if now.bulk_writer.is_some() => blame_writer(now),
         ("rpc", ..) | (.., Path::Lists) => now.greedy_reader.as_ref().map(|owner| blame(Cause::Reader, owner)),
         _ => None,
     }
 }
 
-fn blame(cause: Cause, owner: &Greedy) -> Reason {
+/// Names the owner that causes most of the applier's work, or writes most of a large amount of data.
+pub(crate) fn blame_writer(now: &Observation) -> Option<Reason> {
+    now.bulk_writer.as_ref().or(now.greedy_writer.as_ref()).map(|owner| blame(Cause::Writer, owner))
+}
+
+/// If one client writes most of a large amount of data, a budget may help sooner than better hardware. So it is named first.
+pub(crate) fn after_bulk_writer(hardware: Reason, now: &Observation) -> Reason {
+    let Some(owner) = &now.bulk_writer else { return hardware };
+    let writer = blame(Cause::Writer, owner);
+    let advice = format!(
+        "{} If that load is needed: {}",
+        if writer.advice.is_empty() { "Limit this client." } else { &writer.advice },
+        hardware.advice
+    );
+    Reason { text: format!("{}, and {}", writer.text, hardware.text), advice, ..writer }
+}
+
+pub(crate) fn blame(cause: Cause, owner: &Greedy) -> Reason {
     const SEND_LESS: &str = "Make this client send less. `actdctl top` shows its load by prefix.";
     let (advice, trial) = match owner.budget.clone() {
         Some(budget) if !owner.is_only_owner => (String::new(), Some(budget)),
@@ -166,23 +193,44 @@ fn blame(cause: Cause, owner: &Greedy) -> Reason {
 
 /// If one client causes the work, a budget helps sooner than more cores.
 fn lack_of_cores(wait: &Wait, now: &Observation) -> Reason {
-    let of_writer = || now.greedy_writer.as_ref().map(|owner| blame(Cause::Writer, owner));
-    wait.victim.as_ref().and_then(|victim| of_load(victim, now)).or_else(of_writer).unwrap_or_else(|| {
-        let text = format!("the member waits for a free core for {:.0} % of the time", 100.0 * wait.evidence.min(1.0));
-        Reason::new(Cause::Cores, text, "Find out what keeps the cores of its machine busy, or give it more cores.")
-    })
+    let of_client = wait.victim.as_ref().and_then(|victim| of_load(victim, now)).or_else(|| blame_writer(now));
+    of_client.unwrap_or_else(|| no_free_core(wait.evidence))
 }
 
-fn slow_link(wait: &Wait, now: &Observation) -> Reason {
+pub(crate) fn no_free_core(share: f64) -> Reason {
+    let text = format!("the member waits for a free core for {:.0} % of the time", 100.0 * share.min(1.0));
+    Reason::new(Cause::Cores, text, "Find out what keeps the cores of its machine busy, or give it more cores.")
+}
+
+pub(crate) fn throttled() -> Reason {
+    let advice = "Raise or remove the CPU limit of its container or service.";
+    Reason::new(Cause::Throttling, "the member is throttled by a CPU limit", advice)
+}
+
+pub(crate) fn many_handshakes(owner: Option<String>) -> Reason {
+    let source = owner.as_ref().map(|owner| format!(", mostly from {owner}")).unwrap_or_default();
+    let text = format!("more TLS handshakes arrive than the member can do{source}");
+    let advice = "Make clients keep their connections; `actdctl slowlog` shows their addresses. A server key with ECDSA needs less CPU time than one with RSA.";
+    Reason { about: About { owner, ..About::default() }, ..Reason::new(Cause::Handshakes, text, advice) }
+}
+
+fn peer_of<'a>(wait: &Wait, now: &'a Observation) -> &'a str {
     let peer = now.counters.peers.iter().find(|peer| peer.name == wait.series.name);
-    let (own, other) = (now.name_of(now.own_id), now.name_of(peer.map_or(0, |peer| peer.member_id)));
-    let text =
-        format!("the link is slow or full, and a round trip between {own} and {other} takes {}", millis(wait.evidence));
-    let advice = "Check the network between these members, and whether both get enough CPU time.";
-    Reason {
-        about: About { member: Some(other.to_owned()), ..About::default() },
-        ..Reason::new(Cause::Network, text, advice)
-    }
+    now.name_of(peer.map_or(0, |peer| peer.member_id))
+}
+
+pub(crate) fn slow_link(other: &str, round_trip: f64, now: &Observation) -> Reason {
+    let own = now.name_of(now.own_id);
+    let text = format!(
+        "the link is slow, full or loses packets, and a round trip between {own} and {other} takes {}",
+        millis(round_trip)
+    );
+    Reason::new(Cause::Network, text, "Check the network between these members.").about_member(other)
+}
+
+pub(crate) fn acknowledges_late(member: &str) -> Reason {
+    let advice = "Check the disk and the CPU of that member, and the network to it.";
+    Reason::new(Cause::Member, format!("{member} acknowledges late"), advice).about_member(member)
 }
 
 fn of_limit(limit: &LimitState, now: &Observation) -> Reason {

@@ -2,18 +2,15 @@
 
 use actd_client::admin::limits::{Source, Suggestion};
 use actd_kit::actor::{threads::CpuWaits, tuning::Setting};
-use actd_store::request::stages::{STAGE_NAMES, Stage};
+use actd_store::request::stages::{ByClass, ByStage, Class, Stage};
 
 #[derive(Clone, Debug, Default)]
 pub struct Counters {
-    pub writes: Requests,
-    pub reads: Requests,
-    /// Only the logins that have waited for the check of their password, and only the time of this wait.
-    pub logins: Requests,
-    /// Only the lists that have waited at their gates. The search for slow requests derives the time from `waiting_lists`: a gate
-    /// knows it only after the wait, and on a busy machine hardly any wait ends.
-    pub lists: Requests,
-    pub waiting_lists: f64,
+    pub requests: ByClass<Requests>,
+    /// The time in which the process did not run.
+    pub frozen: f64,
+    /// The syncs of the log that took more than 25 ms, and their time beyond that.
+    pub slow_syncs: Waits,
     pub actors: Vec<ActorTimes>,
     pub gates: Vec<GateTimes>,
     pub limits: Vec<LimitState>,
@@ -29,12 +26,16 @@ pub struct Counters {
     pub cpu: Option<CpuWaits>,
 }
 
+/// The requests of one class that have ended.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Requests {
     pub count: f64,
-    pub time: f64,
-    /// Of a read, only the wait for a read round has stages.
-    pub stages: [f64; STAGE_NAMES.len()],
+    pub times: ByStage<f64>,
+    /// The requests that each stage has made slow, and their time in that stage.
+    pub slow_counts: ByStage<f64>,
+    pub slow_times: ByStage<f64>,
+    /// The slow requests that have spent 100 ms in one stage.
+    pub very_slow: f64,
 }
 
 /// The waits that have ended, and the age of the oldest one that has not.
@@ -100,58 +101,28 @@ pub struct Greedy {
     pub is_only_owner: bool,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum RequestKind {
-    Writes,
-    Reads,
-    Logins,
-    Lists,
-}
-
-impl RequestKind {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Writes => "writes",
-            Self::Reads => "reads",
-            Self::Logins => "logins",
-            Self::Lists => "lists",
+impl Requests {
+    pub(crate) fn since(&self, earlier: &Self) -> Self {
+        let difference = |new: &ByStage<f64>, old: &ByStage<f64>| std::array::from_fn(|stage| new[stage] - old[stage]);
+        Self {
+            count: self.count - earlier.count,
+            times: difference(&self.times, &earlier.times),
+            slow_counts: difference(&self.slow_counts, &earlier.slow_counts),
+            slow_times: difference(&self.slow_times, &earlier.slow_times),
+            very_slow: self.very_slow - earlier.very_slow,
         }
     }
-}
 
-impl Requests {
-    pub(super) fn waits_in(&self, stage: Stage) -> Waits {
-        Waits { count: self.count, time: self.stages[stage as usize], oldest: 0.0 }
+    pub(crate) fn slow_count(&self) -> f64 {
+        self.slow_counts.iter().sum()
     }
 }
 
 impl Counters {
-    fn requests(&self, kind: RequestKind) -> &Requests {
-        match kind {
-            RequestKind::Writes => &self.writes,
-            RequestKind::Reads => &self.reads,
-            RequestKind::Logins => &self.logins,
-            RequestKind::Lists => &self.lists,
-        }
-    }
-
-    /// Returns the average times of some requests since `earlier`, without their waits for budgets.
-    pub(crate) fn average_since(&self, earlier: &Self, kind: RequestKind) -> Requests {
-        let (new, old) = (self.requests(kind), earlier.requests(kind));
-        let count = (new.count - old.count).max(1.0);
-        let mut average = Requests {
-            count,
-            time: (new.time - old.time) / count,
-            stages: std::array::from_fn(|stage| (new.stages[stage] - old.stages[stage]) / count),
-        };
-        // It is unknown which requests have waited, but they did so before or at the gate. A wait counts when it begins, and its
-        // request when it ends, so there is a margin.
-        let after_gate: f64 = average.stages[Stage::Raft as usize..].iter().sum();
-        let before_raft = (average.time - after_gate).max(0.0);
-        let for_budgets = before_raft.min(4.0 * (self.budgets.time - earlier.budgets.time) / count);
-        let at_gate = &mut average.stages[Stage::Gate as usize];
-        *at_gate = (*at_gate - for_budgets).max(0.0);
-        average.time -= for_budgets;
-        average
+    /// Returns the time of a class in the stages that `counts` selects.
+    pub(super) fn waits_in(&self, class: Class, counts: impl Fn(Stage) -> bool) -> Waits {
+        let Requests { count, times, .. } = self.requests[class as usize];
+        let selected = Stage::ALL.into_iter().zip(times).filter(|(stage, _)| counts(*stage));
+        Waits { count, time: selected.map(|(_, time)| time).sum(), oldest: 0.0 }
     }
 }

@@ -6,27 +6,25 @@
 //! | `wal` | `disk`, its limit | what each sync takes beyond 25 ms |
 //! | `store_writer`, `reader` | `disk` | the applier's wait for room in the store; slow reads |
 //! | `apply`, `raft`, `rpc`, `watch_hub` | `work` | long waits for the actor, at its gates or before a call begins, while its thread is saturated |
-//! | `peer-NAME` | `link`, its limit | entries that are unacknowledged for longer than its usual round trip allows |
+//! | `peer-NAME` | `link`, `member`, its limit | entries that are unacknowledged for longer than its usual round trip allows |
+//! | `handshakes` | `work` | long waits of TLS handshakes for their turn |
 //! | gates, and `raft` for its window | their limits | long waits of callers, and shedding |
 //! | `budget`, background work | `quota`, their limits | waits that are intended |
 //!
 //! A part that is waited for in more than half of the period explains the waits of the later ones on its path.
 
-use std::collections::BTreeMap;
+use std::time::Duration;
 
 use actd_client::admin::{limits::Kind, load::BOTTLENECK_SHARE};
 use actd_kit::actor::{placement::kind_of, stopwatch, tuning::Setting};
-use actd_store::request::stages::Stage;
+use actd_store::request::stages::{Class, Stage};
 
-use super::{ActorTimes, Counters, GateTimes, Path, PeerLag, RequestKind, Sample, Series, Waits};
+use super::{ActorTimes, Counters, GateTimes, Path, PeerLag, Sample, Series, Waits, links::Links};
 use crate::monitor::problems::{MemberObservation, Observation};
 
-const LONG_WAIT: f64 = stopwatch::LONG_WAIT.as_secs_f64();
+pub(super) const LONG_WAIT: f64 = stopwatch::LONG_WAIT.as_secs_f64();
 /// A thread has no time for more work if it works for this share of the time.
 const SATURATED: f64 = 0.7;
-/// The usual round trip follows a longer one by so many seconds per second. So a link that has become 60 ms slower is named for
-/// some minutes, and then counts as distant.
-const ROUND_TRIP_DRIFT: f64 = 1e-4;
 
 /// The gates at which requests of clients wait.
 const GATES: [(&str, Path); 10] = [
@@ -83,27 +81,11 @@ impl Wait {
     }
 }
 
-/// The shortest recent round trip to each member, in seconds.
-#[derive(Default)]
-pub(super) struct UsualRoundTrips(BTreeMap<u64, f64>);
-
-impl UsualRoundTrips {
-    pub(super) fn update(&mut self, now: &Observation, seconds: f64) {
-        self.0.retain(|id, _| now.members.iter().any(|member| member.id == *id));
-        for member in &now.members {
-            if let Some(last) = member.round_trip.map(|time| time.as_secs_f64()) {
-                let usual = self.0.entry(member.id).or_insert(last);
-                *usual = last.min(*usual + ROUND_TRIP_DRIFT * seconds);
-            }
-        }
-    }
-}
-
 pub(super) struct Period<'a> {
     pub old: &'a Sample,
     pub now: &'a Observation,
     pub seconds: f64,
-    pub round_trips: &'a UsualRoundTrips,
+    pub links: &'a Links,
 }
 
 impl Period<'_> {
@@ -136,6 +118,10 @@ impl Period<'_> {
         let cpu = self.cpu(&waits);
         let mut waits = Vec::from_iter(waits.into_iter().map(|wait| wait.unless(cpu.is_long())));
         waits.push(cpu);
+        // They have threads of their own, so more cores for requests would not help.
+        let handshakes =
+            self.beyond_in(LONG_WAIT, Class::Handshake, |stage| matches!(stage, Stage::Socket | Stage::Gate));
+        waits.push(Wait::new("handshakes", "work", handshakes, Path::Handshakes));
         let budgets = self.beyond(LONG_WAIT, self.old.counters.budgets, self.now.counters.budgets);
         waits.push(Wait::intended("budget", "quota", budgets));
         waits.extend(BACKGROUND_LIMITS.map(|(name, key, _)| Wait::intended(name, key, self.limit_wait(name, key))));
@@ -154,8 +140,8 @@ impl Period<'_> {
         (ended.max(new.oldest - allowed) / self.seconds).clamp(0.0, 1.0)
     }
 
-    fn beyond_in_stage(&self, allowed: f64, stage: Stage) -> f64 {
-        self.beyond(allowed, self.old.counters.writes.waits_in(stage), self.now.counters.writes.waits_in(stage))
+    fn beyond_in(&self, allowed: f64, class: Class, counts: fn(Stage) -> bool) -> f64 {
+        self.beyond(allowed, self.old.counters.waits_in(class, counts), self.now.counters.waits_in(class, counts))
     }
 
     /// Returns the share of the period in which work has waited for a limit. Of the actors with one name, the worst one counts.
@@ -185,10 +171,8 @@ impl Period<'_> {
             _ => Default::default(),
         };
         let is_throttled = cpu.throttled_periods > BOTTLENECK_SHARE;
-        let of_requests = [RequestKind::Writes, RequestKind::Reads].map(|kind| {
-            let average = self.now.counters.average_since(&self.old.counters, kind);
-            (average.time - LONG_WAIT) * average.count / self.seconds
-        });
+        let is_of_member = |stage| !matches!(stage, Stage::Budget | Stage::Client);
+        let of_requests = [Class::Write, Class::Read].map(|class| self.beyond_in(LONG_WAIT, class, is_of_member));
         // The first of equal waits is nearest to the cause. No CPU time would end a pause.
         let longest = others.iter().rev().max_by(|a, b| a.share.total_cmp(&b.share)).filter(|wait| wait.share > 0.0);
         let is_paused = longest.is_some_and(|wait| wait.series.by == "state");
@@ -212,9 +196,20 @@ impl Period<'_> {
         let allowed = LONG_WAIT * batches;
         let by = if held > writing { "syncs_per_second" } else { "disk" };
         let sync_time = new.average_since(old).unwrap_or(self.now.log_write_time).as_secs_f64();
-        let wait =
-            Wait { evidence: sync_time, ..Wait::new("wal", by, (writing + held).min(1.0) - allowed, Path::Writes) };
+        // In the sum of all syncs, fast ones would cancel a stall.
+        let in_progress = |write_time: Duration| (write_time.as_secs_f64() - LONG_WAIT).max(0.0);
+        let growth_in_progress = in_progress(self.now.log_write_time) - in_progress(self.old.log_write_time);
+        let of_slow_syncs = self.rate(|counters| counters.slow_syncs.time) + growth_in_progress / self.seconds;
+        let frozen = self.rate(|counters| counters.frozen);
+        let share = of_slow_syncs.max((writing + held).min(1.0) - allowed - frozen);
+        let wait = Wait { evidence: sync_time.max(self.slow_sync_time()), ..Wait::new("wal", by, share, Path::Writes) };
         self.pause("wal", Path::Writes).unwrap_or(wait)
+    }
+
+    /// Returns the average time of the slow syncs, or 0.
+    fn slow_sync_time(&self) -> f64 {
+        let count = self.rate(|counters| counters.slow_syncs.count);
+        if count > 0.0 { LONG_WAIT + self.rate(|counters| counters.slow_syncs.time) / count } else { 0.0 }
     }
 
     /// A gate keeps the mailbox behind it short. So `at_gates`, the long waits there, also count for a saturated actor.
@@ -223,7 +218,8 @@ impl Period<'_> {
             let of_thread = new.thread_work - old.thread_work;
             of_thread >= SATURATED * self.seconds && new.work - old.work >= of_thread / 2.0
         });
-        let in_stage = if name == "apply" { self.beyond_in_stage(LONG_WAIT, Stage::Apply) } else { 0.0 };
+        let in_stage =
+            if name == "apply" { self.beyond_in(LONG_WAIT, Class::Write, |stage| stage == Stage::Apply) } else { 0.0 };
         let before_start = if name == "rpc" { self.calls_before_start() } else { 0.0 };
         let shares = saturated.map(|(old, new)| {
             let own = old.waits.iter().zip(&new.waits).map(|(old, new)| self.beyond(LONG_WAIT, *old, *new));
@@ -265,32 +261,40 @@ impl Period<'_> {
         (waits, *leader == 0 || lacks_quorum || is_leader_late)
     }
 
-    /// Returns the usual round trip to a member, and the time that an entry may need there and back. It waits for the sync in progress,
+    /// Returns the time that an entry may need to a member and back. It waits for the sync in progress,
     /// and then for its own.
-    fn usual_times(&self, member: &MemberObservation) -> (f64, f64) {
-        let round_trip = self.round_trips.0.get(&member.id).copied().unwrap_or(0.0);
+    fn usual_time(&self, member: &MemberObservation) -> f64 {
+        let round_trip = self.links.get(member.id).map_or(0.0, |link| link.usual);
         let sync = (member.speed.log_ms.unwrap_or(0) as f64 / 1e3).min(LONG_WAIT);
-        (round_trip, 2.0 * (round_trip + sync) + LONG_WAIT)
+        2.0 * (round_trip + sync) + LONG_WAIT
     }
 
     /// Returns the wait for the link to a follower, and whether that member is late for any reason.
     fn follower(&self, peer: &PeerLag, member: &MemberObservation) -> (Wait, bool) {
-        let (_, allowed) = self.usual_times(member);
+        let allowed = self.usual_time(member);
         let is_late = peer.lag.is_some_and(|lag| lag > allowed);
         let is_limited = self.limit_wait(&peer.name, "unacknowledged_bytes") > BOTTLENECK_SHARE;
-        let by = if is_limited { "unacknowledged_bytes" } else { "link" };
+        let link = self.links.get(member.id);
+        let by = if is_limited {
+            "unacknowledged_bytes"
+        } else if link.is_some_and(|link| link.is_late) {
+            "link"
+        } else {
+            "member"
+        };
         let has_slow_log =
             member.is_log_late || member.speed.log_ms.is_some_and(|ms| ms as f64 / 1e3 > 2.0 * LONG_WAIT);
-        (Wait::new(&peer.name, by, f64::from(is_late), Path::Other).unless(has_slow_log), is_late)
+        let was_frozen = by == "member" && link.is_some_and(|link| link.was_frozen);
+        (Wait::new(&peer.name, by, f64::from(is_late), Path::Other).unless(has_slow_log || was_frozen), is_late)
     }
 
     /// A follower sees only that its writes are committed late. That can have any reason, so the probes must be late, too.
     fn leader(&self, peer: &PeerLag, member: &MemberObservation) -> (Wait, bool) {
-        let (usual, allowed) = self.usual_times(member);
+        let allowed = self.usual_time(member);
         let to_quorum = member.speed.network_ms.unwrap_or(0) as f64 / 1e3;
-        let wait =
-            Wait::new(&peer.name, "link", self.beyond_in_stage(allowed + to_quorum, Stage::Replicate), Path::Writes);
-        let is_link_slow = member.round_trip.is_some_and(|last| last.as_secs_f64() > usual + LONG_WAIT);
+        let share = self.beyond_in(allowed + to_quorum, Class::Write, |stage| stage == Stage::Replicate);
+        let wait = Wait::new(&peer.name, "link", share, Path::Writes);
+        let is_link_slow = self.links.get(member.id).is_some_and(|link| link.is_late);
         let is_late = wait.is_long() || member.is_log_late;
         (wait.unless(!is_link_slow || member.is_log_late), is_late)
     }

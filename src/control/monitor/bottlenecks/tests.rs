@@ -1,6 +1,7 @@
 use actd_client::admin::limits::{Kind, Source, Suggestion};
 use actd_kit::actor::{knobs::KNOBS, threads::CpuWaits, tuning::Setting};
-use actd_store::request::stages::Stage;
+use actd_replica::peer::Stalls;
+use actd_store::request::stages::{Class, Stage};
 
 use super::*;
 use crate::monitor::problems::tests::healthy;
@@ -20,7 +21,15 @@ pub(crate) fn member() -> Observation {
         peers: [(2, "peer-b"), (3, "peer-c")].map(peer).into(),
         ..Counters::default()
     };
-    Observation { counters, ..healthy() }
+    let mut now = Observation { counters, ..healthy() };
+    now.members[1..].iter_mut().for_each(|member| member.stalls = Some(Stalls::default()));
+    now
+}
+
+/// Member b answers a probe.
+pub(crate) fn probe(now: &mut Observation, millis: u64) {
+    now.members[1].round_trip = Some(Duration::from_millis(millis));
+    now.members[1].answered_probes += 1;
 }
 
 pub(crate) fn alice() -> Option<Greedy> {
@@ -117,9 +126,18 @@ fn a_cause_hides_its_victims_but_not_other_paths() {
     with_full_gates("cpu quota", |now| starve(now, 0.9, 0.9));
     with_full_gates("cpu work", |now| starve(now, 0.0, 0.6));
     with_full_gates("lists slots", |now| now.leader = 0);
-    with_full_gates("lists slots, peer-b link, raft queue_delay", |now| now.counters.peers[0].lag = Some(0.2));
-    with_full_gates("lists slots, peer-b link, peer-c link", |now| {
+    with_full_gates("lists slots, peer-b member, raft queue_delay", |now| now.counters.peers[0].lag = Some(0.2));
+    with_full_gates("lists slots, peer-b member, peer-c member", |now| {
         now.counters.peers.iter_mut().for_each(|peer| peer.lag = Some(0.2))
+    });
+}
+
+#[test]
+fn fast_syncs_do_not_cancel_a_stall() {
+    check("wal disk", |now| {
+        sync(now, 5);
+        now.counters.slow_syncs.count += 1.0;
+        now.counters.slow_syncs.time += 0.6;
     });
 }
 
@@ -144,9 +162,12 @@ fn a_link_is_not_blamed_for_distance_or_for_a_slow_log() {
             cause(now);
         });
     };
-    late("", |now| now.members[1].round_trip = Some(Duration::from_millis(150)));
-    late("peer-b link", |now| {
-        now.members[1].round_trip = Some(Duration::from_millis(if now.uptime.as_secs() < 3 { 1 } else { 150 }))
+    late("", |now| probe(now, 150));
+    late("peer-b member", |now| probe(now, 1));
+    late("peer-b link", |now| probe(now, if now.uptime.as_secs() < 3 { 1 } else { 150 }));
+    late("", |now| {
+        probe(now, if now.uptime.as_secs() < 3 { 1 } else { 150 });
+        now.members[1].stalls.as_mut().unwrap().frozen_ms += 150;
     });
     late("", |now| now.members[1].is_log_late = true);
     late("", |now| now.members[1].speed.log_ms = Some(200));
@@ -159,10 +180,10 @@ fn a_follower_names_its_link_only_if_the_probes_are_late_too() {
         check(expected, |now| {
             now.leader = 2;
             now.counters.peers.iter_mut().for_each(|peer| peer.lag = None);
-            now.members[1].round_trip =
-                Some(Duration::from_millis(if now.uptime.as_secs() < 3 { 1 } else { round_trip_ms }));
-            now.counters.writes.count += 20.0;
-            now.counters.writes.stages[Stage::Replicate as usize] += 6.0;
+            probe(now, if now.uptime.as_secs() < 3 { 1 } else { round_trip_ms });
+            let writes = &mut now.counters.requests[Class::Write as usize];
+            writes.count += 20.0;
+            writes.times[Stage::Replicate as usize] += 6.0;
             wait_at(now, "proposals", "queue_delay");
         });
     }

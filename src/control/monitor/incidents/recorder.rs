@@ -225,7 +225,7 @@ impl Recorder {
             return self.add(Record { end_ms: None, ..new });
         };
         let old = &self.log.records[position];
-        if old.end_ms.is_none() && old.text == new.text {
+        if old.end_ms.is_none() && old.text == new.text && old.severity <= new.severity {
             return;
         }
         let old = &mut Arc::make_mut(&mut self.log).records[position];
@@ -233,6 +233,7 @@ impl Recorder {
             old.count = old.count.saturating_add(u32::from(new.start_ms >= end_ms + INTERRUPTION_MS));
             self.has_news = true;
         }
+        old.severity = old.severity.min(new.severity);
         if new.strength >= old.strength {
             (old.text, old.strength) = (new.text, new.strength);
         }

@@ -14,7 +14,7 @@ use actd_client::admin::{
     problems::{About, Cause, Delay, Details, Names, PROBLEM_KINDS, Problem, ProblemKind, Scope, Severity},
 };
 use actd_kit::{actor::placement::NEEDED_FOR_WRITES, web::refusals};
-use actd_replica::peer::{AddressFault, Speed};
+use actd_replica::peer::{AddressFault, Obstacle, Speed, Stalls};
 use actd_store::cluster::repair::Replacement;
 
 use super::{
@@ -27,7 +27,7 @@ use super::{
     overload::Overload,
     settings::Settings,
     silence,
-    slowness::{SlowRequests, Slowness},
+    slow_requests::{Diagnosis, SlowRequests},
 };
 use crate::{
     guard::{
@@ -37,6 +37,7 @@ use crate::{
     monitor::{
         Found,
         bottlenecks::{Bottlenecks, Counters, Finding, Greedy, MANY_LEASES, Path},
+        slow_log::SlowCall,
     },
 };
 
@@ -113,7 +114,14 @@ pub struct Observation {
     pub holdings: Holdings,
     /// How often this member has crashed in a row, each time soon after its start.
     pub crashes: usize,
+    /// The calls that have taken long since the last observation. Of a flood, only some are here.
+    pub slow_calls: Vec<SlowCall>,
+    /// The owner whose writes keep the applier busy.
     pub greedy_writer: Option<Greedy>,
+    /// The owner that writes most of a large amount of data.
+    pub bulk_writer: Option<Greedy>,
+    /// The owner of most of the applier's work, if each of its writes takes long. Bursts of them delay others, however rare they are.
+    pub large_writer: Option<Greedy>,
     pub greedy_reader: Option<Greedy>,
     /// The owner that sends most passwords.
     pub main_login: Option<String>,
@@ -169,8 +177,12 @@ pub struct MemberObservation {
     pub silent_for: Duration,
     /// The duration of the last probe of the member, unless it has failed.
     pub round_trip: Option<Duration>,
+    pub answered_probes: u64,
+    pub failed_probes: u64,
     /// Unknown for this member.
     pub speed: Speed,
+    pub stalls: Option<Stalls>,
+    pub obstacle: Obstacle,
     /// See [`actd_replica::peer::MemberReport::is_log_late`].
     pub is_log_late: bool,
     /// The member's log matches the leader's log up to this index. Only the leader knows this.
@@ -232,7 +244,9 @@ pub struct Detector {
     old_revisions: OldRevisions,
     /// By the id of a problem, advice that fits its details better than that of its kind.
     advice: BTreeMap<&'static str, String>,
-    slowness: Slowness,
+    pub(crate) slow_requests: SlowRequests,
+    /// By the id of a problem, its last severity, if that can be lower than that of its kind.
+    severities: BTreeMap<&'static str, Severity>,
     pub(crate) bottlenecks: Bottlenecks,
     /// By the id of a problem, its last known cause.
     causes: BTreeMap<&'static str, Cause>,
@@ -307,11 +321,12 @@ impl Detector {
         self.find_store_problems(now, &mut found);
         self.find_refusals(now, &mut found);
         find_other_problems(now, &mut found);
+        self.severities.insert(kinds::WRITES_PAUSED.id, severity_of_pause(now));
         found.extend(self.leader_changes.problem());
         let hand_over = now.slow_hand_over.clone().map(|text| Details::new(text).member(now.name_of(now.own_id)));
         found.add_all(&kinds::LEADER_WAS_SLOW, hand_over);
-        self.find_slowness(now, &mut found);
-        // These come after the search for slowness, because they do not say what is slow.
+        self.find_delays(now, &mut found);
+        // These come after the search for delays, because they do not say what is slow.
         let failures = self.failures.update(now);
         match &now.overload {
             Some(overload) => {
@@ -341,6 +356,7 @@ impl Detector {
             if let Some(advice) = self.advice.get(kind.id) {
                 problem.advice.clone_from(advice);
             }
+            problem.severity = self.severities.get(kind.id).copied().unwrap_or(kind.severity);
             let cause = self.causes.get(kind.id).copied();
             Problem { cause: cause.or((kind.id == kinds::DISK_SLOW.id).then_some(Cause::Log)), ..problem }
         };
@@ -351,7 +367,8 @@ impl Detector {
 
     /// Whether requests or syncs were slow in the last second, or work has waited long.
     pub(crate) fn is_slow(&self, now: &Observation) -> bool {
-        self.slowness.needs_cpu_waits()
+        self.slow_requests.was_any_slow()
+            || self.bottlenecks.cpu.was_observation_late()
             || self.bottlenecks.has_long_waits()
             || now.store_sync_time >= STORE_SYNC_TIME_SLOW / 2
             || self.sync_times.average > SYNC_TIME_MAX
@@ -372,11 +389,12 @@ impl Detector {
     }
 
     /// If another problem in `found` explains slow requests, they are not reported separately.
-    fn find_slowness(&mut self, now: &Observation, found: &mut Found) {
+    fn find_delays(&mut self, now: &Observation, found: &mut Found) {
         let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
         self.bottlenecks.update(now);
-        let mut slow = self.slowness.update(now, is_outage, &self.bottlenecks);
-        if is_outage || slow.is_some() || found.details_mut(&kinds::DISK_SLOW).is_some() {
+        let mut slow = self.slow_requests.update(now, is_outage, &self.bottlenecks);
+        let is_member_slow = slow.as_ref().is_some_and(|slow| slow.cause != Cause::Client);
+        if is_outage || is_member_slow || found.details_mut(&kinds::DISK_SLOW).is_some() {
             // Deadlines that are usually long enough are exceeded now.
             found.remove(&kinds::CALLS_FAIL);
         }
@@ -390,11 +408,7 @@ impl Detector {
             {
                 Some(finding) => {
                     let symptom = format!("writes wait {} s for the applier", lag.as_secs());
-                    slow = Some(SlowRequests {
-                        finding: Some(finding.clone()),
-                        symptom,
-                        average_ms: lag.as_millis() as u64,
-                    });
+                    slow = Some(Diagnosis::of_bottleneck(finding, Severity::Warning, symptom, lag.as_millis() as u64));
                 }
                 None => {
                     self.strengths.insert(kinds::APPLIER_BEHIND.id, lag.as_secs());
@@ -403,19 +417,19 @@ impl Detector {
             }
         }
         // Without CPU time, syncs and checkpoints take long on any disk. So the disk is not blamed then.
-        if self.slowness.may_be_throttled() {
+        if self.bottlenecks.cpu.may_be_throttled() {
             found.remove(&kinds::DISK_SLOW);
             found.remove(&kinds::STORE_SLOW);
-        } else if self.slowness.lacks_cores() {
+        } else if self.bottlenecks.cpu.lacks_cores() {
             found.remove(&kinds::STORE_SLOW);
         }
-        let expired = self.slowness.expired_leases();
-        if expired > MANY_LEASES && slow.as_ref().is_none_or(|slow| slow.cause() != Cause::Expiry) {
+        let expired = self.bottlenecks.expired_leases;
+        if expired > MANY_LEASES && slow.as_ref().is_none_or(|slow| slow.cause != Cause::Expiry) {
             self.strengths.insert(kinds::MASS_EXPIRY.id, expired as u64);
             found.add(&kinds::MASS_EXPIRY, format!("{expired:.0} in a second"));
         }
         if let Some(slow) = &slow {
-            self.report_slow_requests(now, slow, found);
+            self.report_slow_requests(slow, found);
         }
         let is_disk_slow = found.details_mut(&kinds::DISK_SLOW).is_some();
         let is_reported = |finding: &Finding| {
@@ -434,26 +448,18 @@ impl Detector {
         }
     }
 
-    fn report_slow_requests(&mut self, now: &Observation, slow: &SlowRequests, found: &mut Found) {
-        let (SlowRequests { finding, symptom, average_ms }, cause) = (slow, slow.cause());
-        let had_slow_disk = self.observed.keys().any(|position| PROBLEM_KINDS[*position].id == kinds::DISK_SLOW.id);
-        let details = match (found.details_mut(&kinds::DISK_SLOW), finding) {
-            (Some(details), _) if cause == Cause::Log => return details.text += &format!(", so {symptom}"),
-            // Rare syncs are no bottleneck, however long they take.
-            (Some(details), None) => return details.text += &format!(", and {symptom}"),
-            // The last slow requests end when the disk is fast again.
-            (None, _) if had_slow_disk && cause >= Cause::Log => return,
-            (_, None) => Details::new(format!("on {}, {symptom}", now.name_of(now.own_id))),
-            (_, Some(Finding { shown, about, .. })) => {
-                Details { text: format!("{}; {symptom}", shown.text), about: vec![about.clone()] }
-            }
-        };
+    fn report_slow_requests(&mut self, slow: &Diagnosis, found: &mut Found) {
+        if let Some(details) = found.details_mut(&kinds::DISK_SLOW).filter(|_| slow.cause == Cause::Log) {
+            details.text += &format!(", so {}", slow.symptom);
+            return;
+        }
         let kind = &kinds::SLOW_REQUESTS;
-        found.add(kind, details);
+        found.add(kind, slow.details.clone());
         // A clear cause says more than a longer time.
-        self.strengths.insert(kind.id, u64::from(cause < Cause::Cores) << 32 | average_ms);
-        self.advice.insert(kind.id, finding.as_ref().map_or(kind.advice, |finding| &finding.shown.advice).to_owned());
-        self.causes.insert(kind.id, cause);
+        self.strengths.insert(kind.id, u64::from(slow.cause < Cause::Cores) << 32 | slow.millis);
+        self.advice.insert(kind.id, slow.advice.clone());
+        self.causes.insert(kind.id, slow.cause);
+        self.severities.insert(kind.id, slow.severity);
     }
 
     /// Returns for how long a problem has existed, and how bad it is. `None` if the last observation, at `uptime`, has not found it.
@@ -510,7 +516,7 @@ impl Detector {
 
     fn find_disk_problems(&mut self, now: &Observation, found: &mut Found) {
         let store_sync_time_max =
-            if self.slowness.may_be_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
+            if self.bottlenecks.cpu.may_be_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
         let is_log_slow = self.sync_times.update(now.log_syncs, now.uptime);
         let name = now.name_of(now.own_id);
         if now.log_write_time > LOG_WRITE_TIME_MAX {
@@ -771,6 +777,15 @@ fn find_replacement_problems(now: &Observation, found: &mut Found) {
     {
         found.add(&kinds::LEADER_RUNS_ETCD, Details::new(leader.name.clone()).member(&leader.name));
     }
+}
+
+/// No client feels a paused WAL while a quorum of other members stores the entries.
+fn severity_of_pause(now: &Observation) -> Severity {
+    let is_only_wal =
+        now.paused_actors.iter().all(|actor| actor == "wal" || !NEEDED_FOR_WRITES.contains(&actor.as_str()));
+    let voters = || now.members.iter().filter(|member| !member.is_learner);
+    let storing = voters().filter(|voter| voter.id != now.own_id && voter.is_connected && voter.obstacle.can_store());
+    if is_only_wal && storing.count() > voters().count() / 2 { Severity::Warning } else { Severity::Critical }
 }
 
 /// Finds crashes, paused actors, and certificates that expire soon.

@@ -5,7 +5,11 @@ use actd_client::admin::{
     problems::{self as kinds, PROBLEM_KINDS, Problem, Severity},
 };
 use actd_kit::{actor::threads::CpuWaits, web::refusals};
-use actd_store::cluster::repair::Replacement;
+use actd_replica::peer::Obstacle;
+use actd_store::{
+    cluster::repair::Replacement,
+    request::stages::{Class, Stage},
+};
 
 use super::{
     detector::{Detector, MemberObservation, Observation},
@@ -14,7 +18,7 @@ use super::{
 };
 use crate::{
     guard::{DiskFault, disks::DiskObservation},
-    monitor::bottlenecks::{ActorTimes, Greedy, Requests, Waits},
+    monitor::bottlenecks::{ActorTimes, Greedy, Waits},
 };
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
@@ -336,6 +340,17 @@ fn under_a_cpu_limit_a_checkpoint_may_take_longer_before_the_disk_is_blamed() {
 }
 
 #[test]
+fn a_paused_wal_is_critical_only_without_a_quorum_of_others() {
+    let severity = |actor: &str, other: Obstacle| {
+        let mut now = Observation { paused_actors: vec![actor.to_owned()], ..healthy() };
+        now.members[1].obstacle = other;
+        Run::default().observe(1, &now)[0].severity
+    };
+    assert_eq!(severity("wal", Obstacle::None), Severity::Warning);
+    assert_eq!([severity("wal", Obstacle::PausedWrites), severity("apply", Obstacle::None)], [Severity::Critical; 2]);
+}
+
+#[test]
 fn other_problems() {
     check(&["writes_paused", "actor_paused"], |now| now.paused_actors = vec!["compactor".into(), "apply".into()]);
     let slow_writes = |has_slow_syncs: bool, is_paused: bool, throttled: f64| {
@@ -346,7 +361,7 @@ fn other_problems() {
             now.log_syncs.count = 2 * second;
             now.log_syncs.total_time = Duration::from_millis(if has_slow_syncs { 800 * second } else { 0 });
             let time = second as f64;
-            now.counters.writes = Requests { count: 2.0 * time, time, stages: [0.0, 0.0, time, 0.0, 0.0, 0.0] };
+            super::slow_requests::tests::add(&mut now, Class::Write, 10, Stage::Wal, 500);
             now.counters.cpu =
                 Some(CpuWaits { throttled: throttled * time, throttled_periods: throttled * time, for_core: 0.0 });
             now.counters.actors =
@@ -358,7 +373,7 @@ fn other_problems() {
     assert_eq!(ids(&slow_writes(true, false, 0.9)), ["slow_requests"], "a CPU limit makes syncs long, too");
     let found = slow_writes(true, false, 0.0);
     assert_eq!(ids(&found), ["disk_slow"]);
-    assert!(found[0].text.ends_with("takes 400 ms, so writes take 500 ms on average"), "{found:?}");
+    assert!(found[0].text.contains("takes 400 ms, so 100 % of writes were slow"), "{found:?}");
     assert_eq!(
         (ids(&slow_writes(false, false, 0.0)), ids(&slow_writes(false, true, 0.0))),
         (vec!["slow_requests"], vec!["writes_paused"])

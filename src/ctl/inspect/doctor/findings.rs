@@ -77,7 +77,9 @@ impl Findings {
                 let named = problem.all_about().filter_map(|about| about.member.as_ref());
                 members.iter().chain(named).any(|name| seen_by.contains(name))
             };
-            let related = blocks.iter_mut().filter(|(first, _)| comes_with(finding, &first.problem));
+            let related = blocks
+                .iter_mut()
+                .filter(|(first, _)| comes_with(finding, &first.problem) || has_same_advice(problem, &first.problem));
             if let Some((_, block)) = related.min_by_key(|(first, _)| !is_about(&first.members)) {
                 *block += &format!("  also:    {text}\n{symptoms}");
                 continue;
@@ -113,6 +115,10 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     }
 }
 
+fn has_same_advice(a: &Problem, b: &Problem) -> bool {
+    a.advice == b.advice && (a.id == b.id || a.cause.is_some() && a.cause == b.cause)
+}
+
 /// Returns whether a finding usually comes with `first`, and ends with it.
 fn comes_with(Finding { problem, below, .. }: &Finding, first: &Problem) -> bool {
     let is_broken_link = is_one_of(first, &[&LINK_BROKEN, &URL_UNREACHABLE]);
@@ -120,6 +126,7 @@ fn comes_with(Finding { problem, below, .. }: &Finding, first: &Problem) -> bool
     match problem.cause {
         // A client can spread its writes over all members.
         Some(Cause::Writer) => first.cause == problem.cause,
+        Some(Cause::Client) => false,
         Some(Cause::Cores) => causes_delays && !is_broken_link,
         Some(cause) => causes_delays && cause >= Cause::Member,
         None => below.iter().any(|below| match below {

@@ -6,6 +6,7 @@ use actd_client::admin::{
     MemberStatus,
     problems::{
         Cause, LINK_BROKEN, NO_LEADER, NO_QUORUM, Problem, ProblemKind, REQUESTS_FAIL, Severity, URL_UNREACHABLE,
+        WRITES_PAUSED,
     },
 };
 
@@ -70,7 +71,7 @@ fn cause_for<'a>(name: &str, found: &'a mut Findings) -> Option<&'a mut Finding>
             // All members apply these writes.
             problem.cause == Some(Cause::Writer),
             is_here && problem.is(&LINK_BROKEN),
-            is_here && problem.cause.is_some_and(|cause| cause != Cause::Unknown),
+            is_here && (problem.is(&WRITES_PAUSED) || problem.cause.is_some_and(|cause| cause < Cause::Client)),
         ];
         from_best_to_worst.iter().position(|fits| *fits)
     };

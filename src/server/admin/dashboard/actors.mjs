@@ -5,7 +5,8 @@ import { showEffect } from "./effect.mjs";
 import { number, percent, plural, seconds } from "./format.mjs";
 import { changeBudget, limitButtons, tryLimit } from "./limits.mjs";
 import { currentAddress, openAddress } from "./navigation.mjs";
-import { bottlenecks, diagram, hasParts, isNotable, mainLimit, mainOwners, nameOf, sentence, shownMember, withOwnParts } from "./parts.mjs";
+import { bottlenecks, diagram, hasParts, isNotable, mainOwners, nameOf, sentence, shownMember, withOwnParts } from "./parts.mjs";
+import { showSlowLog } from "./stages.mjs";
 import { pageOf, state } from "./state.mjs";
 
 /** The names of the parts whose rows are open. */
@@ -21,8 +22,7 @@ export function showActors() {
   showChoice(members, member);
   showDiagram(member);
   showParts(member, members);
-  // Without a leader, the stages are those of earlier writes.
-  showStages(member.is_self && own.members.some(other => other.role === "leader") && own.stages);
+  showSlowLog();
   showEffect(member);
 }
 
@@ -67,8 +67,15 @@ function describeQueue({ kind, queued, admitted, capacity }) {
 }
 const describeRate = ({ per_second }) => per_second != null && `${number(per_second)}/s`;
 
+/** A part without a recent message or wait has no times. */
+function describeTimes({ kind, waited, wait_p99_seconds: wait, work_p99_seconds: work }) {
+  if (!kind) return `waited for ${percent(waited)}`;
+  if (kind === "gate") return wait == null ? "no wait" : `wait ${seconds(wait)}`;
+  return wait == null && work == null ? "idle" : `wait ${seconds(wait)} · work ${seconds(work)}`;
+}
+
 function box(part) {
-  const limit = mainLimit(part), line = text => text && el("span", { class: "soft number" }, text);
+  const line = text => text && el("span", { class: "soft number" }, text);
   const open = () => {
     opened.add(part.name);
     showActors();
@@ -76,11 +83,11 @@ function box(part) {
   };
   return el("button", { class: `node ${part.kind ?? ""} ${classOf(part)}`, "data-part": part.name, "aria-label": `Details of ${part.name}`, onclick: open },
     el("span", { class: "row spread" }, el("b", {}, part.name), line(describeRate(part))), badge(part),
-    line(describeQueue(part) || `waited for ${percent(part.waited)}`), line(limit && `${limit.setting}: ${limit.value}`));
+    line(describeTimes(part)), line(part.queued > 0 && `${number(part.queued)} queued`));
 }
 
 function showDiagram(member) {
-  $("diagram-title").textContent = `Actors and gates of ${nameOf(member)}`;
+  $("diagram-title").textContent = `Actors and gates of ${nameOf(member)}: the p99 of waiting and of working`;
   if (!hasParts(member)) {
     const reason = !member.answers ? "does not answer" : `runs ${member.release ? `actd ${member.release}` : "etcd"}, which does not report its parts`;
     return setContent($("flow"), el("p", { class: "soft" }, `${nameOf(member)} ${reason}.`));
@@ -111,13 +118,13 @@ function row(part, member, members) {
   return el("div", { class: `part ${classOf(part)}`, id: `part-${part.name}` },
     el("button", { class: "summary", "aria-label": `Row of ${part.name}`, "aria-expanded": String(isOpen), onclick: toggle },
       el("span", {}, el("b", {}, part.name), part.bottleneck && ` by ${part.bottleneck.by}`, " ", badge(part)),
-      el("span", { class: "soft number" }, [describeQueue(part), describeRate(part)].filter(Boolean).join(" · ")),
+      el("span", { class: "soft number" }, [part.kind && describeTimes(part), describeRate(part)].filter(Boolean).join(" · ")),
       history, el("b", { class: "number right" }, percent(part.waited))),
     isOpen && details(part, member, members));
 }
 
 function details(part, member, members) {
-  const { own } = state, { bottleneck, busy, wait_p99_seconds: wait } = part;
+  const { own } = state, { bottleneck, busy } = part;
   const about = own.actors.find(actor => actor.name.split("-")[0] === part.name.split("-")[0])?.about;
   const limit = knob => {
     const help = own.knobs.find(other => other.setting === knob.setting && other.name.split("-")[0] === knob.name.split("-")[0])?.help ?? "";
@@ -129,20 +136,7 @@ function details(part, member, members) {
     own.may_change && el("button", { class: "button", "aria-label": `Limit ${name} at ${part.name}`, onclick: () => changeBudget("owner", name) }, "Limit…"));
   const owners = mainOwners(part, member, members);
   return el("div", { class: "details" },
-    el("p", { class: "soft" }, about && `This actor ${about}. `, busy != null && `Busy: ${percent(busy)}. `, wait != null && `Wait in the mailbox, p99: ${seconds(wait)}.`),
+    el("p", { class: "soft" }, about && `This actor ${about}. `, busy != null && `Busy: ${percent(busy)}. `, part.kind && `Now: ${describeQueue(part)}.`),
     bottleneck && el("p", {}, withCode(`O${bottleneck.text.slice(1)}. ${bottleneck.advice}`)),
     part.limits.map(limit), owners.length > 0 && el("div", { class: "limit owners" }, el("span", { class: "soft" }, "The owners that load it"), owners.map(owner)));
-}
-
-const COLORS = { gate: "#8892a0", raft: "#7c5cd6", wal: "#d9822b", replicate: "#2d8fd5", apply: "#2e9e6b", respond: "#c2587a" };
-/** Only the member that serves the page reports its stages. */
-function showStages(stages) {
-  $("stages-card").hidden = !stages;
-  const times = Object.keys(COLORS).map(stage => [stage, stages[stage]]);
-  const total = times.reduce((sum, [, time]) => sum + time, 0);
-  $("stages").replaceChildren(...times.map(([stage, time]) => el("i", {
-    style: `flex:${total ? time / total : 0} 0 0;background:${COLORS[stage]}`, title: `${stage} ${seconds(time)}`,
-  })));
-  $("legend").replaceChildren(...times.map(([stage, time]) => el("span", { class: "number" },
-    el("i", { style: `background:${COLORS[stage]}` }), `${stage} `, el("span", { class: "soft" }, total ? seconds(time) : "–"))));
 }

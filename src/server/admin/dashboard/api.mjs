@@ -28,6 +28,13 @@ export function setLogin(newToken, user = "") {
 /** @returns {Record<string, string>} */
 const authorization = () => token ? { Authorization: token } : {};
 
+/** Errors of etcd's gateway that do not say what to do. */
+const EXPLANATIONS = {
+  "user name is empty": "Log in first.",
+  "CommonName of client sending a request against gateway": "Keys and logins do not work with the certificate of this browser, because it has a "
+    + "CommonName. As in etcd, the JSON gateway refuses such certificates while authentication is enabled. Use a certificate without a "
+    + "CommonName, and then log in. The manual (certificates.md) shows how to create one.",
+};
 /** Creates an error from the body of a failed response. */
 function responseError(status, text) {
   let answer = {};
@@ -39,7 +46,8 @@ function responseError(status, text) {
     $("expired").hidden = false;
   }
   const message = nested.error ?? nested.message ?? `the server answered with status ${status}`;
-  return Object.assign(new Error(message.includes("user name is empty") ? "Log in first." : message), { status });
+  const [, explanation = message] = Object.entries(EXPLANATIONS).find(([text]) => message.includes(text)) ?? [];
+  return Object.assign(new Error(explanation), { status });
 }
 /**
  * @param {string} path

@@ -31,7 +31,7 @@ export function showBanner() {
   show(severity, first, hasDetails ? [details, items.length > 0 && el("ul", { class: "problems" }, items)]
     : worst && [" ", link("overview", {}, others.length ? `Details and ${others.length} more` : "Details", { "aria-label": "Details of the problems" })]);
   // The tab Actors has a sentence of its own, which the banner must not repeat.
-  const isRepeated = state.own.parts?.some(part => part.bottleneck) && [worst, ...others].every(problem => ["slow_requests", "bottleneck"].includes(problem?.id));
+  const isRepeated = worst ? [worst, ...others].every(problem => problem.id === "slow_requests") : severity === "unknown";
   $("status").hidden = !$("actors").hidden && (!severity || isRepeated);
   announce(worst?.id ?? summary.replace(/[\d.]+/g, ""), summary);
   document.body.classList.remove("stale");

@@ -21,6 +21,8 @@ const UNITS = {
     axis: { values: (_, ticks) => ticks.map(shortNumber) } },
   bytes: { shown: bytes, scale: { range: (_, __, max) => [0, Math.max((max ?? 0) * 1.1, 1024)] },
     axis: { incrs: powers(2, 0, 50), values: (_, ticks) => ticks.map(bytes) } },
+  stackedSeconds: { shown: seconds, scale: { range: (_, __, max) => [0, Math.max((max ?? 0) * 1.1, .001)] },
+    axis: { values: (_, ticks) => ticks.map(tick => tick ? seconds(tick) : "0") } },
   seconds: { shown: seconds,
     scale: { distr: 3, range: (_, min, max) =>
       [10 ** Math.floor(Math.log10((min || .002) * .99)), 10 ** Math.ceil(Math.log10((max || .05) * .99))] },
@@ -65,12 +67,13 @@ function drawBands(plot, bands) {
 /**
  * Adds a chart to `parent`, and returns the function that fills it.
  * @param {HTMLElement} parent
- * @param {{ name: string, title: string, unit: string }} series
+ * @param {{ name: string, title: string, unit: string, layers?: string[] }} series With `layers`, the area below the line has these
+ *   colors, the highest first. The last argument of the returned function then has the upper edge of each.
  * @param {{ select: (span: Span | null) => void, point: (span: Span | null) => void }} on The user has selected a time, or
  *   points at one. `null` ends this.
- * @returns {(times: number[], values: (number | null)[], span: Span, bands: Band[]) => void}
+ * @returns {(times: number[], values: (number | null)[], span: Span, bands: Band[], edges?: (number | null)[][]) => void}
  */
-export function addChart(parent, { name, title, unit }, on) {
+export function addChart(parent, { name, title, unit, layers = [] }, on) {
   const { shown, scale, axis } = UNITS[unit], label = el("span", { class: "number" }), area = el("div", { role: "img" });
   parent.append(el("div", { class: "chart", "data-series": name }, el("div", { class: "row spread" }, el("b", {}, title), label), area));
   let current = { span: { from: 0, to: 1 }, bands: /** @type {Band[]} */ ([]), highest: "" };
@@ -95,7 +98,8 @@ export function addChart(parent, { name, title, unit }, on) {
     series: [{}, { stroke: () => color("accent"), width: 1.5,
       // A value between two gaps has no line.
       points: { show: false, size: 4, fill: () => color("accent"), filter: ({ data: [, values] }) =>
-        [...values.keys()].filter(index => values[index] != null && values[index - 1] == null && values[index + 1] == null) } }],
+        [...values.keys()].filter(index => values[index] != null && values[index - 1] == null && values[index + 1] == null) } },
+    ...layers.map(fill => ({ fill, width: 0, points: { show: false } }))],
     hooks: {
       drawClear: [plot => drawBands(plot, current.bands)],
       setCursor: [showCursor],
@@ -104,13 +108,13 @@ export function addChart(parent, { name, title, unit }, on) {
         setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
       }],
     },
-  }, [[], []], area);
+  }, [[], [], ...layers.map(() => [])], area);
   new ResizeObserver(() => area.clientWidth && plot.setSize({ width: area.clientWidth, height: HEIGHT })).observe(area);
-  return (times, values, span, bands) => {
+  return (times, values, span, bands, edges = []) => {
     const visible = values.filter((value, index) => value != null && span.from <= times[index] && times[index] <= span.to);
     current = { span, bands, highest: visible.length ? `highest ${shown(Math.max(...visible.map(Number)))}` : "no values" };
     area.setAttribute("aria-label", `${title}: ${current.highest}`);
-    plot.setData([times, values]);
+    plot.setData([times, values, ...edges]);
     showCursor(plot);
   };
 }

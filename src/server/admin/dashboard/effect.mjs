@@ -1,33 +1,42 @@
-// The charts of the tab Actors: latency and rejections, with a mark at each change of a limit. The page collects their points from
+// The charts of the tab Actors: the time by stage, latency and rejections, with a mark at each change of a limit. The page collects their points from
 // `/cluster`, because `/history` has neither other members nor rejections.
 
 import { api, serverTime } from "./api.mjs";
 import { addChart } from "./chart.mjs";
 import { $, el, setContent, withCode } from "./dom.mjs";
-import { clock } from "./format.mjs";
+import { clock, seconds } from "./format.mjs";
 import { nameOf } from "./parts.mjs";
+import { STAGE_COLORS, legendItem } from "./stages.mjs";
 
 const SERIES = [
   { name: "write_p99_seconds", title: "Write latency, p99", unit: "seconds" },
   { name: "read_p99_seconds", title: "Read latency, p99", unit: "seconds" },
   { name: "rejected_per_second", title: "Rejections per second", unit: "count" },
 ];
+const KINDS = { write: "Average write, by stage", read: "Average read, by stage" };
+/** The highest layer comes first. */
+const LAYERS = Object.keys(STAGE_COLORS).reverse();
+/** The legend has the stages with at least this share of a write or a read. */
+const LEGEND_SHARE = .02;
 /** The charts show at least and at most this many seconds. They have a gap if the page got no answer for the third time. */
 const SPAN_MIN = 120, SPAN_MAX = 900, GAP = 5;
 /** This many changes are listed below the charts. */
 const CHANGES_LISTED = 3;
 
-/** @type {{ time: number, byMember: Record<string, Record<string, number | null>> }[]} */
+/** @type {{ time: number, byMember: Record<string, Record<string, any>> }[]} */
 let points = [];
 /** @type {{ start_ms: number, text: string }[]} */
 let changes = [];
 const now = () => serverTime() / 1000;
-const charts = SERIES.map(series => addChart($("effect"), series, { select: () => {}, point: () => {} }));
+const ignore = { select: () => {}, point: () => {} };
+const stageCharts = Object.entries(KINDS).map(([kind, title]) => ({ kind,
+  fill: addChart($("stage-charts"), { name: kind, title, unit: "stackedSeconds", layers: LAYERS.map(stage => STAGE_COLORS[stage]) }, ignore) }));
+const charts = SERIES.map(series => addChart($("effect"), series, ignore));
 
 export function addPoint(members) {
   const time = now(), last = points.at(-1)?.time ?? time;
-  const values = ({ write_p99_seconds, read_p99_seconds, release, owners = [] }) => ({
-    write_p99_seconds, read_p99_seconds, rejected_per_second: release ? owners.reduce((sum, owner) => sum + owner.refused_per_second, 0) : null,
+  const values = ({ write_p99_seconds, read_p99_seconds, release, owners = [], latencies = [] }) => ({
+    write_p99_seconds, read_p99_seconds, latencies, rejected_per_second: release ? owners.reduce((sum, owner) => sum + owner.refused_per_second, 0) : null,
   });
   // The offset of the server's clock can change.
   points = points.filter(point => time - SPAN_MAX < point.time && point.time < time);
@@ -46,8 +55,26 @@ export function showEffect(member) {
   const shown = changes.filter(change => change.start_ms / 1000 >= span.from);
   const marks = shown.map(({ start_ms }) => ({ from: start_ms / 1000, to: start_ms / 1000, severity: "note" }));
   $("effect-title").textContent = `Clients of ${nameOf(member)}`;
+  showStages(member, span, marks);
   charts.forEach((fill, index) =>
     fill(points.map(point => point.time), points.map(point => point.byMember[member.id]?.[SERIES[index].name] ?? null), span, marks));
   setContent($("effect-marks"), shown.slice(-CHANGES_LISTED).map(({ start_ms, text }) =>
     el("span", {}, el("i", { class: "event" }), `${clock(start_ms / 1000)} `, withCode(text))));
+}
+
+function showStages(member, span, marks) {
+  const named = new Map();
+  for (const { kind, fill } of stageCharts) {
+    const latencies = points.map(point => point.byMember[member.id]?.latencies.find(latency => latency.kind === kind));
+    const upTo = (latency, layer) => latency.stages.reduce((sum, { stage, seconds }) => sum + (LAYERS.indexOf(stage) >= layer ? seconds : 0), 0);
+    const edges = LAYERS.map((_, layer) => latencies.map(latency => latency ? upTo(latency, layer) : null));
+    fill(points.map(point => point.time), edges[0], span, marks, edges);
+    for (const latency of latencies.filter(Boolean)) {
+      for (const { stage, seconds: time } of latency.stages.filter(stage => stage.seconds >= LEGEND_SHARE * latency.seconds)) {
+        named.set(stage, Math.max(time, named.get(stage) ?? 0));
+      }
+    }
+  }
+  setContent($("stage-legend"), Object.keys(STAGE_COLORS).filter(stage => named.has(stage)).map(stage =>
+    legendItem(stage, [stage, el("span", { class: "soft" }, ` up to ${seconds(named.get(stage))}`)])));
 }

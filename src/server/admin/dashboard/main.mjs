@@ -14,11 +14,13 @@ import { showChanges, showLeases, showSpace } from "./lists.mjs";
 import { showLoad } from "./load.mjs";
 import { currentAddress } from "./navigation.mjs";
 import { showOverview } from "./overview.mjs";
+import { loadSlowLog } from "./stages.mjs";
 import { state } from "./state.mjs";
 
+const loadActors = () => Promise.all([loadChanges(), loadSlowLog()]);
 /** For each tab, the function that shows an address. `refresh` fills the tabs that have none. */
 const TABS = {
-  overview: showHistory, actors: loadChanges, load: null, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace,
+  overview: showHistory, actors: loadActors, load: null, keys: showKeys, changes: showChanges, leases: showLeases, space: showSpace,
 };
 /** The last address of each tab, so that a click on the tab shows the same as before. */
 const lastAddress = {};
@@ -110,7 +112,7 @@ async function repeat(update, milliseconds) {
 repeat(refresh, 1000);
 repeat(refreshMembers, 1000);
 repeat(async () => $("overview").hidden || showHistory(), 5000);
-repeat(async () => $("actors").hidden || loadChanges(), 3000);
+repeat(async () => $("actors").hidden || loadActors(), 3000);
 document.addEventListener("visibilitychange", () => document.hidden || (refresh(), refreshMembers()));
 showAddress();
 refreshMembers();

@@ -46,6 +46,7 @@ fn script(path: &str) -> Option<&'static str> {
         "overview.mjs" => include_str!("overview.mjs"),
         "parts.mjs" => include_str!("parts.mjs"),
         "series.mjs" => include_str!("series.mjs"),
+        "stages.mjs" => include_str!("stages.mjs"),
         "state.mjs" => include_str!("state.mjs"),
         "summary.mjs" => include_str!("summary.mjs"),
         "tree.mjs" => include_str!("tree.mjs"),

@@ -1,4 +1,6 @@
-// Decides what the tab Actors says. A part is an actor, a gate, `cpu` or `budget`. The server measures and ranks the parts.
+// Decides what the tab Actors says. A part is an actor, a gate, `cpu`, `budget` or `handshakes`. The server measures and ranks the parts.
+
+import { seconds } from "./format.mjs";
 
 /** A part is not folded if work waits long for it in this share of the time. */
 const SHOWN_SHARE = .05;
@@ -11,7 +13,7 @@ export const hasParts = member => member.parts?.length > 0;
 
 /** Returns all members. For the one that serves the page, `/actors` is newer, and does not wait for the others. */
 export function withOwnParts(own, members) {
-  return (members ?? own.members).map(member => member.is_self ? { ...member, answers: true, parts: own.parts, owners: own.owners } : member);
+  return (members ?? own.members).map(member => member.is_self ? { ...member, answers: true, parts: own.parts, owners: own.owners, latencies: own.latencies, problems: own.problems } : member);
 }
 
 /** Returns the bottlenecks of all members, the worst first. A cause that a limit can remove goes before its effects on other members. */
@@ -22,9 +24,27 @@ export function bottlenecks(members) {
   return found.sort((a, b) => order(b) - order(a));
 }
 
-/** Returns the member with this name, or else the one with the worst bottleneck, or else the one that serves the page. */
+/** Returns the problems of all members that are about delays, the worst first. A cause on a member goes before its effects on others. */
+export function delays(members) {
+  const found = members.flatMap(member => (member.problems ?? []).filter(problem => ["slow_requests", "disk_slow"].includes(problem.id)).map(problem => ({ member, ...problem })));
+  const order = ({ severity, cause }) => (severity === "note" ? 0 : 2) + (["member", "unknown", "client"].includes(cause) ? 0 : 1);
+  return found.sort((a, b) => order(b) - order(a));
+}
+
+/** Returns a sentence each for the writes and the reads of the member on which they take longest. */
+export function describeLatencies(members) {
+  const longest = items => [...items].sort((a, b) => b.seconds - a.seconds)[0];
+  return Object.entries({ write: "Writes", read: "Reads" }).flatMap(([kind, words]) => {
+    const latency = longest(members.flatMap(member => (member.latencies ?? []).filter(latency => latency.kind === kind).map(latency => ({ member, ...latency }))));
+    if (!latency) return [];
+    const { stage, seconds: time } = longest(latency.stages);
+    return `${words} through ${nameOf(latency.member)} take ${seconds(latency.seconds)} on average, ${seconds(time)} of it in the stage ${stage}.`;
+  }).join(" ");
+}
+
+/** Returns the member with this name, or else the one with the worst bottleneck or delays, or else the one that serves the page. */
 export function shownMember(members, name) {
-  return members.find(member => nameOf(member) === name) ?? bottlenecks(members)[0]?.member ?? members.find(member => member.is_self);
+  return members.find(member => nameOf(member) === name) ?? bottlenecks(members)[0]?.member ?? delays(members)[0]?.member ?? members.find(member => member.is_self);
 }
 
 /** @returns {{ severity: string, text: string, advice: string, trial?: any }} */
@@ -34,9 +54,13 @@ export function sentence(own, members) {
     return { severity: "warning", text: `O${worst.text.slice(1)}.`, advice: worst.advice.replace(/ ?Try: .*/, ""), trial: worst.trial };
   }
   if (!own.members.some(member => member.role === "leader")) return { severity: "warning", text: "Writes wait for a leader.", advice: "" };
-  const advice = unknown && `Nothing is known about ${unknown}.`;
-  if (worst) return { severity: "", text: `No bottleneck. As intended, ${worst.text}.`, advice };
-  return { severity: "", text: "No bottleneck: no part keeps work waiting for more than 25 ms most of the time.", advice };
+  const [slow] = delays(members);
+  if (slow) return { severity: slow.severity === "note" ? "unknown" : "warning", text: `${slow.text}.`, advice: slow.advice };
+  const advice = [describeLatencies(members), unknown && `Nothing is known about ${unknown}.`].filter(Boolean).join(" ");
+  // Another problem has the banner.
+  const severity = members.some(member => member.problems?.some(problem => problem.severity !== "note")) ? "unknown" : "";
+  if (worst) return { severity, text: `No bottleneck. As intended, ${worst.text}.`, advice };
+  return { severity, text: "No bottleneck: no part keeps work waiting for more than 25 ms most of the time.", advice };
 }
 
 /** Healthy parts are folded. */
@@ -57,9 +81,6 @@ export function diagram(parts) {
   const further = parts.filter(part => !placed.includes(part) && !usual.includes(part) && (part.bottleneck || part.is_paused));
   return { rpc, writes, reads, others: [...usual, ...further] };
 }
-
-/** Returns the limit that work waits for, or else the first one. */
-export const mainLimit = part => part.limits.find(limit => limit.setting === part.bottleneck?.by) ?? part.limits[0];
 
 /** For the parts that only one kind of load reaches, the field of an owner that measures this load. */
 const LOAD_FIELDS = {

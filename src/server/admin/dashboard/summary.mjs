@@ -1,9 +1,9 @@
 // Decides what the page says about the cluster. `own` and `members` are those of `state.mjs`.
 
 import { bytes, number, percent, plural, seconds } from "./format.mjs";
-import { bottlenecks, nameOf, withOwnParts } from "./parts.mjs";
+import { bottlenecks, delays, nameOf, withOwnParts } from "./parts.mjs";
 
-/** @typedef {"" | "warning" | "critical"} Severity */
+/** @typedef {"" | "unknown" | "warning" | "critical"} Severity The first is green, and the second gray. */
 
 /** Requests that wait or take longer than this many seconds are slow. */
 const SLOW = .1;
@@ -37,6 +37,8 @@ export function headline(own, members) {
   if (share >= .01) return warning(`${percent(share)} of the requests fail.`);
   const found = bottlenecks(withOwnParts(own, members.length ? members : null)), [bottleneck] = found;
   if (bottleneck && !bottleneck.intended) return warning(`The bottleneck is ${bottleneck.part.name} on ${nameOf(bottleneck.member)}.`);
+  const [slow] = delays(withOwnParts(own, members.length ? members : null)).filter(problem => problem.cause !== "client");
+  if (slow) return { severity: "unknown", text: `${slow.text}.` };
   // The latencies include the requests that a rate limit delays.
   const isThrottled = found.some(({ part }) => part.name === "budget");
   for (const kind of isThrottled ? [] : ["write", "read"]) {

@@ -9,7 +9,7 @@
 
 use std::{convert::Infallible, io, net::SocketAddr, os::fd::AsFd, sync::Arc, time::Duration};
 
-use actd_client::admin::problems::NOT_SERVING_HEADER;
+use actd_client::{admin::problems::NOT_SERVING_HEADER, tls::AcceptOptions};
 use actd_kit::{
     actor::jobs,
     web::{
@@ -119,7 +119,10 @@ impl EarlyPort {
             return self.kept.0.try_send((socket.into_std().ok()?, address)).ok();
         }
         let socket: AnySocket = match &self.tls {
-            Some(tls) => Box::new(tls.accept(Box::new(socket), Some(address), false).await.ok()?),
+            Some(tls) => {
+                let options = AcceptOptions { allows_plain: tls.accepts_plain, prefers_http1: false };
+                Box::new(tls.acceptor.accept_with(socket, Some(address), options, |_| {}).await.ok()?)
+            }
             None => Box::new(socket),
         };
         let service = service_fn(|request: Request<Incoming>| {

@@ -17,8 +17,9 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Mailbox, Registry,
+        Mailbox, Registry, freezes,
         placement::{ActorThreads, Thread},
+        stopwatch::LONG_WAIT,
         timers::unix_time,
     },
     memory::buffer_bytes,
@@ -26,7 +27,7 @@ use actd_kit::{
 };
 use actd_replica::{
     backup::Position,
-    peer::{self, MemberReport, Transport, client::Client},
+    peer::{self, MemberReport, Stalls, Transport, client::Client},
     raft::{self, RaftMailbox, RaftSender, Recovered},
     snapshot::{Snapshotter, StoreTransfers},
     wal::{self, Wal},
@@ -197,6 +198,7 @@ pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
 
 pub(crate) fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::Writer {
     let sync_times = metrics.wal_sync_times.with(&[]);
+    let sync_excess = metrics.wal_sync_excess.with(&[]);
     let on_write: wal::writer::WriteCallback = Arc::new(move |appended| {
         log_bytes.fetch_add(appended.bytes, Ordering::Relaxed);
         metrics.wal_bytes.increment(appended.bytes as f64);
@@ -205,6 +207,12 @@ pub(crate) fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes:
         }
         if let Some(duration) = appended.sync_time {
             sync_times.record(duration);
+            if duration > LONG_WAIT {
+                let now = Instant::now();
+                if let Some(excess) = duration.checked_sub(LONG_WAIT + freezes::between(now - duration, now)) {
+                    sync_excess.record(excess);
+                }
+            }
         }
     });
     wal::Writer::new(log, config.max_wals as usize, on_write)
@@ -292,6 +300,10 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
             && !is_stopping,
         stated_obstacle: Some(guard.obstacle),
         is_log_late: handles.monitor.health().is_log_late(),
+        stalls: Some(Stalls {
+            frozen_ms: freezes::total(Instant::now()).as_millis() as u64,
+            disk_ms: handles.metrics.wal_sync_excess.with(&[]).sum().as_millis() as u64,
+        }),
         ..MemberReport::new(guard.is_disk_full, handles.monitor.health().reported_problems())
     };
     if guard.has_old_peer {

@@ -21,6 +21,7 @@ use actd_kit::{
 use actd_store::{
     apply::View,
     mvcc::{self, KeyRange, range::RangeCursor},
+    request::stages::{self, Stage},
 };
 use bytes::Bytes;
 use prost::Message;
@@ -100,7 +101,8 @@ impl List {
         let row_cost = ROW_COST + row_bytes;
         // To compute the length of a message, the first step visits all its rows.
         let visited_rows = if delivery == Delivery::Stream { 0 } else { rows };
-        let (queued, turn) = Turn::wait(replica, caller, visited_rows, rows * row_cost).await?;
+        let (queued, turn) =
+            stages::during(Stage::Gate, Turn::wait(replica, caller, visited_rows, rows * row_cost)).await?;
         let (replica, caller, request) = (replica.clone(), caller.clone(), request.clone());
         let read_first = move || {
             // IMPORTANT: before the view. Otherwise a compaction in between would be missed.

@@ -43,7 +43,10 @@ use actd_store::{
         self,
         range::{RangeCursor, ReadLimits},
     },
-    request::durations::RequestKind,
+    request::{
+        durations::RequestKind,
+        stages::{self, Class, Stage},
+    },
     storage::Fetch,
 };
 
@@ -117,6 +120,7 @@ impl Keys {
         let replica = &self.replica;
         let request = query.request();
         request.validate(&replica.settings)?;
+        stages::describe(Class::Read, request.first_key());
         let traced_caller = match (request, delivery) {
             (KeyRequest::Range(range), Delivery::Stream) => {
                 caller.with_span("range_streaming", || span_attributes::range_stream(range))
@@ -130,10 +134,11 @@ impl Keys {
         // A read round can end the wait of many reads at once. Their responses may not all fit into memory.
         if caller.memory().must_wait() {
             drop(view);
-            caller.memory().wait_for_memory().await;
+            stages::during(Stage::Gate, caller.memory().wait_for_memory()).await;
             view = newest_view(replica, caller, request)?;
         }
         let read_began = Instant::now();
+        stages::enter(Stage::Read, read_began);
         let result = match execute(replica, caller, view, query, short_limits(request, delivery), Fetch::Memory)? {
             Ok(found) if found.bytes < LARGE_BYTES => Ok(Answer::Short(self.finish(caller, query, found))),
             attempt => {
@@ -142,6 +147,7 @@ impl Keys {
             }
         };
         let ended = Instant::now();
+        stages::enter(Stage::Respond, ended);
         if Q::KIND == RequestKind::Range {
             replica.metrics.range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
         }
@@ -259,7 +265,7 @@ impl<Q: Query> Read<Q> {
         if let Some(bytes) = bytes.filter(|bytes| !has_memory(*bytes)) {
             // A response that waits must not be in memory.
             drop(found);
-            let _reserved = caller.reserve_unread(bytes).await?;
+            let _reserved = stages::during(Stage::Gate, caller.reserve_unread(bytes)).await?;
             found = self.complete(self.execute(limits, Fetch::Memory)?, limits, ReadKind::Short, 0).await?;
         }
         match found {
@@ -271,6 +277,7 @@ impl<Q: Query> Read<Q> {
     async fn read_long(self: Arc<Self>) -> Result<Answer<Q::Response>, Error> {
         let Self { keys, caller, query, .. } = &*self;
         let replica = &keys.replica;
+        stages::describe(Class::List, query.request().first_key());
         let mut has_few_rows = false;
         if let KeyRequest::Range(range) = query.request() {
             caller.note_list(&range.key, &range.range_end);
@@ -314,7 +321,7 @@ impl<Q: Query> Read<Q> {
         let estimate_now = |read: &Self| read.newest_view().map(|view| read.estimate(&view));
         let mut estimate = self.on_reader(ReadKind::Search, cost, estimate_now).await??;
         loop {
-            let memory = self.reserve(estimate.bytes).await?;
+            let memory = stages::during(Stage::Gate, self.reserve(estimate.bytes)).await?;
             let read_all = move |read: &Self| (read.execute_whole(estimate), memory);
             let (attempt, memory) = self.on_reader(ReadKind::List, cost + estimate.bytes, read_all).await?;
             match attempt? {
@@ -388,7 +395,7 @@ impl<Q: Query> Read<Q> {
         job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let source = if kind == ReadKind::List { list::source(&self.caller, cost) } else { self.caller.source() };
-        let admitted = self.keys.replica.limits.reader.enter(kind, source, cost).await?;
+        let admitted = stages::during(Stage::Gate, self.keys.replica.limits.reader.enter(kind, source, cost)).await?;
         let read = self.clone();
         Ok(admitted.run(move || job(&read)).await?)
     }

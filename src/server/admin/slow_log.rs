@@ -1,0 +1,150 @@
+//! The endpoint `/slowlog?limit=20`: the slowest requests of all members. This member fetches the [logs](actd_control::monitor::slow_log)
+//! of the others through their peer ports. It needs neither a quorum nor a login.
+//!
+//! A key is shown only on a client port, and only to a caller who may read it. The rest is as public as `/actors`.
+
+use std::time::Duration;
+
+use actd_client::{
+    admin::{
+        keys::MissingMember,
+        load::StageTime,
+        slow_log::{SlowLog, SlowRequest},
+    },
+    prefix_end,
+};
+use actd_control::monitor::slow_log::{SlowCall, truncate_fairly};
+use actd_kit::{logs::secrets, web::Response};
+use actd_replica::peer::client;
+use actd_store::{
+    cluster::{Member, Members, ids::hex},
+    mvcc::KeyRange,
+    request::stages::Stage,
+};
+use futures_util::future::join_all;
+use http::{Request, StatusCode};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    incidents::{LOGIN_TIMEOUT, MEMBER_TIMEOUT},
+    json_response, query_values,
+};
+use crate::{api::Handler, node::Node};
+
+const REQUESTS_USUAL: usize = 20;
+
+/// A request as members send it to each other. It has the exact key, for the check of the permission.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Entry {
+    request: SlowRequest,
+    /// Empty if there is none, or if it is hidden.
+    key: Vec<u8>,
+    is_key_truncated: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Answer {
+    member_id: u64,
+    entries: Vec<Entry>,
+}
+
+pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_port: bool) -> Response {
+    let node = &handler.node;
+    let limit = query_values(request.uri().query().unwrap_or(""), "limit").pop();
+    let Ok(limit) = limit.map_or(Ok(REQUESTS_USUAL), |limit| limit.parse()) else {
+        let error = "limit must be a number, as in /slowlog?limit=50";
+        return json_response(StatusCode::BAD_REQUEST, &serde_json::json!({ "error": error }));
+    };
+    let (mut entries, missing_members) = ask_all_members(node).await;
+    entries.sort_by(|a, b| b.request.seconds.total_cmp(&a.request.seconds));
+    truncate_fairly(&mut entries, limit, |entry| &entry.request.owner);
+
+    // Before this member has caught up, it may not know that authentication is enabled.
+    if is_client_port && node.has_joined.initialized() {
+        let caller = handler.http_caller(request.headers());
+        if let Ok(may_read) = tokio::time::timeout(LOGIN_TIMEOUT, node.replica.read_permission(&caller)).await {
+            let view = node.replica.view().load();
+            for entry in &mut entries {
+                entry.show_key(|range| may_read(&view, range));
+            }
+        }
+    }
+    let requests = entries.into_iter().map(|entry| entry.request).collect();
+    json_response(StatusCode::OK, &SlowLog { requests, missing_members })
+}
+
+impl Entry {
+    fn new(call: &SlowCall, own_id: u64, members: &Members, with_key: bool) -> Self {
+        let name_of = |id| members.get(id).map_or_else(|| hex(id), name_of);
+        let passed = Stage::ALL.into_iter().zip(call.times).filter(|(_, time)| !time.is_zero());
+        let has_waited = call.waited_for != 0 && call.times[Stage::Replicate as usize] > Duration::ZERO;
+        let request = SlowRequest {
+            time_ms: call.ended_at.as_millis() as u64,
+            seconds: call.total().as_secs_f64(),
+            member: name_of(own_id),
+            method: call.method.clone(),
+            owner: call.owner.clone(),
+            key: None,
+            request_bytes: call.request_bytes,
+            response_bytes: call.response_bytes,
+            outcome: call.outcome.clone(),
+            stages: passed.map(|(stage, time)| StageTime::new(stage.name(), time.as_secs_f64())).collect(),
+            waited_for: has_waited.then(|| name_of(call.waited_for)),
+        };
+        let key = if with_key { call.key.clone() } else { Vec::new() };
+        Self { request, key, is_key_truncated: with_key && call.is_key_truncated }
+    }
+
+    fn show_key(&mut self, may_read: impl Fn(KeyRange<'_>) -> bool) {
+        // The rest of a truncated key is unknown, so the caller must be allowed to read all keys with this beginning.
+        let (end, ellipsis) = if self.is_key_truncated { (prefix_end(&self.key), "…") } else { (Vec::new(), "") };
+        if !self.key.is_empty() && may_read(KeyRange::new(&self.key, &end)) {
+            self.request.key = Some(format!("{}{ellipsis}", String::from_utf8_lossy(&self.key)));
+        }
+    }
+}
+
+fn name_of(member: &Member) -> String {
+    if member.is_started() { member.name.clone() } else { hex(member.id) }
+}
+
+/// Returns the log of this member.
+pub(crate) fn own_answer(node: &Node, with_keys: bool) -> Answer {
+    let (member_id, view) = (node.replica.settings().member_id, node.replica.view().load());
+    let log = node.health().slow_log.clone();
+    Answer {
+        member_id,
+        entries: log.0.iter().map(|call| Entry::new(call, member_id, &view.members, with_keys)).collect(),
+    }
+}
+
+async fn ask_all_members(node: &Node) -> (Vec<Entry>, Vec<MissingMember>) {
+    let _permit = node.incident_requests.acquire().await;
+    let view = node.replica.view().load();
+    let others =
+        Vec::from_iter(view.members.iter().filter(|other| other.id != node.replica.settings().member_id).cloned());
+    drop(view);
+    let answers = join_all(others.iter().map(|member| ask_member(node, member))).await;
+    let (mut entries, mut missing) = (own_answer(node, true).entries, Vec::new());
+    for (member, answer) in others.iter().zip(answers) {
+        match answer {
+            Ok(of_member) => entries.extend(of_member),
+            Err(reason) => missing.push(MissingMember { name: name_of(member), reason }),
+        }
+    }
+    (entries, missing)
+}
+
+async fn ask_member(node: &Node, member: &Member) -> Result<Vec<Entry>, String> {
+    let secret = node.replica.member_connections().own_secret();
+    let ask =
+        |url| node.replica.peer_client().get_as_member::<Answer>(url, client::SLOW_LOG_PATH, secret, MEMBER_TIMEOUT);
+    match client::ask_member(&member.peer_urls, ask).await {
+        Ok(answer) if answer.member_id == member.id => Ok(answer.entries),
+        Ok(_) => Err("another member has its peer URL".to_owned()),
+        Err(client::Error::Unsupported { .. }) => {
+            Err("it has no slow log, because it runs etcd or an older release".to_owned())
+        }
+        Err(e) => Err(secrets::hide_in_urls(&e.to_string())),
+    }
+}

@@ -1,0 +1,226 @@
+//! Adds up the [stages](actd_store::request::stages) of calls, events and handshakes, and decides which of them were slow.
+//!
+//! One of them is slow if one of its stages exceeds 25 ms. Some stages may take longer:
+//!
+//! | stage | may take |
+//! |---|---|
+//! | `budget`, and `read` of a list | any time |
+//! | `replicate` | the usual time for a quorum more. A read gets it twice, because it may wait for the read round in progress |
+//! | `client` | more for large messages. If it exceeds that, the client is slow, and not the member |
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use actd_control::monitor::{self, bottlenecks::Requests, slow_log::SlowCall};
+use actd_kit::{
+    actor::{Owner, stopwatch::LONG_WAIT, timers::unix_time},
+    metrics::{AtomicHistogram, MetricFamily},
+};
+use actd_store::request::stages::{ByClass, ByStage, Class, Stage, Stages};
+use tonic::Code;
+
+use super::code_label;
+
+/// Calls that take so long in one stage count towards a warning.
+const VERY_LONG_WAIT: Duration = Duration::from_millis(100);
+/// A link that carries less is thin.
+const CLIENT_BYTES_PER_SECOND_MIN: f64 = 5e6;
+/// Only these have buckets, so that a scrape stays small.
+const MAIN_STAGES: [(Class, Stage); 8] = [
+    (Class::Write, Stage::Gate),
+    (Class::Write, Stage::Raft),
+    (Class::Write, Stage::Wal),
+    (Class::Write, Stage::Replicate),
+    (Class::Write, Stage::Apply),
+    (Class::Read, Stage::Gate),
+    (Class::Read, Stage::Replicate),
+    (Class::Read, Stage::Apply),
+];
+
+#[derive(Debug)]
+pub struct StageMetrics {
+    times: MetricFamily,
+    excess: MetricFamily,
+    classes: ByClass<ClassCounters>,
+}
+
+#[derive(Debug, Default)]
+struct ClassCounters {
+    count: AtomicU64,
+    very_slow: AtomicU64,
+    /// Each class has only some of the stages, so their series are created on first use.
+    stages: ByStage<OnceLock<StageCounters>>,
+}
+
+#[derive(Debug)]
+struct StageCounters {
+    times: Arc<AtomicHistogram>,
+    excess: Arc<AtomicHistogram>,
+    /// The times of the calls that this stage has made slow.
+    slow: AtomicHistogram,
+}
+
+/// A call, event or handshake that has ended.
+pub(crate) struct Ended<'a> {
+    pub stages: &'a Stages,
+    pub at: Instant,
+    pub method: &'a str,
+    pub owner: &'a Owner,
+    pub code: Code,
+}
+
+/// The stage that exceeds its allowed time most.
+struct SlowStage {
+    stage: Stage,
+    /// Without the time that the stage may take in addition to [`LONG_WAIT`].
+    time: Duration,
+}
+
+impl StageMetrics {
+    pub fn new(times: &MetricFamily, excess: &MetricFamily) -> Self {
+        let metrics = Self { times: times.clone(), excess: excess.clone(), classes: Default::default() };
+        // `rate` misses the first increase of a new series.
+        for (class, stage) in MAIN_STAGES {
+            metrics.counters(class, stage);
+        }
+        metrics
+    }
+
+    fn counters(&self, class: Class, stage: Stage) -> &StageCounters {
+        self.classes[class as usize].stages[stage as usize].get_or_init(|| {
+            let labels = [("kind", class.name()), ("stage", stage.name())];
+            let is_main = MAIN_STAGES.contains(&(class, stage));
+            let times = if is_main { self.times.with(&labels) } else { self.times.with_buckets(&labels, &[]) };
+            StageCounters { times, excess: self.excess.with(&labels), slow: AtomicHistogram::new(&[]) }
+        })
+    }
+
+    /// Ends the last stage, and counts all of them. A long call also goes to the slow log of `monitor`.
+    pub(crate) fn record(&self, ended: &Ended<'_>, monitor: &monitor::Handle) {
+        let Ended { stages, owner, .. } = *ended;
+        stages.enter(Stage::Client, ended.at);
+        let (class, times) = (stages.class(), stages.times());
+        let total: Duration = times.iter().sum();
+        if total <= LONG_WAIT {
+            // Otherwise anybody could hide slow calls behind invalid ones.
+            if ended.code == Code::Ok {
+                self.count(class, &times, None);
+            }
+            return;
+        }
+        let slow = slow_stage(stages, monitor.health().quorum_time);
+        let is_client_slow = is_client_slow(stages);
+        self.count(class, &times, slow.as_ref());
+        // A distant client needs a round trip for its handshake, and a busy watcher takes its events in bursts.
+        let is_call = !matches!(class, Class::Event | Class::Handshake);
+        let slow_stage = slow.map(|slow| slow.stage).or(is_client_slow.then_some(Stage::Client));
+        let now = unix_time();
+        if (is_call || slow_stage.is_some()) && owner.usage.is_among_slowest(total, now) {
+            monitor.add_slow_call(SlowCall {
+                ended_at: now,
+                class,
+                method: ended.method.to_owned(),
+                owner: owner.name.clone(),
+                key: stages.key().map(|key| key.beginning().to_vec()).unwrap_or_default(),
+                is_key_truncated: stages.key().is_some_and(|key| key.is_truncated()),
+                request_bytes: stages.request_bytes.load(Relaxed),
+                response_bytes: stages.response_bytes.load(Relaxed),
+                outcome: code_label(ended.code),
+                times,
+                slow_stage,
+                waited_for: stages.waited_for.load(Relaxed),
+            });
+        }
+    }
+
+    fn count(&self, class: Class, times: &ByStage<Duration>, slow: Option<&SlowStage>) {
+        if class == Class::Other {
+            return;
+        }
+        self.classes[class as usize].count.fetch_add(1, Relaxed);
+        for (stage, time) in Stage::ALL.into_iter().zip(times).filter(|(_, time)| !time.is_zero()) {
+            let counters = self.counters(class, stage);
+            counters.times.record(*time);
+            if *time > LONG_WAIT {
+                counters.excess.record(*time - LONG_WAIT);
+            }
+        }
+        if let Some(SlowStage { stage, time }) = slow {
+            self.counters(class, *stage).slow.record(times[*stage as usize]);
+            self.classes[class as usize].very_slow.fetch_add(u64::from(*time >= VERY_LONG_WAIT), Relaxed);
+        }
+    }
+
+    pub(crate) fn totals(&self) -> ByClass<Requests> {
+        self.classes.each_ref().map(|class| {
+            let by_stage =
+                |read: fn(&StageCounters) -> f64| class.stages.each_ref().map(|stage| stage.get().map_or(0.0, read));
+            Requests {
+                count: class.count.load(Relaxed) as f64,
+                times: by_stage(|stage| stage.times.sum().as_secs_f64()),
+                slow_counts: by_stage(|stage| stage.slow.counts().total() as f64),
+                slow_times: by_stage(|stage| stage.slow.sum().as_secs_f64()),
+                very_slow: class.very_slow.load(Relaxed) as f64,
+            }
+        })
+    }
+}
+
+/// Returns `None` unless the member has made the call slow.
+fn slow_stage(stages: &Stages, quorum_time: Duration) -> Option<SlowStage> {
+    let judged = stages.passed().filter_map(|(stage, time)| {
+        let extra_time = match (stage, stages.class()) {
+            (Stage::Budget | Stage::Client, _) | (Stage::Read, Class::List) => return None,
+            (Stage::Replicate, Class::Write) => quorum_time,
+            (Stage::Replicate, _) => 2 * quorum_time,
+            _ => Duration::ZERO,
+        };
+        Some(SlowStage { stage, time: time.saturating_sub(extra_time) })
+    });
+    judged.max_by_key(|slow| slow.time).filter(|slow| slow.time > LONG_WAIT)
+}
+
+fn is_client_slow(stages: &Stages) -> bool {
+    let bytes = stages.request_bytes.load(Relaxed) + stages.response_bytes.load(Relaxed);
+    let allowed = VERY_LONG_WAIT + Duration::from_secs_f64(bytes as f64 / CLIENT_BYTES_PER_SECOND_MIN);
+    stages.times()[Stage::Client as usize] > allowed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stages(class: Class, times: &[(Stage, u64)]) -> Arc<Stages> {
+        let stages = Stages::new(class, Stage::Socket, Instant::now());
+        times.iter().for_each(|(stage, millis)| stages.add(*stage, Duration::from_millis(*millis)));
+        stages
+    }
+
+    #[test]
+    fn a_call_is_slow_if_one_stage_exceeds_its_time() {
+        use {Class::*, Stage::*};
+        let slow = |class, times: &[(Stage, u64)]| {
+            slow_stage(&stages(class, times), Duration::from_millis(40)).map(|slow| slow.stage)
+        };
+        assert_eq!(slow(Write, &[(Gate, 24), (Wal, 24), (Replicate, 64), (Budget, 900), (Client, 900)]), None);
+        assert_eq!(slow(Write, &[(Wal, 30), (Replicate, 66)]), Some(Wal));
+        assert_eq!(slow(Write, &[(Replicate, 66)]), Some(Replicate));
+        assert_eq!(slow(Class::Read, &[(Replicate, 104)]), None);
+        assert_eq!(slow(Class::Read, &[(Stage::Read, 26)]), Some(Stage::Read));
+        assert_eq!(slow(List, &[(Stage::Read, 900)]), None);
+        assert_eq!(slow(List, &[(Stage::Read, 900), (Gate, 26)]), Some(Gate));
+    }
+
+    #[test]
+    fn a_large_response_may_take_its_client_longer() {
+        let list = stages(Class::List, &[(Stage::Client, 900)]);
+        assert!(is_client_slow(&list));
+        list.response_bytes.store(10 << 20, Relaxed);
+        assert!(!is_client_slow(&list));
+    }
+}

@@ -1,0 +1,294 @@
+//! Each test plants trouble that comes and goes, or lies between members. The stages of requests must name it, and nothing else.
+
+use std::{sync::Arc, time::Duration};
+
+use actd_client::pb::etcdserverpb::WatchCreateRequest;
+use common::{
+    Client,
+    calls::{Op, WatchStream, get, put, unconditional_txn},
+    eventually,
+    tls::Authority,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+use tonic::transport::Endpoint;
+
+use super::{FOLLOWER, LEADER, SYNC_TIME, Scene};
+use crate::{
+    cluster::relay::Link,
+    monitoring::exam::{load::light_load, machine::Firewall},
+    support::run_successfully,
+};
+
+const GREEDY: [u8; 4] = [127, 0, 0, 9];
+/// A line with one of these texts blames something.
+const BLAMES: [&str; 6] = [DISK, OTHER_DISK, LINK, FROZEN, CLIENT, HANDSHAKES];
+const DISK: &str = "a sync of the log";
+const OTHER_DISK: &str = "whose disk is slow";
+const LINK: &str = "a round trip between";
+const FROZEN: &str = "does not run";
+const CLIENT: &str = "127.0.0.9";
+const HANDSHAKES: &str = "TLS handshakes";
+
+const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+impl Scene {
+    /// Starts a light load on all members.
+    fn with_clients(self) -> Self {
+        for member in &self.members {
+            light_load(&self.runtime, &member.server, None, 100, 100).p99_of_next(4);
+        }
+        self
+    }
+
+    /// Calls `set_trouble` with true for `length` in each `period`, and with false for the rest.
+    fn now_and_then(&self, length: Duration, period: Duration, set_trouble: impl Fn(bool) + Send + 'static) {
+        self.runtime.spawn(async move {
+            loop {
+                set_trouble(true);
+                sleep(length).await;
+                set_trouble(false);
+                sleep(period - length).await;
+            }
+        });
+    }
+
+    fn stall_all_disks(&self, length: Duration, period: Duration) {
+        let disks = Vec::from_iter(self.members.iter().map(|member| member.sync_time.clone()));
+        // The sync that begins in this time takes the whole length.
+        self.now_and_then(millis(110), period, move |stalls| {
+            disks.iter().for_each(|disk| disk.set(if stalls { length } else { SYNC_TIME }));
+        });
+    }
+
+    fn greedy_client(&self) -> Client {
+        self.runtime.block_on(Client::connect_from(self.server(LEADER), GREEDY.into()))
+    }
+
+    /// Waits until `doctor` begins with `severity` and a line that has all `texts`. Only `allowed` blames may appear until then.
+    /// `actdctl actors` and the dashboard must agree. Returns the output of `doctor`.
+    fn expect_slow(&self, severity: &str, texts: &[&str], allowed: &[&str]) -> String {
+        let has_texts = |line: &str| texts.iter().all(|text| line.contains(text));
+        let doctor = eventually("the diagnosis", || {
+            common::long_pause();
+            let doctor = self.doctor();
+            let findings =
+                doctor.lines().filter(|line| line.contains("Requests are slow") || line.contains("bottleneck"));
+            for line in findings {
+                let is_wrong = |blame: &&str| line.contains(blame) && !allowed.contains(blame);
+                assert!(!BLAMES.iter().any(is_wrong), "{doctor}");
+            }
+            let first = doctor.lines().next().unwrap_or_default();
+            if first.starts_with(severity) && has_texts(first) { Ok(doctor) } else { Err(doctor) }
+        });
+        println!("{doctor}");
+        let advice = Vec::from_iter(doctor.lines().filter(|line| line.starts_with("  to do:")));
+        assert!(advice.iter().enumerate().all(|(n, line)| !advice[..n].contains(line)), "advice is repeated: {doctor}");
+        eventually("actdctl actors agrees", || {
+            let text = run_successfully(self.server(LEADER), "actors");
+            if text.lines().any(has_texts) && !text.contains("No bottleneck") { Ok(()) } else { Err(text) }
+        });
+        self.open_dashboard();
+        self.browser.wait_for_text("#bottleneck", texts[0]);
+        self.browser.wait_for("document.querySelector('#slow-log .stages i')");
+        self.browser.screenshot(&std::thread::current().name().unwrap_or_default().replace(':', "_"));
+        assert_eq!(self.browser.errors(), [] as [serde_json::Value; 0]);
+        doctor
+    }
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn all_disks_stall_for_long() {
+    let scene = Scene::start(3).with_clients();
+    scene.stall_all_disks(millis(1_500), millis(4_000));
+    scene.expect_slow("warning", &[DISK, "in the stage wal"], &[DISK, OTHER_DISK]);
+    scene.wait_until(r#"rate(actd_bottleneck_seconds_total{name="wal"}[20s]) > 0.25"#);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn all_disks_stall_briefly() {
+    let scene = Scene::start(3).with_clients();
+    scene.stall_all_disks(millis(300), millis(2_000));
+    scene.expect_slow("warning", &[DISK, "in the stage wal"], &[DISK, OTHER_DISK]);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn disks_that_are_a_little_slow_page_nobody() {
+    let scene = Scene::start(3).with_clients();
+    scene.members.iter().for_each(|member| member.sync_time.set(millis(40)));
+    scene.expect_slow("note", &["a sync of the log takes 4", "in the stage wal"], &[DISK, OTHER_DISK]);
+}
+
+#[test]
+#[ignore = "needs prometheus, chromium, root and nft"]
+fn packets_between_members_are_lost() {
+    let firewall = Firewall::enter();
+    let scene = Scene::start(3).with_clients();
+    for (member, end) in scene.members.iter().flat_map(|member| [(member, "sport"), (member, "dport")]) {
+        firewall.drop_packets(&format!("tcp {end} {} numgen random mod 100 < 5", member.server.peer_port));
+    }
+    scene.expect_slow("", &[LINK, "in the stage replicate"], &[LINK]);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn the_round_trip_between_members_grows() {
+    let scene = Scene::start_with(3, &[], Some(Link::default())).with_clients();
+    for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))) {
+        scene.network.set_link(from, to, Link { latency: millis(25), ..Link::default() });
+    }
+    scene.expect_slow("", &[LINK, "in the stage replicate"], &[LINK]);
+}
+
+/// Lets the process go on when the test ends.
+struct Freezer(Pid);
+
+impl Drop for Freezer {
+    fn drop(&mut self) {
+        _ = kill_process(self.0, Signal::CONT);
+    }
+}
+
+fn freeze_the_leader(scene: &Scene) {
+    let freezer = Freezer(Pid::from_raw(scene.server(LEADER).pid() as i32).unwrap());
+    scene.now_and_then(millis(300), millis(2_000), move |is_frozen| {
+        let Freezer(pid) = &freezer;
+        _ = kill_process(*pid, if is_frozen { Signal::STOP } else { Signal::CONT });
+    });
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn a_member_freezes() {
+    let scene = Scene::start(1).with_clients();
+    freeze_the_leader(&scene);
+    scene.expect_slow("warning", &[FROZEN, "in the stage frozen"], &[FROZEN]);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn a_leader_without_clients_freezes() {
+    let scene = Scene::start(3);
+    light_load(&scene.runtime, scene.server(FOLLOWER), None, 100, 100);
+    freeze_the_leader(&scene);
+    let reason = format!("the quorum needs {}, whose process often does not run", scene.members[LEADER].name);
+    scene.expect_slow("warning", &[&reason, "in the stage replicate"], &[FROZEN]);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn a_storm_of_tls_handshakes() {
+    let (authority, [port]) = (Authority::generate(), common::free_ports());
+    authority.sign("server");
+    let [certificate, key] = authority.server_flags("server");
+    let url = format!("--listen-metrics-urls=https://127.0.0.1:{port}");
+    let scene = Scene::start_with(1, &[&certificate, &key, &url], None);
+    // The same first message again and again costs this process almost nothing.
+    let hello = Arc::new(scene.runtime.block_on(async {
+        let (mut server, client) = tokio::io::duplex(1 << 16);
+        tokio::spawn(async move { authority.client_connector().connect("127.0.0.1", client).await.is_ok() });
+        let mut hello = Vec::with_capacity(1 << 16);
+        server.read_buf(&mut hello).await.unwrap();
+        hello
+    }));
+    for _ in 0..800 {
+        let hello = hello.clone();
+        scene.runtime.spawn(async move {
+            while let Ok(mut socket) = TcpStream::connect(("127.0.0.1", port)).await {
+                _ = socket.write_all(&hello).await;
+                _ = socket.read_u8().await;
+            }
+        });
+    }
+    scene.expect_slow("", &[HANDSHAKES, "of handshakes were slow"], &[HANDSHAKES]);
+    scene.wait_until(r#"rate(actd_bottleneck_seconds_total{name="handshakes"}[5s]) > 0.5"#);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn a_client_writes_much() {
+    let scene =
+        Scene::start_with(3, &["--auto-compaction-mode=revision", "--quota-backend-bytes=-1"], None).with_clients();
+    let client = scene.greedy_client();
+    crate::monitoring::exam::load::greedy_load(&scene.runtime, client, 32, async |mut client: Client| {
+        let Ok(response) = client.put(put("large", vec![7; 1 << 20])).await else { return false };
+        let revision = response.header.unwrap().revision;
+        revision % 200 != 0 || client.compact(revision, false).await.is_ok()
+    });
+    let doctor =
+        scene.expect_slow("", &["127.0.0.9 writes", "MiB a second", "in the stage"], &[CLIENT, DISK, OTHER_DISK]);
+    assert!(doctor.contains("Try: `actdctl limit owner 127.0.0.9 bytes_per_second="), "{doctor}");
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn a_client_sends_bursts_of_large_transactions() {
+    let scene = Scene::start(3).with_clients();
+    let client = scene.greedy_client();
+    let txn = unconditional_txn((0..128).map(|n| put(format!("/burst/{n}"), vec![7; 1_000]).op()).collect::<Vec<_>>());
+    scene.runtime.spawn(async move {
+        loop {
+            let burst = (0..150).map(async |_| client.clone().txn(txn.clone()).await);
+            tokio::join!(futures_util::future::join_all(burst), sleep(millis(3_000)));
+        }
+    });
+    scene.expect_slow("", &[CLIENT, "in the stage"], &[CLIENT, DISK, OTHER_DISK]);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn a_client_has_a_thin_link() {
+    let scene = Scene::start(1).with_clients();
+    let server_port = scene.server(LEADER).client_port;
+    let mut client = scene.runtime.block_on(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind((GREEDY, 0).into()).unwrap();
+            let server = socket.connect(([127, 0, 0, 1], server_port).into()).await.unwrap();
+            let (mut from_server, mut to_server) = server.into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
+            let mut data = [0; 10_000];
+            while let Ok(length @ 1..) = from_server.read(&mut data).await {
+                _ = to_client.write_all(&data[..length]).await;
+                sleep(millis(10)).await;
+            }
+        });
+        // As the Go client does at first.
+        let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(65_535);
+        Client::from_channel(endpoint.connect().await.unwrap())
+    });
+    scene.runtime.block_on(client.set("large", vec![7; 1 << 20]));
+    scene.runtime.spawn(async move { while client.range(get("large")).await.is_ok() {} });
+    scene.expect_slow("note", &["the client 127.0.0.9 is slow", "in the stage client"], &[CLIENT]);
+}
+
+#[test]
+#[ignore = "needs prometheus and chromium"]
+fn events_are_late() {
+    let scene = Scene::start(1).with_clients();
+    let create = WatchCreateRequest { key: "/light".into(), ..Default::default() };
+    let mut watch = scene.runtime.block_on(WatchStream::with_watcher(&scene.client(LEADER), create));
+    scene.runtime.spawn(async move { while let Ok(Some(_)) = watch.message().await {} });
+    let endpoint = scene.server(LEADER).endpoint();
+    scene.now_and_then(millis(500), millis(2_000), move |is_paused| {
+        let state = if is_paused { "state=paused" } else { "state=running" };
+        let mut command = tokio::process::Command::new(common::actdctl());
+        command.args(["--endpoints", &endpoint, "limit", "actor", "watch_hub", state]);
+        tokio::spawn(command.output());
+    });
+    eventually("the diagnosis", || {
+        Some(scene.doctor()).filter(|text| text.contains("of events were slow") && text.contains("in the stage hub"))
+    });
+}
