@@ -106,7 +106,7 @@ const LOCKS: &[Exception] = &[
     ("server/gateway/request.rs", 1, "each runtime converts one long JSON object at a time, which limits the memory"),
     ("server/http/write_buffer.rs", 2, "hyper and the connection share a socket within one task, so neither waits"),
     ("server/lifecycle/start/etcd_files.rs", 2, "the import reads through a shared reference, and notes when it last logged its progress"),
-    ("server/node/mod.rs", 4, "concurrent requests share one answer about all members; a scrape continues the series of the last one; one member is admitted at a time"),
+    ("server/node/mod.rs", 5, "concurrent requests share one answer about all members, and their slow logs; a scrape continues the series of the last one; one member is admitted at a time"),
     ("server/admission/shedding.rs", 1, "a shedder is locked only for slow calls, and during an overload"),
     ("server/proxy/kv.rs", 2, "the proxy's cache: a message to an actor would take longer than the lookup"),
     ("server/proxy/watch.rs", 2, "the proxy finds or starts the group for a new watcher"),

@@ -34,7 +34,7 @@ test("slow requests are named without a bottleneck, and nothing is green beside 
   members[0].problems = [{ id: "store_fills", severity: "warning" }];
   assert.equal(say(members).severity, "unknown");
   members[0].problems = [{ id: "slow_requests", severity: "warning", cause: "member", text: "Effect" }];
-  members[1].problems = [{ id: "slow_requests", severity: "warning", cause: "log", text: "Cause", advice: "Check." }];
+  members[1].problems = [{ id: "slow_requests", severity: "warning", cause: "log", member: "b", text: "Cause", advice: "Check." }];
   assert.deepEqual([say(members), shownMember(members).name], [{ severity: "warning", text: "Cause.", advice: "Check." }, "b"]);
 });
 

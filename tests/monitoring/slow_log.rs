@@ -1,6 +1,10 @@
 //! Tests the stages of single calls, and the slow log that shows them.
 
-use std::time::{Duration, Instant};
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    time::{Duration, Instant},
+};
 
 use actd_client::{
     admin::slow_log::{SlowLog, SlowRequest},
@@ -72,7 +76,11 @@ fn the_stages_add_up_to_the_time_of_the_client() {
             println!("{kind}: the client has measured {took:.4} s, the member {:.4} s", entry.seconds);
             let sum: f64 = entry.stages.iter().map(|stage| stage.seconds).sum();
             let fits = (0.95 * took..1.05 * took).contains(&sum) && seconds_in(&entry, stage) > took / 2.0;
-            if fits && entry.request_bytes > 0 && entry.response_bytes > 0 { Ok(()) } else { Err((took, entry)) }
+            if fits && entry.request_bytes > 0 && entry.response_bytes > 0 {
+                Ok(())
+            } else {
+                Err(format!("{took} s: {entry:?}"))
+            }
         });
     }
     let excess = server.metric(r#"actd_request_stage_excess_seconds_total{kind="write",stage="wal"}"#).unwrap();
@@ -99,6 +107,44 @@ fn a_freeze_is_not_charged_to_the_stage_that_it_hits() {
 }
 
 #[test]
+fn the_gateway_counts_its_upload_and_failed_calls_count_for_nothing() {
+    let (server, _sync_time) = start_with_syncs(&[]);
+    let upload_slowly = |body: &str| {
+        let mut socket = TcpStream::connect(("127.0.0.1", server.client_port)).unwrap();
+        write!(socket, "POST /v3/kv/put HTTP/1.0\r\nContent-Length: {}\r\n\r\n", body.len()).unwrap();
+        for byte in body.bytes() {
+            common::pause();
+            socket.write_all(&[byte]).unwrap();
+        }
+        socket.read_to_end(&mut Vec::new()).unwrap();
+    };
+    upload_slowly(r#"{"key":"YmFk","lease":"7"}"#);
+    upload_slowly(r#"{"key":"c2xvdw==","value":"dmFsdWU="}"#);
+    let entry = wait_for_entry(&server, "slow");
+    assert!(seconds_in(&entry, "client") > 0.1, "{entry:?}");
+    assert_eq!(server.metric(r#"actd_request_stage_seconds_count{kind="write",stage="handler"}"#), Some(1.0));
+}
+
+#[test]
+fn an_idle_cluster_does_not_measure_freezes() {
+    let members = common::start_cluster(common::actd(), 3);
+    let wake_ups = |member: &Server| {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", member.pid())).unwrap().flatten();
+        let mut states = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));
+        let state = states.find(|state| state.starts_with("Name:\tfreezes")).unwrap();
+        state.lines().find(|line| line.starts_with("voluntary_ctxt_switches")).unwrap().to_owned()
+    };
+    let mut last_change = (Vec::new(), Instant::now());
+    eventually("three seconds without a wake-up", || {
+        let counts = Vec::from_iter(members.iter().map(wake_ups));
+        if counts != last_change.0 {
+            last_change = (counts, Instant::now());
+        }
+        last_change.1.elapsed() > Duration::from_secs(3)
+    });
+}
+
+#[test]
 fn the_log_has_all_members_and_names_the_one_that_was_waited_for() {
     let mut members = common::prepare_cluster_in(&common::memory_dir(), common::actd(), 2);
     let sync_times = Vec::from_iter(members.iter_mut().map(|member| SyncTime::preload(member, Duration::ZERO)));
@@ -112,7 +158,7 @@ fn the_log_has_all_members_and_names_the_one_that_was_waited_for() {
     assert!(text.contains("n0  127.0.0.1  Put waits  OK") && text.contains("(waiting for n1)"), "{text}");
     assert!(!text.contains("secret-value"), "{text}");
     members[0].kill();
-    assert!(run_successfully(&members[1], "slowlog").contains("Cannot ask member n0"));
+    eventually("n0 is missing", || run_successfully(&members[1], "slowlog").contains("Cannot ask member n0"));
     assert!(!run(&members[1], "slowlog --limit=0").status.success());
 }
 

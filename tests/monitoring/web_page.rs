@@ -530,8 +530,8 @@ fn with_mtls_and_rbac_the_certificate_of_the_manual_can_log_in() {
 
     let browser = open("browser.p12");
     browser.click("#login:not([hidden])");
-    submit(&browser, &[("name", "alice"), ("password", "pw")]);
-    browser.wait_for_text("#logout", "alice");
+    submit(&browser, &[("name", "root"), ("password", "pw")]);
+    browser.wait_for_text("#logout", "root");
     browser.wait_for_text("#tree", "/");
     browser.screenshot("certificate_without_a_name");
 }

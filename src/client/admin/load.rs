@@ -117,7 +117,7 @@ pub struct Part {
     pub busy: Option<f64>,
     /// The wait for an actor. Of a gate, only the callers that have had to wait count.
     pub wait_p99_seconds: Option<f64>,
-    /// The time in which an actor handles a message.
+    /// The time in which an actor handles a message. For `wal`, that of a sync.
     pub work_p99_seconds: Option<f64>,
     pub is_paused: bool,
     /// Their `help` is empty.

@@ -40,7 +40,7 @@ impl SlowCall {
     }
 }
 
-/// The slowest call comes first.
+/// The slowest call comes first. Its wait for the client does not count for that, because the client can make it as long as it likes.
 #[derive(Clone, Default)]
 pub struct SlowLog(pub Vec<Arc<SlowCall>>);
 
@@ -49,7 +49,7 @@ impl SlowLog {
     pub(super) fn add(&mut self, calls: Vec<SlowCall>, unix_time: Duration) {
         self.0.extend(calls.into_iter().map(Arc::new));
         self.0.retain(|call| call.ended_at.abs_diff(unix_time) < PERIOD);
-        self.0.sort_by_key(|call| Reverse(call.total()));
+        self.0.sort_by_key(|call| Reverse(call.total() - call.times[Stage::Client as usize]));
         truncate_fairly(&mut self.0, ENTRIES_MAX, |call| &call.owner);
     }
 }

@@ -66,13 +66,10 @@ impl Freezes {
         overlapping.map(|freeze| freeze.end.min(to).saturating_duration_since(freeze.start.max(from))).sum()
     }
 
-    fn before_read(&self, previous_read: Instant, read: Instant) -> Duration {
-        match self.newest_first(read).next() {
-            Some(freeze) if previous_read < freeze.start + TICK && read < freeze.end + TICK => {
-                (freeze.end - freeze.start) / 2
-            }
-            _ => Duration::ZERO,
-        }
+    fn before_read(&self, previous_read: Option<Instant>, read: Instant) -> Duration {
+        let Some(freeze) = self.newest_first(read).next() else { return Duration::ZERO };
+        let is_first_read = previous_read.is_none_or(|previous| previous < freeze.start + TICK);
+        if is_first_read && read < freeze.end + TICK { (freeze.end - freeze.start) / 2 } else { Duration::ZERO }
     }
 }
 
@@ -125,7 +122,7 @@ pub fn total(now: Instant) -> Duration {
 
 /// Estimates for how long data has waited in its socket because of a freeze. If the first read after a freeze finds data at once, that
 /// data arrived during the freeze. The kernel does not say when, and on average it has waited for half of it.
-pub fn before_read(previous_read: Instant, read: Instant) -> Duration {
+pub fn before_read(previous_read: Option<Instant>, read: Instant) -> Duration {
     FREEZES.load().before_read(previous_read, read)
 }
 
@@ -149,7 +146,7 @@ mod tests {
         let (start, mut freezes) = (Instant::now(), Freezes::default());
         let at = |millis| start + Duration::from_millis(millis);
         [0, 325, 350, 375].into_iter().for_each(|millis| freezes.on_tick(at(millis)));
-        let waited = |previous, read| freezes.before_read(at(previous), at(read)).as_millis();
+        let waited = |previous, read| freezes.before_read(Some(at(previous)), at(read)).as_millis();
         assert_eq!([waited(10, 326), waited(326, 327), waited(10, 380)], [150, 0, 0]);
     }
 }

@@ -57,6 +57,8 @@ pub struct Wiring {
 /// this time, it sends the commit index alone. If only one client writes, this delay halves the number of messages
 /// between members. There is no delay for compactions, nor if a client of another member waits.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
+/// Idle members make a read round at most twice a second. More frequent ones are for clients.
+const CLIENT_READ_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Starts the raft actor with an existing mailbox. The other actors need the sender of this mailbox before raft starts.
 pub fn start(actor_threads: &mut ActorThreads, mailbox: RaftMailbox, core: Core, wiring: Wiring) {
@@ -71,6 +73,8 @@ pub struct RaftActor {
     /// The members whose messages have last advanced the commit index, and last answered a heartbeat or a read.
     committed_by: u64,
     confirmed_by: u64,
+    /// The sender and the time of the last request for a read round.
+    last_read: Option<(u64, Instant)>,
     /// As of the last turn.
     is_only_member: bool,
     dropped_message_log_limiter: LogRateLimiter,
@@ -103,6 +107,7 @@ impl RaftActor {
             write_times: WriteTimes::default(),
             committed_by: 0,
             confirmed_by: 0,
+            last_read: None,
             is_only_member: false,
             dropped_message_log_limiter: LogRateLimiter::default(),
             was_candidate: false,
@@ -118,10 +123,9 @@ impl RaftActor {
         &self.core
     }
 
-    fn step(&mut self, message: raftpb::Message) {
+    fn step(&mut self, message: raftpb::Message, now: Instant) {
         let (kind, from) = (message.r#type(), message.from.unwrap_or(0));
-        if !message.entries.is_empty() {
-            // Proposals, appends and reads have entries. So clients of other members wait for this one.
+        if self.is_for_clients(&message, now) {
             freezes::note_work();
         }
         if matches!(kind, MessageType::MsgHeartbeatResp | MessageType::MsgReadIndexResp) {
@@ -137,6 +141,18 @@ impl RaftActor {
             if let Some(suppressed) = self.dropped_message_log_limiter.admit() {
                 tracing::warn!(from = format!("{from:x}"), ?kind, suppressed, "dropped a peer's message: {reason}");
             }
+        }
+    }
+
+    /// Returns whether the clients of another member wait for this message.
+    fn is_for_clients(&mut self, message: &raftpb::Message, now: Instant) -> bool {
+        match message.r#type() {
+            MessageType::MsgProp | MessageType::MsgApp => !message.entries.is_empty(),
+            MessageType::MsgReadIndex => {
+                let last = self.last_read.replace((message.from(), now));
+                last.is_some_and(|(from, at)| from == message.from() && now - at < CLIENT_READ_INTERVAL_MAX)
+            }
+            _ => false,
         }
     }
 
@@ -263,7 +279,7 @@ impl Actor for RaftActor {
                 self.core.propose(proposal);
             }
             Input::Read(request) => self.core.read(request),
-            Input::Step(message, _) => self.step(*message),
+            Input::Step(message, _) => self.step(*message, turn.now),
             Input::ConnectionRefused(id) => {
                 self.leader_changes.on_connection_refused(id, turn.now);
                 self.core.on_connection_refused(id);
@@ -274,7 +290,7 @@ impl Actor for RaftActor {
 
     fn on_control(&mut self, message: Control, turn: &mut Turn<Self>) -> Flow {
         match message {
-            Control::Step(message, _) => self.step(*message),
+            Control::Step(message, _) => self.step(*message, turn.now),
             Control::Persisted(number) => {
                 self.write_times.on_persisted(number, turn.now);
                 self.core.on_persisted(number, &mut self.output);
@@ -282,7 +298,7 @@ impl Actor for RaftActor {
             Control::ConfChanged(report) => self.core.on_conf_changed(report, &mut self.output),
             Control::Installed(index) => self.core.on_installed(index),
             Control::StepSnapshot(message, accepted) => {
-                self.step(*message);
+                self.step(*message, turn.now);
                 let _ = accepted.send(self.core.has_accepted_snapshot());
             }
             Control::Unreachable(id) => self.core.on_unreachable(id),

@@ -346,8 +346,11 @@ impl StatusReport<'_> {
         let load = self.combined_load(name, actors)?;
         let capacities = actors.iter().map(|actor| actor.controls.capacity.load(Relaxed));
         let has_capacity = placement::actor_info(name).mailbox_limit != MailboxLimit::Clients;
+        let metrics = self.node.replica.metrics();
+        // The log writer syncs once for all messages of a batch.
+        let sync_time = || self.node.recent_p99(&metrics.wal_sync_times.with(&[]), |earlier| &earlier.log_syncs);
         // Calls wait in their sockets, and not in the mailbox of `rpc`.
-        let call_wait = || self.node.recent_p99(&self.node.replica.metrics().call_waits, |earlier| &earlier.call_waits);
+        let call_wait = || self.node.recent_p99(&metrics.call_waits, |earlier| &earlier.call_waits);
         Some(Part {
             name: load.name,
             kind: Some(Kind::Actor),
@@ -357,7 +360,11 @@ impl StatusReport<'_> {
             per_second: if name == "rpc" { self.node.calls_per_second() } else { Some(load.per_second) },
             busy: Some(load.busy),
             wait_p99_seconds: if name == "rpc" { call_wait() } else { load.wait_p99_seconds },
-            work_p99_seconds: load.service_p99_seconds,
+            work_p99_seconds: if name == "wal" {
+                sync_time().or(load.service_p99_seconds)
+            } else {
+                load.service_p99_seconds
+            },
             is_paused: load.is_paused,
             ..Part::default()
         })

@@ -3,7 +3,7 @@
 //!
 //! A key is shown only on a client port, and only to a caller who may read it. The rest is as public as `/actors`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use actd_client::{
     admin::{
@@ -32,9 +32,11 @@ use super::{
 use crate::{api::Handler, node::Node};
 
 const REQUESTS_USUAL: usize = 20;
+/// The logs of the other members are cached for this time, so that more clients do not cause more requests between members.
+const CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// A request as members send it to each other. It has the exact key, for the check of the permission.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Entry {
     request: SlowRequest,
     /// Empty if there is none, or if it is hidden.
@@ -48,6 +50,13 @@ pub(crate) struct Answer {
     entries: Vec<Entry>,
 }
 
+#[derive(Clone)]
+pub(crate) struct OtherLogs {
+    fetched_at: Instant,
+    entries: Vec<Entry>,
+    missing_members: Vec<MissingMember>,
+}
+
 pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_port: bool) -> Response {
     let node = &handler.node;
     let limit = query_values(request.uri().query().unwrap_or(""), "limit").pop();
@@ -55,7 +64,8 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_
         let error = "limit must be a number, as in /slowlog?limit=50";
         return json_response(StatusCode::BAD_REQUEST, &serde_json::json!({ "error": error }));
     };
-    let (mut entries, missing_members) = ask_all_members(node).await;
+    let OtherLogs { mut entries, missing_members, .. } = other_logs(node).await;
+    entries.extend(own_answer(node, true).entries);
     entries.sort_by(|a, b| b.request.seconds.total_cmp(&a.request.seconds));
     truncate_fairly(&mut entries, limit, |entry| &entry.request.owner);
 
@@ -118,21 +128,26 @@ pub(crate) fn own_answer(node: &Node, with_keys: bool) -> Answer {
     }
 }
 
-async fn ask_all_members(node: &Node) -> (Vec<Entry>, Vec<MissingMember>) {
-    let _permit = node.incident_requests.acquire().await;
-    let view = node.replica.view().load();
-    let others =
-        Vec::from_iter(view.members.iter().filter(|other| other.id != node.replica.settings().member_id).cloned());
-    drop(view);
+async fn other_logs(node: &Node) -> OtherLogs {
+    let mut cached = node.other_slow_logs.lock().await;
+    match &*cached {
+        Some(logs) if logs.fetched_at.elapsed() < CACHE_TIME => logs.clone(),
+        _ => cached.insert(ask_other_members(node).await).clone(),
+    }
+}
+
+async fn ask_other_members(node: &Node) -> OtherLogs {
+    let own_id = node.replica.settings().member_id;
+    let others = Vec::from_iter(node.replica.view().load().members.iter().filter(|other| other.id != own_id).cloned());
     let answers = join_all(others.iter().map(|member| ask_member(node, member))).await;
-    let (mut entries, mut missing) = (own_answer(node, true).entries, Vec::new());
+    let mut logs = OtherLogs { fetched_at: Instant::now(), entries: Vec::new(), missing_members: Vec::new() };
     for (member, answer) in others.iter().zip(answers) {
         match answer {
-            Ok(of_member) => entries.extend(of_member),
-            Err(reason) => missing.push(MissingMember { name: name_of(member), reason }),
+            Ok(entries) => logs.entries.extend(entries),
+            Err(reason) => logs.missing_members.push(MissingMember { name: name_of(member), reason }),
         }
     }
-    (entries, missing)
+    logs
 }
 
 async fn ask_member(node: &Node, member: &Member) -> Result<Vec<Entry>, String> {

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::web::clients::Client;
+use actd_kit::{actor::freezes, web::clients::Client};
 use actd_store::request::stages::{self, Class, Stage, Stages};
 use futures_util::future::OptionFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -42,16 +42,25 @@ pub struct Sent {
     pub waited: Duration,
     /// Its wait before `at`, while the process did not run.
     pub frozen: Duration,
+    /// The time before `at` in which the gateway has received and converted it.
+    pub upload: Duration,
 }
 
 impl Sent {
-    pub(crate) fn now() -> Self {
-        Self { at: Instant::now(), waited: Duration::ZERO, frozen: Duration::ZERO }
+    pub(crate) fn at(at: Instant) -> Self {
+        Self { at, waited: Duration::ZERO, frozen: Duration::ZERO, upload: Duration::ZERO }
+    }
+
+    /// Returns the same for the gRPC call that the gateway makes `now`, when it has the whole JSON request.
+    pub(crate) fn converted(self, now: Instant) -> Self {
+        let frozen = freezes::between(self.at, now);
+        Self { frozen: self.frozen + frozen, upload: (now - self.at).saturating_sub(frozen), ..Self::at(now) }
     }
 
     fn begin_stages(self) -> Arc<Stages> {
         let stages = Stages::new(Class::Other, Stage::Socket, self.at);
         stages.add(Stage::Frozen, self.frozen);
+        stages.add(Stage::Client, self.upload);
         stages.enter(Stage::Handler, self.at + self.waited);
         stages
     }

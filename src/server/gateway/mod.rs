@@ -12,7 +12,7 @@ pub mod routes;
 mod tests;
 mod websocket;
 
-use std::pin::pin;
+use std::{pin::pin, time::Instant};
 
 use actd_kit::web::clients::HeldMemory;
 use bytes::Bytes;
@@ -39,11 +39,17 @@ pub(crate) fn v3_path(path: &str) -> Option<String> {
 }
 
 /// Handles a gateway request. `path` is the path that [`v3_path`] has returned.
-pub async fn respond(routes: &Routes, path: &str, request: &mut Request<()>, body: RequestBody) -> Response<Body> {
+pub async fn respond(
+    routes: &Routes,
+    path: &str,
+    request: &mut Request<()>,
+    body: RequestBody,
+    sent: Sent,
+) -> Response<Body> {
     if websocket::is_upgrade(request) {
         return websocket::accept(routes.clone(), path.to_owned(), request);
     }
-    let response = call(routes, path, request.method(), request.headers(), body.counted_by_reader());
+    let response = call(routes, path, request.method(), request.headers(), body.counted_by_reader(), sent);
     // The extension `Connection` reports when the client disconnects. Only HTTP/1.1 requests have this extension. For
     // HTTP/2, the HTTP library itself cancels the calls of disconnected clients.
     let Some(connection) = request.extensions().get::<Connection>().cloned() else { return response.await };
@@ -60,7 +66,14 @@ pub async fn respond(routes: &Routes, path: &str, request: &mut Request<()>, bod
 }
 
 /// Converts a JSON request to a gRPC call, and the response of the call to JSON.
-async fn call<B>(routes: &Routes, path: &str, method: &Method, headers: &HeaderMap, body: B) -> Response<Body>
+async fn call<B>(
+    routes: &Routes,
+    path: &str,
+    method: &Method,
+    headers: &HeaderMap,
+    body: B,
+    sent: Sent,
+) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes> + Unpin + Send + 'static,
     B::Error: std::fmt::Display,
@@ -70,7 +83,10 @@ where
         return response::error(&Status::unimplemented("Method Not Allowed"));
     }
     match grpc_request(rpc, headers, body, json_bytes_max(routes), routes.handler().client.hold(0)).await {
-        Ok(request) => response::convert(routes.call(request, Sent::now()).await, rpc, &routes.handler().client).await,
+        Ok(request) => {
+            response::convert(routes.call(request, sent.converted(Instant::now())).await, rpc, &routes.handler().client)
+                .await
+        }
         Err(status) => response::error(&status),
     }
 }

@@ -1,7 +1,11 @@
 //! Handles a gateway call over a WebSocket. The client's messages form the request body. Each line of the response is
 //! sent as a message.
 
-use std::{convert::Infallible, pin::pin, time::Duration};
+use std::{
+    convert::Infallible,
+    pin::pin,
+    time::{Duration, Instant},
+};
 
 use actd_kit::web::{clients::attach, text_error};
 use bytes::Buf;
@@ -30,7 +34,7 @@ use tokio_tungstenite::{
 use tonic::{Status, body::Body};
 
 use crate::{
-    api::{Routes, headers::FORWARDED_FOR},
+    api::{Routes, Sent, headers::FORWARDED_FOR},
     http::connection::{Connection, HeldBody, hold_response},
 };
 
@@ -135,7 +139,7 @@ async fn serve(socket: Upgraded, connection: &Connection, routes: &Routes, path:
     });
     let respond = async {
         let body = StreamBody::new(ReceiverStream::new(body));
-        let response = super::call(routes, path, &Method::POST, headers, body).await;
+        let response = super::call(routes, path, &Method::POST, headers, body, Sent::at(Instant::now())).await;
         send_lines(hold_response(connection.client(), response).into_body(), &mut to_client).await
     };
     let (code, error) = tokio::select! {

@@ -34,7 +34,7 @@ pub use write_buffer::BufferedSocket;
 
 use crate::{
     admin::{self, actors, leave},
-    api::{Routes, headers},
+    api::{Routes, Sent, headers},
     gateway, v2_api,
 };
 
@@ -48,6 +48,7 @@ pub(crate) async fn respond(
     allow_lists: &AllowLists,
     endpoints: ServedEndpoints,
     request: Request<RequestBody>,
+    sent: Sent,
 ) -> http::Response<Body> {
     let (head, mut body) = request.into_parts();
     if head.version == http::Version::HTTP_2 {
@@ -78,7 +79,7 @@ pub(crate) async fn respond(
         Some(_) if is_user_of_certificate() => {
             web::text_error(StatusCode::BAD_REQUEST, CERTIFICATE_NAME_IGNORED).map(Body::new)
         }
-        Some(path) => gateway::respond(routes, &path, &mut request, body).await,
+        Some(path) => gateway::respond(routes, &path, &mut request, body, sent).await,
         None if handler.node.replica.settings().v2_api && v2_api::handles_path(request.uri().path()) => {
             v2_api::respond(handler, &request, body).await
         }

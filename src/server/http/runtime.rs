@@ -454,13 +454,13 @@ where
     };
     let routes = Arc::new(routes);
     // The calls of one read have the same time.
-    let last_read = Cell::new(Sent::now());
+    let last_read = Cell::new(None::<Sent>);
     let handle = move |mut request: Request<RequestBody>, sent_at| {
-        if sent_at != last_read.get().at {
-            let frozen = freezes::before_read(last_read.get().at, sent_at);
-            last_read.set(Sent { at: sent_at, waited: Duration::ZERO, frozen });
-        }
-        let sent = last_read.get();
+        let sent = match last_read.get() {
+            Some(last) if last.at == sent_at => last,
+            last => Sent { frozen: freezes::before_read(last.map(|last| last.at), sent_at), ..Sent::at(sent_at) },
+        };
+        last_read.set(Some(sent));
         let may_be_grpc = request.version() == http::Version::HTTP_2 && endpoints.has_grpc();
         let arrival = if may_be_grpc { routes.handler().shed_early(&mut request, sent_at) } else { None };
         if let Some(Arrival::Shed(rejection)) = arrival {
@@ -640,7 +640,7 @@ async fn handle(
         // With TLS, clients such as curl use HTTP/2 for all requests, so HTTP/2 requests that are not gRPC calls are
         // accepted, too. Without TLS, such requests are refused below, as in etcd.
         if is_tls && endpoints == ServedEndpoints::GrpcAndHttp {
-            return Box::pin(super::respond(routes, allow_lists, endpoints, request)).await;
+            return Box::pin(super::respond(routes, allow_lists, endpoints, request, sent)).await;
         }
         let text =
             format!("invalid gRPC request content-type {:?}", content_type.map_or("", |v| v.to_str().unwrap_or("")));
@@ -648,7 +648,7 @@ async fn handle(
         *response.status_mut() = http::StatusCode::UNSUPPORTED_MEDIA_TYPE;
         return response;
     }
-    Box::pin(super::respond(routes, allow_lists, endpoints, request)).await
+    Box::pin(super::respond(routes, allow_lists, endpoints, request, sent)).await
 }
 
 #[cfg(test)]

@@ -104,9 +104,11 @@ pub struct Node {
     pub traffic: Traffic,
     /// The last response about all members, and its time. Clients that ask at the same time get the same response.
     pub cluster_status: tokio::sync::Mutex<Option<CachedClusterStatus>>,
+    /// The same for the slow logs of the other members.
+    pub(crate) other_slow_logs: tokio::sync::Mutex<Option<crate::admin::slow_log::OtherLogs>>,
     /// Only scrapes use it, one after another.
     pub(crate) load_series: std::sync::Mutex<crate::admin::load_metrics::LoadSeries>,
-    /// Limits the requests for `/incidents` and `/slowlog` that ask other members.
+    /// Limits the requests for `/incidents` that ask other members.
     pub(crate) incident_requests: tokio::sync::Semaphore,
     pub snapshotter: Snapshotter,
     pub registry: Registry,
@@ -196,6 +198,7 @@ impl Node {
         let keys = Keys { replica: replica.clone(), watches: watches.clone() };
         Self {
             cluster_status: tokio::sync::Mutex::default(),
+            other_slow_logs: Default::default(),
             load_series: Default::default(),
             incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),
             users: Users { replica: replica.clone() },

@@ -28,7 +28,7 @@ use actd_store::{
     auth::{self, Auth, PASSWORD_BYTES_MAX, ROOT, TokenProvider, User, random_letters},
     cluster::Version,
     request::stages::{self, Stage},
-    request::{self, Replicated, Request},
+    request::{Replicated, Request},
 };
 
 use super::{Caller, Error, Replica};

@@ -59,7 +59,13 @@ impl Replica {
             let index =
                 self.read_index(caller, deadline, || _ = stages::enter(Stage::Replicate, Instant::now())).await?;
             stages::enter(Stage::Apply, Instant::now());
-            Ok(self.view.until(|view| view.applied_index >= index).await)
+            if self.view.load().applied_index < index {
+                self.view.until(|view| view.applied_index >= index).await;
+                if let Some(committed_at) = self.view.last_commit.get() {
+                    stages::count_as(Stage::Replicate, committed_at);
+                }
+            }
+            Ok(self.view.load_full())
         };
         let view = tokio::time::timeout_at(deadline.into(), read).await.map_err(|_| request::Error::Timeout).flatten();
         if view.is_err() {

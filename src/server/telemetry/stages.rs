@@ -7,6 +7,9 @@
 //! | `budget`, and `read` of a list | any time |
 //! | `replicate` | the usual time for a quorum more. A read gets it twice, because it may wait for the read round in progress |
 //! | `client` | more for large messages. If it exceeds that, the client is slow, and not the member |
+//!
+//! Anybody can make calls fail, and must neither fake nor hide slow calls with them. So a failed call counts only if it was slow and has
+//! timed out.
 
 use std::{
     sync::{
@@ -31,7 +34,7 @@ const VERY_LONG_WAIT: Duration = Duration::from_millis(100);
 /// A link that carries less is thin.
 const CLIENT_BYTES_PER_SECOND_MIN: f64 = 5e6;
 /// Only these have buckets, so that a scrape stays small.
-const MAIN_STAGES: [(Class, Stage); 8] = [
+const MAIN_STAGES: [(Class, Stage); 7] = [
     (Class::Write, Stage::Gate),
     (Class::Write, Stage::Raft),
     (Class::Write, Stage::Wal),
@@ -39,7 +42,6 @@ const MAIN_STAGES: [(Class, Stage); 8] = [
     (Class::Write, Stage::Apply),
     (Class::Read, Stage::Gate),
     (Class::Read, Stage::Replicate),
-    (Class::Read, Stage::Apply),
 ];
 
 #[derive(Debug)]
@@ -106,21 +108,25 @@ impl StageMetrics {
         stages.enter(Stage::Client, ended.at);
         let (class, times) = (stages.class(), stages.times());
         let total: Duration = times.iter().sum();
+        let is_ok = ended.code == Code::Ok;
         if total <= LONG_WAIT {
-            // Otherwise anybody could hide slow calls behind invalid ones.
-            if ended.code == Code::Ok {
+            if is_ok {
                 self.count(class, &times, None);
             }
             return;
         }
         let slow = slow_stage(stages, monitor.health().quorum_time);
-        let is_client_slow = is_client_slow(stages);
-        self.count(class, &times, slow.as_ref());
+        let has_given_up = matches!(ended.code, Code::DeadlineExceeded | Code::Cancelled | Code::Unavailable);
+        if is_ok || has_given_up && slow.is_some() {
+            self.count(class, &times, slow.as_ref());
+        }
         // A distant client needs a round trip for its handshake, and a busy watcher takes its events in bursts.
         let is_call = !matches!(class, Class::Event | Class::Handshake);
+        let is_client_slow = is_client_slow(stages);
+        let is_worth_an_entry = slow.is_some() || is_ok && (is_call || is_client_slow);
         let slow_stage = slow.map(|slow| slow.stage).or(is_client_slow.then_some(Stage::Client));
         let now = unix_time();
-        if (is_call || slow_stage.is_some()) && owner.usage.is_among_slowest(total, now) {
+        if is_worth_an_entry && owner.usage.is_among_slowest(total, now) {
             monitor.add_slow_call(SlowCall {
                 ended_at: now,
                 class,

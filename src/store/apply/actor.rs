@@ -376,6 +376,9 @@ impl ApplyActor {
         }
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, effects.batch.as_ref());
+        if let Some(time) = committed_at {
+            self.wiring.view.last_commit.set(time);
+        }
         let old_view = self.wiring.view.load_full();
         if view.kv.compact_revision > old_view.kv.compact_revision {
             // The clean-up begins only after this commit, so all rows of the old view still exist.

@@ -39,6 +39,8 @@ mod view;
 
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Core, Settings, read_meta_number};
 
+use std::time::Instant;
+
 use actd_kit::actor::{Mailbox, Message, Sender, placement::StopSignal};
 pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
 pub use alarms::Alarms;
@@ -69,7 +71,7 @@ pub fn can_apply(data: &Bytes) -> bool {
 pub struct CommittedEntries {
     pub entries: Vec<CommittedEntry>,
     /// When raft has sent them.
-    pub sent_at: std::time::Instant,
+    pub sent_at: Instant,
 }
 
 impl Message for CommittedEntries {

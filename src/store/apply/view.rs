@@ -1,6 +1,12 @@
 //! The state that readers see. It is an immutable view, and readers get the newest one through an atomic pointer.
 
-use std::sync::Arc;
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, SetOnce};
@@ -73,6 +79,26 @@ pub struct ViewCell {
     next_compaction: Arc<ArcSwap<SetOnce<Compaction>>>,
     /// The revisions after recent entries, including those between two views.
     pub revisions: Arc<RevisionMarks>,
+    pub last_commit: Arc<LastCommit>,
+}
+
+/// When raft has sent the newest batch that was applied. A read that has waited for this batch has waited for the quorum until then,
+/// and for the applier afterwards.
+#[derive(Default)]
+pub struct LastCommit {
+    first: OnceLock<Instant>,
+    nanos_after_first: AtomicU64,
+}
+
+impl LastCommit {
+    pub(super) fn set(&self, time: Instant) {
+        let nanos = time.saturating_duration_since(*self.first.get_or_init(|| time)).as_nanos() as u64;
+        self.nanos_after_first.store(nanos, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> Option<Instant> {
+        Some(*self.first.get()? + Duration::from_nanos(self.nanos_after_first.load(Ordering::Relaxed)))
+    }
 }
 
 /// Offers the rows that a compaction deletes to the readers that still need them. It lives only while a reader holds it.
@@ -105,6 +131,7 @@ impl ViewCell {
             limits_changed: Arc::default(),
             next_compaction: Arc::default(),
             revisions,
+            last_commit: Arc::default(),
         }
     }
 
@@ -227,8 +254,8 @@ pub struct PublishedView {
 /// When a batch of entries was committed and applied. The stages of its events begin here.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchTimes {
-    pub committed_at: std::time::Instant,
-    pub applied_at: std::time::Instant,
+    pub committed_at: Instant,
+    pub applied_at: Instant,
 }
 
 impl PublishedView {

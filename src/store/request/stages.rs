@@ -254,6 +254,11 @@ pub fn enter(next: Stage, now: Instant) -> Stage {
     with_call(|call| call.enter(next, now)).unwrap_or(Stage::Handler)
 }
 
+/// See [`Stages::count_as`].
+pub fn count_as(stage: Stage, end: Instant) {
+    with_call(|call| call.count_as(stage, end));
+}
+
 /// Counts `wait` as `stage`, and then returns to the previous stage.
 pub async fn during<F: Future>(stage: Stage, wait: F) -> F::Output {
     let previous = enter(stage, Instant::now());

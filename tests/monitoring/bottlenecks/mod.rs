@@ -56,6 +56,10 @@ impl Scene {
 
     /// With a `link`, the members reach each other through relays.
     fn start_with(count: usize, flags: &[&str], link: Option<Link>) -> Self {
+        Self::start_prepared(count, link, |server| server.add_flags(flags))
+    }
+
+    fn start_prepared(count: usize, link: Option<Link>, prepare: impl Fn(&mut Server)) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let mut servers = common::prepare_cluster_in(&common::memory_dir(), common::actd(), count);
         let network = Network::default();
@@ -73,7 +77,7 @@ impl Scene {
             Prometheus::start(servers[0].dir(), &json!([{ "job_name": "actd", "static_configs": targets }]));
         let start = |(id, mut server): (u64, Server)| {
             let sync_time = Arc::new(SyncTime::preload(&mut server, SYNC_TIME));
-            server.add_flags(flags);
+            prepare(&mut server);
             server.spawn();
             network.set_process(id, server.pid());
             Member { name: format!("n{id}"), id, server, sync_time }

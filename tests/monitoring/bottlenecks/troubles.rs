@@ -96,7 +96,7 @@ impl Scene {
         });
         self.open_dashboard();
         self.browser.wait_for_text("#bottleneck", texts[0]);
-        self.browser.wait_for("document.querySelector('#slow-log .stages i')");
+        self.browser.wait_for("document.querySelector('#slow-log .stages i') && document.querySelector('#flow .node')");
         self.browser.screenshot(&std::thread::current().name().unwrap_or_default().replace(':', "_"));
         assert_eq!(self.browser.errors(), [] as [serde_json::Value; 0]);
         doctor
@@ -187,20 +187,19 @@ fn a_leader_without_clients_freezes() {
 #[test]
 #[ignore = "needs prometheus and chromium"]
 fn a_storm_of_tls_handshakes() {
-    let (authority, [port]) = (Authority::generate(), common::free_ports());
+    let authority = Authority::generate();
     authority.sign("server");
-    let [certificate, key] = authority.server_flags("server");
-    let url = format!("--listen-metrics-urls=https://127.0.0.1:{port}");
-    let scene = Scene::start_with(1, &[&certificate, &key, &url], None);
+    let scene = Scene::start_prepared(1, None, |server| server.accept_tls(&authority.server_flags("server")));
+    let (port, connector) = (scene.server(LEADER).client_port, authority.client_connector());
     // The same first message again and again costs this process almost nothing.
     let hello = Arc::new(scene.runtime.block_on(async {
         let (mut server, client) = tokio::io::duplex(1 << 16);
-        tokio::spawn(async move { authority.client_connector().connect("127.0.0.1", client).await.is_ok() });
+        tokio::spawn(async move { connector.connect("127.0.0.1", client).await.is_ok() });
         let mut hello = Vec::with_capacity(1 << 16);
         server.read_buf(&mut hello).await.unwrap();
         hello
     }));
-    for _ in 0..800 {
+    for _ in 0..2_000 {
         let hello = hello.clone();
         scene.runtime.spawn(async move {
             while let Ok(mut socket) = TcpStream::connect(("127.0.0.1", port)).await {

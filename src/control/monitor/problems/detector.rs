@@ -450,7 +450,7 @@ impl Detector {
 
     fn report_slow_requests(&mut self, slow: &Diagnosis, found: &mut Found) {
         if let Some(details) = found.details_mut(&kinds::DISK_SLOW).filter(|_| slow.cause == Cause::Log) {
-            details.text += &format!(", so {}", slow.symptom);
+            details.text += &format!(", and {}", slow.symptom);
             return;
         }
         let kind = &kinds::SLOW_REQUESTS;

@@ -24,7 +24,7 @@ use std::{
 
 use actd_client::admin::{
     load::{Latency, StageTime},
-    problems::{About, Cause, Details, SLOW_REQUESTS, Severity},
+    problems::{About, Cause, Details, Severity},
 };
 use actd_replica::peer::Stalls;
 use actd_store::request::stages::{ByClass, Class, Stage};
@@ -229,7 +229,8 @@ impl SlowRequests {
         is_outage: bool,
         bottlenecks: &Bottlenecks,
     ) -> Option<Diagnosis> {
-        self.samples.retain(|sample| !is_outage && now.uptime - sample.uptime <= 2 * LAST_MINUTE.window);
+        self.samples
+            .retain(|sample| !is_outage && now.uptime - sample.uptime <= LAST_MINUTE.window + LAST_SECONDS.window);
         self.samples.push_back(Sample::new(now));
         self.samples.make_contiguous();
         let mut slow = Vec::from_iter(Class::ALL.into_iter().filter_map(|class| self.find(class)));
@@ -238,8 +239,10 @@ impl SlowRequests {
 
         let symptom = Vec::from_iter(slow.iter().map(SlowClass::symptom)).join("; ");
         let millis = (worst.seconds * 1e3) as u64;
-        // The stage knows more about a member that is late.
-        let finding = bottlenecks.worst_on(worst.path()).filter(|finding| finding.cause != Cause::Member);
+        // The slow calls tell more about a member that is late, and about the source of handshakes.
+        let finding = bottlenecks
+            .worst_on(worst.path())
+            .filter(|finding| ![Cause::Member, Cause::Handshakes].contains(&finding.cause));
         Some(match finding {
             Some(finding) => Diagnosis::of_bottleneck(finding, worst.severity, symptom, millis),
             None => {
@@ -277,7 +280,7 @@ impl SlowRequests {
             return None;
         }
         let advice =
-            format!("Check the network of this client, and whether it reads its responses. {}", SLOW_REQUESTS.advice);
+            "Check the network of this client, and whether it reads its responses. `actdctl slowlog` shows its calls.";
         let reason = Reason {
             about: About { owner: Some(owner.clone()), ..About::default() },
             ..Reason::new(Cause::Client, format!("the client {owner} is slow to send or to read"), advice)

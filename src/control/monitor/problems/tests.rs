@@ -373,7 +373,7 @@ fn other_problems() {
     assert_eq!(ids(&slow_writes(true, false, 0.9)), ["slow_requests"], "a CPU limit makes syncs long, too");
     let found = slow_writes(true, false, 0.0);
     assert_eq!(ids(&found), ["disk_slow"]);
-    assert!(found[0].text.contains("takes 400 ms, so 100 % of writes were slow"), "{found:?}");
+    assert!(found[0].text.contains("takes 400 ms, and 100 % of writes were slow"), "{found:?}");
     assert_eq!(
         (ids(&slow_writes(false, false, 0.0)), ids(&slow_writes(false, true, 0.0))),
         (vec!["slow_requests"], vec!["writes_paused"])

@@ -71,7 +71,7 @@ const describeRate = ({ per_second }) => per_second != null && `${number(per_sec
 function describeTimes({ kind, waited, wait_p99_seconds: wait, work_p99_seconds: work }) {
   if (!kind) return `waited for ${percent(waited)}`;
   if (kind === "gate") return wait == null ? "no wait" : `wait ${seconds(wait)}`;
-  return wait == null && work == null ? "idle" : `wait ${seconds(wait)} · work ${seconds(work)}`;
+  return wait == null && work == null ? "idle" : `wait\u00a0${seconds(wait)}, work\u00a0${seconds(work)}`.replace(/(\d) /g, "$1\u00a0");
 }
 
 function box(part) {

@@ -26,7 +26,7 @@ export function bottlenecks(members) {
 
 /** Returns the problems of all members that are about delays, the worst first. A cause on a member goes before its effects on others. */
 export function delays(members) {
-  const found = members.flatMap(member => (member.problems ?? []).filter(problem => ["slow_requests", "disk_slow"].includes(problem.id)).map(problem => ({ member, ...problem })));
+  const found = members.flatMap(member => (member.problems ?? []).filter(problem => ["slow_requests", "disk_slow"].includes(problem.id)).map(problem => ({ ...problem, member })));
   const order = ({ severity, cause }) => (severity === "note" ? 0 : 2) + (["member", "unknown", "client"].includes(cause) ? 0 : 1);
   return found.sort((a, b) => order(b) - order(a));
 }
