@@ -8,6 +8,7 @@
 //! - **One disturbance**, such as an election, does not count: the slow requests must have ended in three different seconds.
 //! - **Clients that wait for each answer** send far fewer requests when these get slow, so the fast ones of the last minute would
 //!   outnumber them for long. Therefore it is also enough if most requests of the last five seconds were slow.
+//! - **A member that is throttled hard** ends hardly any request. It is slow if it is frozen for most of the time.
 //! - **An outage** begins the minute again, because the times of requests then say nothing about their stages.
 //!
 //! The cause is the [bottleneck](crate::monitor::bottlenecks) on the path of the slowest stage. Trouble that comes and goes makes no
@@ -46,6 +47,8 @@ const LAST_SECONDS: Rule = Rule { window: Duration::from_secs(5), share_max: 0.5
 const LAST_MINUTE: Rule = Rule { window: Duration::from_secs(60), share_max: 0.05, words: "the last minute" };
 const SLOW_REQUESTS_MIN: f64 = 20.0;
 const SLOW_PERIODS_MIN: usize = 3;
+/// A member that is frozen for this share of the time ends too few requests to count them.
+const STANDSTILL_SHARE: f64 = 0.75;
 /// A client is named if so many of its calls have waited long for it, and together for more than the share of [`LAST_MINUTE`].
 const SLOW_TRANSFERS_MIN: usize = 3;
 
@@ -82,6 +85,7 @@ impl Diagnosis {
 struct Sample {
     uptime: Duration,
     requests: ByClass<Requests>,
+    frozen: f64,
     syncs: LogSyncs,
     slow_syncs: Waits,
     /// As far as the other members have reported them.
@@ -99,6 +103,7 @@ impl Sample {
         let mut sample = Self {
             uptime: now.uptime,
             requests: now.counters.requests,
+            frozen: now.counters.frozen,
             syncs: now.log_syncs,
             slow_syncs: now.counters.slow_syncs,
             stalls: now.members.iter().filter_map(|member| Some((member.id, member.stalls?))).collect(),
@@ -235,7 +240,9 @@ impl SlowRequests {
         self.samples.make_contiguous();
         let mut slow = Vec::from_iter(Class::ALL.into_iter().filter_map(|class| self.find(class)));
         slow.sort_by_key(|slow| slow.severity);
-        let Some(worst) = slow.first() else { return self.find_slow_client(now) };
+        let Some(worst) = slow.first() else {
+            return self.find_standstill(bottlenecks).or_else(|| self.find_slow_client(now));
+        };
 
         let symptom = Vec::from_iter(slow.iter().map(SlowClass::symptom)).join("; ");
         let millis = (worst.seconds * 1e3) as u64;
@@ -265,6 +272,14 @@ impl SlowRequests {
     fn find(&self, class: Class) -> Option<SlowClass<'_>> {
         let found = [&LAST_SECONDS, &LAST_MINUTE].map(|rule| SlowClass::find(class, rule, self.window(rule.window)?));
         found.into_iter().flatten().min_by_key(|slow| slow.severity)
+    }
+
+    fn find_standstill(&self, bottlenecks: &Bottlenecks) -> Option<Diagnosis> {
+        let finding = bottlenecks.worst_on(Path::All).filter(|finding| finding.cause == Cause::Throttling)?;
+        let window = self.window(LAST_SECONDS.window)?;
+        let share = (window.last().frozen - window.first().frozen) / window.seconds();
+        let symptom = format!("the process was frozen for {:.0} % of the last seconds", 100.0 * share.min(1.0));
+        (share >= STANDSTILL_SHARE).then(|| Diagnosis::of_bottleneck(finding, Severity::Warning, symptom, 0))
     }
 
     /// Only while the member is fast, because a busy member also reads and writes its sockets late.

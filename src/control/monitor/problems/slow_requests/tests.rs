@@ -1,3 +1,5 @@
+use actd_kit::actor::threads::CpuWaits;
+
 use super::*;
 use crate::monitor::{
     bottlenecks::tests::{alice, member, probe, saturate, wait_at},
@@ -143,6 +145,18 @@ fn a_client_is_named_for_a_busy_applier_and_for_bursts() {
         assert_eq!((cause, finding.is_some()), (Cause::Writer, is_steady));
         assert_eq!(advice, "Try: `actdctl limit owner alice requests_per_second=5 --for=10m`");
     }
+}
+
+#[test]
+fn a_member_that_is_throttled_hard_says_so_although_few_requests_end() {
+    let found = after(3, |now, _| {
+        now.uptime += Duration::from_secs(2);
+        let throttled = 0.9 * now.uptime.as_secs_f64();
+        now.counters.frozen = throttled;
+        now.counters.cpu = Some(CpuWaits { throttled, throttled_periods: throttled, for_core: 0.0 });
+        add(now, Class::Write, 2, Stage::Frozen, 3_000);
+    });
+    assert_eq!(found.map(|found| (found.severity, found.cause)), Some((Severity::Warning, Cause::Throttling)));
 }
 
 #[test]
