@@ -4,6 +4,7 @@ import { serverTime } from "./api.mjs";
 import { $, el, setContent, withCode } from "./dom.mjs";
 import { duration } from "./format.mjs";
 import { link } from "./navigation.mjs";
+import { sentence, withOwnParts } from "./parts.mjs";
 import { pageOf, state } from "./state.mjs";
 import { headline } from "./summary.mjs";
 
@@ -31,7 +32,8 @@ export function showBanner() {
   show(severity, first, hasDetails ? [details, items.length > 0 && el("ul", { class: "problems" }, items)]
     : worst && [" ", link("overview", {}, others.length ? `Details and ${others.length} more` : "Details", { "aria-label": "Details of the problems" })]);
   // The tab Actors has a sentence of its own, which the banner must not repeat.
-  const isRepeated = worst ? [worst, ...others].every(problem => problem.id === "slow_requests") : severity === "unknown";
+  const { text: ofActors } = sentence(own, withOwnParts(own, state.members));
+  const isRepeated = worst ? [worst, ...others].every(problem => ofActors.includes(problem.text)) : severity === "unknown";
   $("status").hidden = !$("actors").hidden && (!severity || isRepeated);
   announce(worst?.id ?? summary.replace(/[\d.]+/g, ""), summary);
   document.body.classList.remove("stale");

@@ -51,7 +51,9 @@ export function shownMember(members, name) {
 export function sentence(own, members) {
   const [worst] = bottlenecks(members), unknown = members.filter(member => !hasParts(member)).map(nameOf).join(", ");
   if (worst && !worst.intended) {
-    return { severity: "warning", text: `O${worst.text.slice(1)}.`, advice: worst.advice.replace(/ ?Try: .*/, ""), trial: worst.trial };
+    // The problem also names the stage.
+    const text = delays(members).find(problem => problem.text.includes(worst.text))?.text ?? `O${worst.text.slice(1)}`;
+    return { severity: "warning", text: `${text}.`, advice: worst.advice.replace(/ ?Try: .*/, ""), trial: worst.trial };
   }
   if (!own.members.some(member => member.role === "leader")) return { severity: "warning", text: "Writes wait for a leader.", advice: "" };
   const [slow] = delays(members);
