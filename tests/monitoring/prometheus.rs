@@ -310,9 +310,9 @@ fn check_series(clients: u16) {
     let series = page.lines().filter(|line| !line.starts_with('#')).count();
     println!("{series} series, {} of actd alone", count("actd_"));
     assert!(series < 3_000, "{series}");
-    // Each of the 41 stages of all kinds can get four series.
-    let unused_stages = 41 - count("actd_request_stage_seconds_count");
-    assert!(series + 4 * unused_stages < 3_000, "{series} series, and {unused_stages} unused stages");
+    // The series of a stage appear on its first use. All kinds together have 41 stages, and those without lists have 31.
+    let unused = 41 - count("actd_request_stage_excess") + 3 * (31 - count("actd_request_stage_seconds_count"));
+    assert!(series + unused < 3_000, "{series} series, and {unused} unused ones");
     assert!(page.contains(r#"actd_peer_link_up{actor="peer-n1",direction="outgoing"} 1"#));
     assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
     assert!(!page.contains(" 18446744073709"), "a number stands for no limit");

@@ -38,9 +38,9 @@ actd_kit::metrics_table! {
         call_wait_times: MetricFamily, "actd_call_wait_seconds",
             "Time from when a client has sent a gRPC call until the member begins it: in the client's queue, in the socket and among the tasks of the RPC thread.", COARSE_TIME_BUCKETS;
         stage_times: MetricFamily, "actd_request_stage_seconds",
-            "Time in each stage, by kind: write, read, list, event (one of each batch) or handshake. The stages of a call add up to its time in the member. Stages that a call has not passed are not counted. Only these have buckets: gate to apply of writes, and gate and replicate of reads.", COARSE_TIME_BUCKETS;
+            "Time in each stage, by kind: write, read, event (one of each batch) or handshake. The stages of a call add up to its time in the member. Stages that a call has not passed are not counted. Only these have buckets: gate, and wal, replicate and apply of writes.", COARSE_TIME_BUCKETS;
         stage_excess: MetricFamily, "actd_request_stage_excess_seconds_total",
-            "The time beyond 25 ms in each stage, added up for each request. It shows where the time of slow requests goes.";
+            "The time beyond 25 ms in each stage, added up for each request. It shows where the time of slow requests goes. It also has the kind list.";
         reads_slow: Counter, "etcd_server_slow_read_indexes_total",
             "Number of linearizable reads that waited more than 500 ms for the leader's confirmation.";
         reads_failed: Counter, "etcd_server_read_indexes_failed_total",

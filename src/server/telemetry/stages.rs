@@ -34,14 +34,12 @@ const VERY_LONG_WAIT: Duration = Duration::from_millis(100);
 /// A link that carries less is thin.
 const CLIENT_BYTES_PER_SECOND_MIN: f64 = 5e6;
 /// Only these have buckets, so that a scrape stays small.
-const MAIN_STAGES: [(Class, Stage); 7] = [
+const MAIN_STAGES: [(Class, Stage); 5] = [
     (Class::Write, Stage::Gate),
-    (Class::Write, Stage::Raft),
     (Class::Write, Stage::Wal),
     (Class::Write, Stage::Replicate),
     (Class::Write, Stage::Apply),
     (Class::Read, Stage::Gate),
-    (Class::Read, Stage::Replicate),
 ];
 
 #[derive(Debug)]
@@ -96,8 +94,12 @@ impl StageMetrics {
     fn counters(&self, class: Class, stage: Stage) -> &StageCounters {
         self.classes[class as usize].stages[stage as usize].get_or_init(|| {
             let labels = [("kind", class.name()), ("stage", stage.name())];
-            let is_main = MAIN_STAGES.contains(&(class, stage));
-            let times = if is_main { self.times.with(&labels) } else { self.times.with_buckets(&labels, &[]) };
+            let times = match class {
+                _ if MAIN_STAGES.contains(&(class, stage)) => self.times.with(&labels),
+                // The time of a list depends on its length, so an average would say little.
+                Class::List => Arc::new(AtomicHistogram::new(&[])),
+                _ => self.times.with_buckets(&labels, &[]),
+            };
             StageCounters { times, excess: self.excess.with(&labels), slow: AtomicHistogram::new(&[]) }
         })
     }
