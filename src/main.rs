@@ -133,7 +133,7 @@ fn main() -> ExitCode {
 
 /// Replaces `localhost` in advertised URLs by an address that other machines can reach.
 fn advertise_default_host(config: &mut config::Config) -> Notice {
-    match lifecycle::default_host() {
+    match actd_kit::web::default_host() {
         Ok(host) => {
             config.replace_advertised_localhost(&host.to_string());
             Notice::info("detected default host for advertise").with("host", host.to_string())

@@ -106,7 +106,8 @@ const LOCKS: &[Exception] = &[
     ("server/gateway/request.rs", 1, "each runtime converts one long JSON object at a time, which limits the memory"),
     ("server/http/write_buffer.rs", 2, "hyper and the connection share a socket within one task, so neither waits"),
     ("server/lifecycle/start/etcd_files.rs", 2, "the import reads through a shared reference, and notes when it last logged its progress"),
-    ("server/node/mod.rs", 5, "concurrent requests share one answer about all members, and their slow logs; a scrape continues the series of the last one; one member is admitted at a time"),
+    ("server/admin/mod.rs", 3, "concurrent requests share one answer about all members, and their slow logs; a scrape continues the series of the last one"),
+    ("server/node/mod.rs", 1, "one member is admitted at a time"),
     ("server/admission/shedding.rs", 1, "a shedder is locked only for slow calls, and during an overload"),
     ("server/proxy/kv.rs", 2, "the proxy's cache: a message to an actor would take longer than the lookup"),
     ("server/proxy/watch.rs", 2, "the proxy finds or starts the group for a new watcher"),
@@ -153,7 +154,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     // Connections of clients, and the requests on them.
     ("server/lifecycle/start/ports.rs", 1, "a task accepts the connections of each port"),
     ("server/http/runtime.rs", 6, "the RPC threads (tasks in the simulation), each with a task for answers and its hub; the threads for handshakes; a task for each connection and TLS handshake"),
-    ("server/http/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
+    ("server/connection/request_body.rs", 1, "reads the rest of a dropped HTTP/2 request, for a limited time"),
     ("server/admin/pprof.rs", 2, "a request waits while the thread pool finishes a profile or looks up symbols"),
     ("server/api/metered.rs", 1, "waits for the interrupt of a stream that hyper may no longer poll"),
     ("server/api/watch.rs", 1, "reads the requests of a watch stream until it ends"),
@@ -438,6 +439,51 @@ fn fjall_and_raft_are_each_used_in_one_module() {
             .collect();
         assert!(found.is_empty(), "{word} outside {module}: {found:#?}");
     }
+}
+
+/// The compiler keeps the crates in order. Within `server`, each module uses only those that its `lib.rs` lists below it.
+#[test]
+fn modules_of_the_server_use_only_lower_ones() {
+    let head = read_file("src/server/lib.rs");
+    let layers: Vec<&str> = head.split("\n//! - ").skip(1).collect();
+    let layer_of = |module: &str| layers.iter().position(|layer| layer.contains(&format!("[`{module}`]")));
+    let mut checked_uses = 0;
+    for (path, text) in read_sources("src/server") {
+        let top_level = path.iter().nth(2).unwrap().to_str().unwrap();
+        let module = top_level.trim_end_matches(".rs");
+        if module == "lib" || is_test(&path) {
+            continue;
+        }
+        let own_layer = layer_of(module).unwrap_or_else(|| panic!("src/server/lib.rs does not list {module}"));
+        for used in modules_after_crate(&strip_comments_and_tests(&text)) {
+            assert!(layer_of(&used).is_none_or(|layer| layer >= own_layer), "{} uses {used}", path.display());
+            checked_uses += 1;
+        }
+    }
+    assert!(checked_uses > 100, "{checked_uses}");
+}
+
+/// Returns the first name of each path that begins with `crate::`, also within braces.
+fn modules_after_crate(code: &str) -> Vec<String> {
+    let first_name = |path: &str| path.trim_start().chars().take_while(|c| is_in_name(*c)).collect::<String>();
+    let mut modules = Vec::new();
+    for rest in code.split("crate::").skip(1) {
+        if !rest.starts_with('{') {
+            modules.push(first_name(rest));
+            continue;
+        }
+        let mut depth = 0;
+        for (at, c) in rest.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            if depth == 0 {
+                break;
+            }
+            if depth == 1 && matches!(c, '{' | ',') {
+                modules.push(first_name(&rest[at + 1..]));
+            }
+        }
+    }
+    modules
 }
 
 /// The manual and the documentation of the crate show the same first program, which `tests/library/recipes.rs` runs.

@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use crate::{
     admin::{cluster, incidents, slow_log, version},
     node::{Caller, Error, Invalid, Node, lease::RenewalOutcome},
+    v2_api::is_zero,
 };
 
 /// Handles the requests of other members.
@@ -291,10 +292,6 @@ struct HashKvResponse {
 struct RevisionHeader {
     #[serde(skip_serializing_if = "is_zero")]
     revision: i64,
-}
-
-pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
-    *number == T::default()
 }
 
 async fn read_body(body: impl web::AnyBody) -> Result<Bytes, Box<Response>> {

@@ -14,13 +14,13 @@ use actd_store::{
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use futures_util::StreamExt;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use http_body::Body as _;
+use http_body_util::{BodyStream, StreamBody};
 use tonic::body::Body;
 
-use crate::{
-    api::{Handler, RECEIVE_TIMEOUT},
-    http::step_aside::unless_aside,
-};
+use crate::api::{Handler, RECEIVE_TIMEOUT, status};
 
 const CLUSTER_ID_HEADER: &str = "x-etcd-cluster-id";
 /// Size limit for the body of a request, as in etcd.
@@ -99,10 +99,35 @@ async fn authorize(handler: &Handler, headers: &HeaderMap) -> Result<(), ()> {
     handler.node.users.require_root_password(&handler.caller, &name, &password).await.map_err(|_| ())
 }
 
+/// Returns the result of `respond`, unless this member is aside or steps aside. See `http::step_aside`.
+async fn unless_aside(handler: &Handler, respond: impl Future<Output = http::Response<Body>>) -> http::Response<Body> {
+    let unavailable = |text: &str| web::text_error(StatusCode::SERVICE_UNAVAILABLE, text).map(Body::new);
+    if let Some(reason) = handler.node.replica.refusal() {
+        return unavailable(reason);
+    }
+    let client = handler.client.clone();
+    let response = tokio::select! {
+        biased;
+        response = respond => response,
+        reason = client.sent_away() => return unavailable(status::sent_away(reason).message()),
+    };
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    response.map(|body| {
+        Body::new(StreamBody::new(BodyStream::new(body).take_until(async move { client.sent_away().await })))
+    })
+}
+
 /// Returns the name and the password in an `Authorization` header.
 pub(crate) fn basic_login(header: &str) -> Option<(String, String)> {
     let login = String::from_utf8(STANDARD.decode(header.strip_prefix("Basic ")?.trim()).ok()?).ok()?;
     login.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
+}
+
+/// etcd leaves numbers out of its JSON if they are zero.
+pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 async fn read_body(body: impl web::AnyBody) -> Result<Bytes, Error> {

@@ -2,6 +2,7 @@
 //! Contains no endpoints.
 
 pub mod clients;
+mod default_host;
 pub mod listen;
 pub mod refusals;
 mod self_signed;
@@ -9,6 +10,7 @@ mod self_signed;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use default_host::default_host;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 pub use self_signed::self_signed;

@@ -42,7 +42,7 @@ use serde_json::{Value, json};
 use super::{cluster::role, json_response, limits};
 use crate::{
     api::Handler,
-    http::{allow_lists, runtime::ServedEndpoints},
+    connection::{ServedEndpoints, origin},
     node::Node,
     v2_api::basic_login,
 };
@@ -204,13 +204,13 @@ pub(crate) async fn authorized_client(
 ) -> Result<Author, String> {
     let client = handler.caller.address.map_or("a local socket".to_owned(), |address| address.to_string());
     // Such pages cannot change settings even if `--cors` allows them to use keys.
-    if allow_lists::is_from_other_site(request) {
+    if origin::is_from_other_site(request) {
         return Err("a web page of another site must not change settings".to_owned());
     }
     let is_local = handler.caller.address.is_none_or(|address| address.ip().to_canonical().is_loopback())
         // This check prevents DNS rebinding, an attack in which the host name of a malicious site resolves to this
         // machine. The request then contains the name of that site and not a loopback name.
-        && is_loopback_name(&allow_lists::host_name(request));
+        && is_loopback_name(&origin::host_name(request));
     let is_auth_enabled = handler.node.replica.view().load().auth.is_enabled();
     if is_auth_enabled && !(only_resumes && is_local) {
         let caller = handler.http_caller(request.headers());

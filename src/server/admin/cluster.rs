@@ -17,7 +17,8 @@ use actd_store::cluster::{
 };
 use futures_util::future::join_all;
 
-use crate::node::{CachedClusterStatus, Node};
+use super::State;
+use crate::node::Node;
 
 /// The response is cached for this time, so that more clients do not cause more requests between members.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -25,6 +26,14 @@ const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The status of a member has this number of prefixes, those with the highest cost.
 const PREFIXES_MAX: usize = 30;
+
+/// A response of `/cluster`.
+pub(super) struct CachedClusterStatus {
+    time: Instant,
+    /// The members to which this one had a link when it asked them.
+    reached: Vec<u64>,
+    members: Vec<MemberStatus>,
+}
 
 /// Returns the state of this member.
 pub(crate) fn own_status(node: &Node) -> MemberStatus {
@@ -86,8 +95,8 @@ pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
 }
 
 /// Handles `/cluster`.
-pub(crate) async fn respond(node: &Node) -> Response {
-    let mut last = node.cluster_status.lock().await;
+pub(crate) async fn respond(node: &Node, state: &State) -> Response {
+    let mut last = state.cluster_status.lock().await;
     // A member that has just stopped must not seem healthy.
     let reached = node.replica.reached_by(node.replica.settings().member_id).unwrap_or_default();
     let mut members = match &*last {

@@ -13,16 +13,16 @@ use actd_store::cluster::{Member, ids::hex};
 use futures_util::future::join_all;
 use http::{Request, StatusCode};
 
-use super::json_response;
+use super::{State, json_response};
 use crate::{admin::query_values, api::Handler, node::Node};
 
 /// Limit for requests that ask other members at the same time. Lease renewals need the same connections.
-pub(crate) const REQUESTS_MAX: usize = 4;
+pub(super) const REQUESTS_MAX: usize = 4;
 pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// To check a new token, this member may have to ask the leader. Without a quorum, it then shows the public texts.
 pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_millis(300);
 
-pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_port: bool) -> Response {
+pub(crate) async fn respond(handler: &Handler, state: &State, request: &Request<()>, is_client_port: bool) -> Response {
     let (node, query) = (&handler.node, request.uri().query().unwrap_or(""));
     let since = query_values(query, "since").pop().unwrap_or_else(|| "1h".to_owned());
     let period = since.parse().ok().and_then(GoDuration::if_positive);
@@ -36,7 +36,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_
         && node.has_joined.initialized()
         && query_values(query, "public").iter().all(|value| value == "false")
         && matches!(tokio::time::timeout(LOGIN_TIMEOUT, node.replica.require_root(&caller)).await, Ok(Ok(())));
-    let accounts = ask_all_members(node).await;
+    let accounts = ask_all_members(node, state).await;
     let now = unix_time();
     let since_ms = now.saturating_sub(period).as_millis() as u64;
     json_response(StatusCode::OK, &tell(accounts, since_ms, now.as_millis() as u64, shows_names))
@@ -51,8 +51,8 @@ pub(crate) fn own_answer(node: &Node, shows_names: bool) -> Answer {
     Answer { member_id: node.replica.settings().member_id, now_ms: unix_time().as_millis() as u64, log }
 }
 
-async fn ask_all_members(node: &Node) -> Vec<Account> {
-    let _permit = node.incident_requests.acquire().await;
+async fn ask_all_members(node: &Node, state: &State) -> Vec<Account> {
+    let _permit = state.incident_requests.acquire().await;
     let (own_id, view) = (node.replica.settings().member_id, node.replica.view().load_full());
     let unlisted = view.members.get(own_id).is_none().then(|| Member { id: own_id, ..Member::default() });
     let accounts = view.members.iter().chain(&unlisted).map(|member| async move {

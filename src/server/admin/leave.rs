@@ -5,7 +5,7 @@ use http::{Method, Request, StatusCode};
 use serde_json::json;
 
 use super::{actors::authorized_client, json_response};
-use crate::{api::Handler, http::connection::Connection, node::Error};
+use crate::{api::Handler, connection::Connection, node::Error};
 
 pub(crate) const PATH: &str = "/leave";
 

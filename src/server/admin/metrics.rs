@@ -30,21 +30,21 @@ use actd_store::{
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderValue, header};
 
-use crate::node::knobs::KnobUse;
+use super::State;
 use crate::{
     api::Handler,
-    node::{Feature, Node},
+    node::{Feature, Node, knobs::KnobUse},
     telemetry::{Metrics, Readings},
 };
 
 /// Renders on a thread of its own, because that takes milliseconds, in which an RPC thread would serve no request.
-pub(crate) async fn respond(handler: Handler, gzip: bool) -> Response {
+pub(crate) async fn respond(handler: Handler, state: Arc<State>, gzip: bool) -> Response {
     static RENDERER: LazyLock<Worker> = LazyLock::new(|| Worker::with_thread("metrics").unwrap_or_default());
-    RENDERER.run(move || render(&handler, gzip)).await
+    RENDERER.run(move || render(&handler, &state, gzip)).await
 }
 
 /// Renders all metrics, compressed if `gzip` is set.
-fn render(handler: &Handler, gzip: bool) -> Response {
+fn render(handler: &Handler, state: &State, gzip: bool) -> Response {
     let readings = Readings::default();
     update_member_metrics(&readings, handler);
     update_store_metrics(&readings, handler);
@@ -52,7 +52,7 @@ fn render(handler: &Handler, gzip: bool) -> Response {
     update_actor_metrics(&readings, &handler.node);
     update_watcher_metrics(&readings, &handler.node);
     update_peer_metrics(&readings, &handler.node);
-    handler.node.load_series.lock().unwrap_or_else(PoisonError::into_inner).update(&readings, &handler.node);
+    state.load_series.lock().unwrap_or_else(PoisonError::into_inner).update(&readings, &handler.node);
     update_memory_metrics(&readings, &handler.node);
     update_process_metrics(&readings);
     let metrics = handler.node.replica.metrics();
@@ -427,7 +427,7 @@ mod tests {
         let storage = handler.node.replica.storage().load();
         let locked = storage.lock_engine();
         let (status_tx, status_rx) = mpsc::channel();
-        let scrape = thread::spawn(move || status_tx.send(render(&handler, false).status()));
+        let scrape = thread::spawn(move || status_tx.send(render(&handler, &State::default(), false).status()));
         let status = status_rx.recv_timeout(Duration::from_secs(10));
         drop(locked);
         scrape.join().unwrap().unwrap();

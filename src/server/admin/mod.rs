@@ -1,6 +1,8 @@
 //! The HTTP endpoints for operators: health checks, metrics, profiles, and the state and settings of actors. The types of
 //! their responses are in `actd_client::admin`.
 
+use std::sync::Arc;
+
 use actd_config::{ACTD_BUILD, ACTD_COMMIT};
 use actd_kit::web::{self, Response, not_found};
 use actd_store::cluster::{
@@ -11,7 +13,7 @@ use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
     api::Handler,
-    http::{request_body::RequestBody, runtime::ServedEndpoints},
+    connection::{ServedEndpoints, request_body::RequestBody},
     node::Node,
 };
 
@@ -34,16 +36,40 @@ pub(crate) mod slow_log;
 
 pub(crate) use debug::resident_bytes;
 
+/// What the endpoints keep between their requests. All ports share it.
+pub(crate) struct State {
+    /// The last response about all members. Clients that ask at the same time get the same response.
+    cluster_status: tokio::sync::Mutex<Option<cluster::CachedClusterStatus>>,
+    /// The same for the slow logs of the other members.
+    other_slow_logs: tokio::sync::Mutex<Option<slow_log::OtherLogs>>,
+    /// Only scrapes use it, one after another.
+    load_series: std::sync::Mutex<load_metrics::LoadSeries>,
+    /// Limits the requests for `/incidents` that ask other members.
+    incident_requests: tokio::sync::Semaphore,
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            cluster_status: Default::default(),
+            other_slow_logs: Default::default(),
+            load_series: Default::default(),
+            incident_requests: tokio::sync::Semaphore::new(incidents::REQUESTS_MAX),
+        }
+    }
+}
+
 /// Handles requests for metrics, the history of the load, health checks, versions, profiles and the dashboard.
 pub(crate) async fn respond(
     handler: &Handler,
+    state: &Arc<State>,
     endpoints: ServedEndpoints,
     request: &Request<()>,
     body: RequestBody,
 ) -> Response {
     let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
     if path == "/metrics" {
-        return metrics::respond(handler.clone(), accepts_gzip(request.headers())).await;
+        return metrics::respond(handler.clone(), state.clone(), accepts_gzip(request.headers())).await;
     }
     // A metrics listener serves only metrics, the history, incidents, the slow log, health checks and the dashboard.
     let serves_all = endpoints != ServedEndpoints::Metrics;
@@ -65,10 +91,10 @@ pub(crate) async fn respond(
     match path {
         "/dashboard" => dashboard::respond(path),
         _ if dashboard::is_script(path) => dashboard::respond(path),
-        "/cluster" => cluster::respond(&handler.node).await,
+        "/cluster" => cluster::respond(&handler.node, state).await,
         "/history" => history::respond(&handler.node, query),
-        "/incidents" => incidents::respond(handler, request, serves_all).await,
-        "/slowlog" => slow_log::respond(handler, request, serves_all).await,
+        "/incidents" => incidents::respond(handler, state, request, serves_all).await,
+        "/slowlog" => slow_log::respond(handler, state, request, serves_all).await,
         "/version" if serves_all => version(&handler.node),
         "/debug/vars" if serves_all => debug::vars(&handler.node).await,
         "/du" if serves_all => du::respond(handler, request).await,

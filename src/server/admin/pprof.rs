@@ -14,7 +14,7 @@ use actd_kit::{
 };
 use http::{HeaderValue, Method, Request, StatusCode, header};
 
-use crate::{admin::query_values, api::RECEIVE_TIMEOUT, http::request_body::RequestBody, node::Node};
+use crate::{admin::query_values, api::RECEIVE_TIMEOUT, connection::request_body::RequestBody, node::Node};
 
 /// Profiles of etcd that describe Go's runtime.
 const GO_ONLY_PROFILES: [&str; 6] = ["allocs", "block", "heap", "mutex", "threadcreate", "trace"];

@@ -26,6 +26,7 @@ use http::{Request, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    State,
     incidents::{LOGIN_TIMEOUT, MEMBER_TIMEOUT},
     json_response, query_values,
 };
@@ -57,14 +58,14 @@ pub(crate) struct OtherLogs {
     missing_members: Vec<MissingMember>,
 }
 
-pub(crate) async fn respond(handler: &Handler, request: &Request<()>, is_client_port: bool) -> Response {
+pub(crate) async fn respond(handler: &Handler, state: &State, request: &Request<()>, is_client_port: bool) -> Response {
     let node = &handler.node;
     let limit = query_values(request.uri().query().unwrap_or(""), "limit").pop();
     let Ok(limit) = limit.map_or(Ok(REQUESTS_USUAL), |limit| limit.parse()) else {
         let error = "limit must be a number, as in /slowlog?limit=50";
         return json_response(StatusCode::BAD_REQUEST, &serde_json::json!({ "error": error }));
     };
-    let OtherLogs { mut entries, missing_members, .. } = other_logs(node).await;
+    let OtherLogs { mut entries, missing_members, .. } = other_logs(node, state).await;
     entries.extend(own_answer(node, true).entries);
     entries.sort_by(|a, b| b.request.seconds.total_cmp(&a.request.seconds));
     truncate_fairly(&mut entries, limit, |entry| &entry.request.owner);
@@ -128,8 +129,8 @@ pub(crate) fn own_answer(node: &Node, with_keys: bool) -> Answer {
     }
 }
 
-async fn other_logs(node: &Node) -> OtherLogs {
-    let mut cached = node.other_slow_logs.lock().await;
+async fn other_logs(node: &Node, state: &State) -> OtherLogs {
+    let mut cached = state.other_slow_logs.lock().await;
     match &*cached {
         Some(logs) if logs.fetched_at.elapsed() < CACHE_TIME => logs.clone(),
         _ => cached.insert(ask_other_members(node).await).clone(),

@@ -28,7 +28,7 @@ use tonic::{Status, body::Body};
 
 use crate::{
     api::{RECEIVE_TIMEOUT, Routes, Sent, headers::FROM_GATEWAY, status::receive_bytes_max},
-    http::{connection::Connection, request_body::RequestBody},
+    connection::{Connection, request_body::RequestBody},
 };
 
 /// Returns the path of a gateway request, with `/v3/` in place of the old prefix `/v3beta/`. Returns `None` for other

@@ -35,7 +35,7 @@ use tonic::{Status, body::Body};
 
 use crate::{
     api::{Routes, Sent, headers::FORWARDED_FOR},
-    http::connection::{Connection, HeldBody, hold_response},
+    connection::{Connection, HeldBody, hold_response},
 };
 
 /// The only version of the WebSocket protocol.

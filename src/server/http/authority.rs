@@ -377,7 +377,10 @@ mod tests {
     use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
     use super::*;
-    use crate::http::{connection::Connection, http_socket::HttpSocket, pings::PingLimiter};
+    use crate::{
+        connection::Connection,
+        http::{http_socket::HttpSocket, pings::PingLimiter},
+    };
 
     /// `http://127.0.0.1:2379` in the Huffman code, as Go sends it.
     const HUFFMAN_URL: [u8; 15] =

@@ -28,13 +28,12 @@ use tokio::{
 
 use super::{
     authority::AuthorityFilter,
-    connection::Connection,
     data_frames,
     pings::PingLimiter,
     runtime::CONNECTION_WINDOW_BYTES,
     settings_frames::{self, SettingsLimiter},
 };
-use crate::admission::backlog::Backlog;
+use crate::{admission::backlog::Backlog, connection::Connection};
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
 /// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other

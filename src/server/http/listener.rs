@@ -7,7 +7,8 @@ use actd_kit::web::{
     listen::{Listener, accept_next},
 };
 
-use super::runtime::{AcceptedConnection, ClientSocket, Runtimes, ServedEndpoints, Tls};
+use super::runtime::{AcceptedConnection, ClientSocket, Runtimes, Tls};
+use crate::connection::ServedEndpoints;
 
 /// Idle time before the first TCP keep-alive probe, and the time between probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(30);

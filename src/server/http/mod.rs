@@ -5,36 +5,36 @@
 //! | memory | counted by |
 //! |---|---|
 //! | calls in progress, and requests that wait in the HTTP library | [`http_socket`] |
-//! | the head of a request, and what its handler has read | [`request_body`] |
-//! | a response that its client has not read | [`connection::hold_response`] |
+//! | the head of a request, and what its handler has read | [`crate::connection::request_body`] |
+//! | a response that its client has not read | [`crate::connection::hold_response`] |
 //!
 //! gRPC and the gateway have streams without an end, so they take over, and count each message (`api::metered`).
 
-pub(crate) mod allow_lists;
+mod allow_lists;
 mod authority;
-pub(crate) mod connection;
 mod data_frames;
 mod frames;
 mod http_socket;
 pub(crate) mod listener;
 mod pings;
-pub(crate) mod request_body;
 pub(crate) mod runtime;
 mod settings_frames;
-pub(crate) mod step_aside;
+mod step_aside;
 mod write_buffer;
 
+use std::sync::Arc;
+
+use actd_config::Config;
 use actd_kit::web;
 use allow_lists::AllowLists;
 use http::{Method, Request, StatusCode};
-use request_body::RequestBody;
-use runtime::ServedEndpoints;
 use tonic::body::Body;
 pub use write_buffer::BufferedSocket;
 
 use crate::{
     admin::{self, actors, leave},
     api::{Routes, Sent, headers},
+    connection::{ServedEndpoints, request_body::RequestBody},
     gateway, v2_api,
 };
 
@@ -42,10 +42,27 @@ use crate::{
 const CERTIFICATE_NAME_IGNORED: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected";
 
+/// What HTTP requests need besides their routes. All ports share it.
+pub(crate) struct HttpState {
+    allow_lists: AllowLists,
+    admin: Arc<admin::State>,
+}
+
+impl HttpState {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self { allow_lists: AllowLists::new(config), admin: Arc::default() }
+    }
+
+    /// Returns a copy that allows any host.
+    fn with_any_host(&self) -> Self {
+        Self { allow_lists: self.allow_lists.with_any_host(), admin: self.admin.clone() }
+    }
+}
+
 /// Handles an HTTP request that is not a gRPC call.
 pub(crate) async fn respond(
     routes: &Routes,
-    allow_lists: &AllowLists,
+    HttpState { allow_lists, admin }: &HttpState,
     endpoints: ServedEndpoints,
     request: Request<RequestBody>,
     sent: Sent,
@@ -63,7 +80,7 @@ pub(crate) async fn respond(
         request.headers_mut().remove(headers::TOKEN);
         return match is_about_actors {
             true => actors::respond(handler, endpoints, &request, body).await.map(Body::new),
-            false => admin::respond(handler, endpoints, &request, body).await.map(Body::new),
+            false => admin::respond(handler, admin, endpoints, &request, body).await.map(Body::new),
         };
     }
     if let Some(rejection) = allow_lists.reject_host(&request) {
@@ -85,7 +102,7 @@ pub(crate) async fn respond(
         }
         None if request.uri().path() == leave::PATH => leave::respond(handler, &request).await.map(Body::new),
         None if is_about_actors => actors::respond(handler, endpoints, &request, body).await.map(Body::new),
-        None => admin::respond(handler, endpoints, &request, body).await.map(Body::new),
+        None => admin::respond(handler, admin, endpoints, &request, body).await.map(Body::new),
     };
     allow_lists.add_cors_headers(request.headers(), response.headers_mut());
     response

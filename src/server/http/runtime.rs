@@ -46,18 +46,14 @@ use hyper_util::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::{Code, body::Body};
 
-use super::{
-    allow_lists::AllowLists,
-    connection::{Connection, hold_response},
-    http_socket::HttpSocket,
-    pings::PingLimiter,
-    request_body::{RequestBody, hold_request},
-    step_aside,
-    write_buffer::BufferedSocket,
-};
+use super::{HttpState, http_socket::HttpSocket, pings::PingLimiter, step_aside, write_buffer::BufferedSocket};
 use crate::{
     admin::metrics,
     api::{Arrival, Handler, Routes, Sent},
+    connection::{
+        Connection, ServedEndpoints, hold_response,
+        request_body::{RequestBody, hold_request},
+    },
     node::{Caller, Node},
     telemetry::stages::Ended,
 };
@@ -110,22 +106,6 @@ impl Tls {
             polled
         })
         .await
-    }
-}
-
-/// The protocols and endpoints that a listener serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ServedEndpoints {
-    GrpcAndHttp,
-    Grpc,
-    Http,
-    /// Metrics, health checks and the dashboard. Clients cannot change anything here.
-    Metrics,
-}
-
-impl ServedEndpoints {
-    fn has_grpc(self) -> bool {
-        matches!(self, Self::GrpcAndHttp | Self::Grpc)
     }
 }
 
@@ -183,7 +163,7 @@ struct Runtime {
 /// Settings of client connections. They differ only between connections with and without TLS.
 #[derive(Clone)]
 struct ConnectionSettings {
-    allow_lists: Arc<AllowLists>,
+    state: Arc<HttpState>,
     limits: Http2Limits,
     is_tls: bool,
 }
@@ -192,7 +172,7 @@ impl ConnectionSettings {
     /// Returns the settings for connections with TLS. They allow any host name, because the server's certificate has
     /// already proved the name to the client.
     fn with_tls(&self) -> Self {
-        Self { allow_lists: Arc::new(self.allow_lists.with_any_host()), limits: self.limits.clone(), is_tls: true }
+        Self { state: Arc::new(self.state.with_any_host()), limits: self.limits.clone(), is_tls: true }
     }
 }
 
@@ -215,9 +195,9 @@ impl Runtimes {
         node: &Arc<Node>,
         parts: Vec<RuntimeParts>,
         limits: &Http2Limits,
-        allow_lists: Arc<AllowLists>,
+        state: Arc<HttpState>,
     ) -> Self {
-        let settings = ConnectionSettings { allow_lists, limits: limits.clone(), is_tls: false };
+        let settings = ConnectionSettings { state, limits: limits.clone(), is_tls: false };
         let mut runtimes = Vec::new();
         for (index, parts) in parts.into_iter().enumerate() {
             let (accepted_tx, accepted_rx) = flume::unbounded();
@@ -234,8 +214,8 @@ impl Runtimes {
     }
 
     /// Starts the runtime of the metrics ports.
-    pub(crate) fn start_for_metrics(node: &Arc<Node>, limits: &Http2Limits, allow_lists: Arc<AllowLists>) -> Self {
-        let settings = ConnectionSettings { allow_lists, limits: limits.clone(), is_tls: false };
+    pub(crate) fn start_for_metrics(node: &Arc<Node>, limits: &Http2Limits, state: Arc<HttpState>) -> Self {
+        let settings = ConnectionSettings { state, limits: limits.clone(), is_tls: false };
         let (accepted_tx, accepted_rx) = flume::unbounded();
         let connection_count = node.traffic.metrics_connections.clone();
         let routes = Routes::new(Handler::new(node.clone(), Caller::outside_rpc_runtimes(), Client::unlimited()));
@@ -441,7 +421,7 @@ async fn serve<S>(
     connection: Connection,
     routes: Routes,
     endpoints: ServedEndpoints,
-    ConnectionSettings { allow_lists, limits, is_tls }: ConnectionSettings,
+    ConnectionSettings { state, limits, is_tls }: ConnectionSettings,
 ) -> Result<(), BoxError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -467,10 +447,10 @@ where
             return ready(rejection).left_future();
         }
         let queued = if let Some(Arrival::Passed(queued)) = arrival { Some(queued) } else { None };
-        let (routes, allow_lists) = (routes.clone(), allow_lists.clone());
+        let (routes, state) = (routes.clone(), state.clone());
         let task = async move {
             drop(queued);
-            handle(&routes, &allow_lists, endpoints, is_tls, request, sent).await
+            handle(&routes, &state, endpoints, is_tls, request, sent).await
         };
         // Boxed, because the HTTP library moves this large future several times.
         Box::pin(task).right_future()
@@ -613,14 +593,14 @@ async fn wait_until_joined(node: &Node) {
 
 async fn handle(
     routes: &Routes,
-    allow_lists: &AllowLists,
+    state: &HttpState,
     endpoints: ServedEndpoints,
     is_tls: bool,
     request: Request<RequestBody>,
     sent: Sent,
 ) -> Response<Body> {
     let sent = Sent { waited: sent.at.elapsed(), ..sent };
-    if let Some(rejection) = allow_lists.reject_web_page(&request) {
+    if let Some(rejection) = state.allow_lists.reject_web_page(&request) {
         return rejection.map(Body::new);
     }
     let node = &routes.handler().node;
@@ -640,7 +620,7 @@ async fn handle(
         // With TLS, clients such as curl use HTTP/2 for all requests, so HTTP/2 requests that are not gRPC calls are
         // accepted, too. Without TLS, such requests are refused below, as in etcd.
         if is_tls && endpoints == ServedEndpoints::GrpcAndHttp {
-            return Box::pin(super::respond(routes, allow_lists, endpoints, request, sent)).await;
+            return Box::pin(super::respond(routes, state, endpoints, request, sent)).await;
         }
         let text =
             format!("invalid gRPC request content-type {:?}", content_type.map_or("", |v| v.to_str().unwrap_or("")));
@@ -648,7 +628,7 @@ async fn handle(
         *response.status_mut() = http::StatusCode::UNSUPPORTED_MEDIA_TYPE;
         return response;
     }
-    Box::pin(super::respond(routes, allow_lists, endpoints, request, sent)).await
+    Box::pin(super::respond(routes, state, endpoints, request, sent)).await
 }
 
 #[cfg(test)]

@@ -12,21 +12,13 @@
 
 use std::{io, time::Duration};
 
-use actd_kit::web::{self, AnySocket};
-use futures_util::StreamExt;
-use http::{Response, StatusCode};
-use http_body::Body as _;
-use http_body_util::{BodyStream, StreamBody};
+use actd_kit::web::AnySocket;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     time::timeout,
 };
-use tonic::body::Body;
 
-use crate::{
-    api::{Handler, RECEIVE_TIMEOUT, status},
-    node::Replica,
-};
+use crate::{api::RECEIVE_TIMEOUT, node::Replica};
 
 /// The first bytes of each HTTP/2 connection.
 const HTTP2_START: [u8; 3] = *b"PRI";
@@ -49,24 +41,4 @@ pub(super) async fn refuse_http2(mut socket: AnySocket, replica: &Replica) -> io
     };
     timeout(CLOSE_TIMEOUT, refuse).await??;
     Err(io::Error::other(reason))
-}
-
-/// Returns the result of `respond`, unless this member is aside or steps aside. For requests for data that are no gRPC calls.
-pub(crate) async fn unless_aside(handler: &Handler, respond: impl Future<Output = Response<Body>>) -> Response<Body> {
-    let unavailable = |text: &str| web::text_error(StatusCode::SERVICE_UNAVAILABLE, text).map(Body::new);
-    if let Some(reason) = handler.node.replica.refusal() {
-        return unavailable(reason);
-    }
-    let client = handler.client.clone();
-    let response = tokio::select! {
-        biased;
-        response = respond => response,
-        reason = client.sent_away() => return unavailable(status::sent_away(reason).message()),
-    };
-    if response.body().size_hint().exact().is_some() {
-        return response;
-    }
-    response.map(|body| {
-        Body::new(StreamBody::new(BodyStream::new(body).take_until(async move { client.sent_away().await })))
-    })
 }

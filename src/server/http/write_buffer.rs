@@ -22,10 +22,10 @@ use actd_kit::web::clients::Client;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
-    connection::Connection,
     http_socket::HttpSocket,
     pings::{PingLimiter, stream_limit_frame},
 };
+use crate::connection::Connection;
 
 /// The buffer is written when it has this size. Larger writes need less CPU, but delay the other connections of the thread.
 /// A stream fills it with its four frames and their heads.

@@ -80,16 +80,14 @@ use self::{
         wiring,
     },
 };
-pub use self::{
-    joining::auto_join::set_data_aside,
-    start::{default_host::default_host, ready},
-};
+pub use self::{joining::auto_join::set_data_aside, start::ready};
 use crate::{
     admission::limits::whole_answers_bytes,
     api::status::to_status,
+    connection::ServedEndpoints,
     http::{
-        allow_lists::AllowLists,
-        runtime::{AcceptedConnection, ClientSocket, RuntimeParts, Runtimes, ServedEndpoints},
+        HttpState,
+        runtime::{AcceptedConnection, ClientSocket, RuntimeParts, Runtimes},
     },
     node::{Handles, Node},
 };
@@ -174,9 +172,9 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join. gRPC connections wait in their handshake.
     let limits = wiring::http_limits(config, node.replica.metrics());
-    let allow_lists = Arc::new(AllowLists::new(config));
-    let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, allow_lists.clone()));
-    let start_metrics_runtime = || Runtimes::start_for_metrics(node, &limits, allow_lists);
+    let http_state = Arc::new(HttpState::new(config));
+    let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, http_state.clone()));
+    let start_metrics_runtime = || Runtimes::start_for_metrics(node, &limits, http_state);
     drop(waiting);
     let (client_urls, listeners) = serve_clients(client_ports, &runtimes, start_metrics_runtime, &security, &prepared);
     let clients = prepared.clients;

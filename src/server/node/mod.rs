@@ -45,10 +45,7 @@ mod versions;
 mod views;
 mod watches;
 
-use std::{
-    sync::{Arc, atomic::AtomicBool},
-    time::Instant,
-};
+use std::sync::{Arc, atomic::AtomicBool};
 
 use actd_control::{accounts::Accounts, backup::BackupState, guard, monitor};
 use actd_kit::actor::Registry;
@@ -102,14 +99,6 @@ pub struct Node {
     pub recipes: Arc<Recipes>,
     pub v2: V2Keys,
     pub traffic: Traffic,
-    /// The last response about all members, and its time. Clients that ask at the same time get the same response.
-    pub cluster_status: tokio::sync::Mutex<Option<CachedClusterStatus>>,
-    /// The same for the slow logs of the other members.
-    pub(crate) other_slow_logs: tokio::sync::Mutex<Option<crate::admin::slow_log::OtherLogs>>,
-    /// Only scrapes use it, one after another.
-    pub(crate) load_series: std::sync::Mutex<crate::admin::load_metrics::LoadSeries>,
-    /// Limits the requests for `/incidents` that ask other members.
-    pub(crate) incident_requests: tokio::sync::Semaphore,
     pub snapshotter: Snapshotter,
     pub registry: Registry,
     /// `None` if calls are not traced.
@@ -118,14 +107,6 @@ pub struct Node {
     pub removed: Arc<SetOnce<()>>,
     /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others wait.
     pub has_joined: Arc<SetOnce<()>>,
-}
-
-/// A response of `/cluster`.
-pub struct CachedClusterStatus {
-    pub time: Instant,
-    /// The members to which this one had a link when it asked them.
-    pub reached: Vec<u64>,
-    pub members: Vec<actd_client::admin::MemberStatus>,
 }
 
 /// The senders and published values of a member. They are created before its actors, so that these can start in any order.
@@ -197,10 +178,6 @@ impl Node {
         let watches = Arc::new(Watches::new(replica.clone(), hubs));
         let keys = Keys { replica: replica.clone(), watches: watches.clone() };
         Self {
-            cluster_status: tokio::sync::Mutex::default(),
-            other_slow_logs: Default::default(),
-            load_series: Default::default(),
-            incident_requests: tokio::sync::Semaphore::new(crate::admin::incidents::REQUESTS_MAX),
             users: Users { replica: replica.clone() },
             maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, store_writer },
             recipes: Arc::new(Recipes {

@@ -174,7 +174,7 @@ mod tests {
         let other_family = client_address("2001:db8::1".parse().unwrap()).await;
         assert_eq!(other_family.unwrap_err().kind(), ErrorKind::Unsupported);
         // A machine without a network has only loopback addresses.
-        if let Ok(own_address @ IpAddr::V4(_)) = crate::lifecycle::default_host() {
+        if let Ok(own_address @ IpAddr::V4(_)) = actd_kit::web::default_host() {
             assert_eq!(client_address(own_address).await.unwrap(), own_address);
         }
     }

@@ -40,11 +40,8 @@ use super::{
 };
 use crate::{
     api::{body, headers::FORWARDED_FOR, incoming::IncomingCall, metered},
-    http::{
-        connection::Connection,
-        request_body::RequestBody,
-        runtime::{Http2Limits, ServedEndpoints, serve_with_handler},
-    },
+    connection::{Connection, ServedEndpoints, request_body::RequestBody},
+    http::runtime::{Http2Limits, serve_with_handler},
 };
 
 pub(crate) static START: Command = Command::new("start", "Starts the gRPC proxy").local(|| Task::with_flags(start));

@@ -24,9 +24,9 @@ use tonic::body::Body;
 use super::{authorize, read_body};
 use crate::{
     api::Handler,
-    http::connection::Connection,
+    connection::Connection,
     node::{self, v2::unix_nanos},
-    peer_api::is_zero,
+    v2_api::is_zero,
 };
 
 const INDEX_HEADER: &str = "x-etcd-index";

@@ -1,7 +1,6 @@
 //! Opens the data, the ports and the certificates of a member, and connects its actors.
 
 pub(super) mod data;
-pub(super) mod default_host;
 pub(super) mod descriptors;
 pub(super) mod etcd_files;
 pub(super) mod formats;

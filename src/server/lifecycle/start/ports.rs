@@ -15,9 +15,12 @@ use actd_kit::{
 use tokio::task::JoinHandle;
 
 use super::security::Security;
-use crate::http::{
-    listener,
-    runtime::{Runtimes, ServedEndpoints, Tls},
+use crate::{
+    connection::ServedEndpoints,
+    http::{
+        listener,
+        runtime::{Runtimes, Tls},
+    },
 };
 
 /// A listening socket. Until the port is served, new connections wait in the queue of the socket.

@@ -9,7 +9,7 @@ use actd_client::tls::{self, Acceptor, Connector, ListenerKind};
 use actd_config::Config;
 use actd_kit::go::Url;
 
-use crate::http::runtime::{self, ServedEndpoints};
+use crate::{connection::ServedEndpoints, http::runtime};
 
 pub(crate) struct Security {
     /// TLS for client ports that serve HTTP, with or without gRPC. `None` if no certificate is configured.

@@ -31,9 +31,12 @@ use tokio::{
 };
 
 use super::{ports::Port, security::Security};
-use crate::http::{
-    listener::EarlyConnection,
-    runtime::{ServedEndpoints, Tls, is_about_state},
+use crate::{
+    connection::ServedEndpoints,
+    http::{
+        listener::EarlyConnection,
+        runtime::{Tls, is_about_state},
+    },
 };
 
 /// Most starts are over within this time. Their connections stay in the queue of the kernel.

@@ -1,4 +1,9 @@
-//! State that a client's socket shares with the handlers of its requests.
+//! What the handlers of HTTP requests know about their client's connection: its state, its port, and the memory of its
+//! requests and responses. `http` serves the connection, and calls the handlers.
+
+mod endpoints;
+pub(crate) mod origin;
+pub(crate) mod request_body;
 
 use std::{
     any::Any,
@@ -17,7 +22,8 @@ use http_body::{Frame, SizeHint};
 use tokio::sync::{Notify, oneshot};
 use tonic::{Status, body::Body};
 
-use super::request_body::RequestMemory;
+pub(crate) use self::endpoints::ServedEndpoints;
+use self::request_body::RequestMemory;
 use crate::api::body::CountedBody;
 
 /// The state of a client's connection. It is kept until the socket is closed, even if the connection is upgraded to a
@@ -66,7 +72,7 @@ fn hold_headers(client: &Client, headers: &mut HeaderMap) {
 
 impl HeldBody {
     /// Lets the memory of the request, and `call`, end together with this body.
-    pub(super) fn keep_request(&mut self, memory: Arc<RequestMemory>, call: Option<CallInProgress>) {
+    pub(crate) fn keep_request(&mut self, memory: Arc<RequestMemory>, call: Option<CallInProgress>) {
         self.request = Some((memory, call));
     }
 }
@@ -130,7 +136,7 @@ impl Connection {
     }
 
     /// What handlers have read from the bodies of the requests in progress. The rest of them waits in the HTTP library.
-    pub(super) fn read_bytes(&self) -> &Arc<AtomicUsize> {
+    pub(crate) fn read_bytes(&self) -> &Arc<AtomicUsize> {
         &self.0.read_bytes
     }
 

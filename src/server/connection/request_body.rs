@@ -19,7 +19,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::connection::Connection;
+use super::Connection;
 
 /// Limits for receiving the rest of a body that its handler did not read.
 const UNREAD_BYTES_MAX: usize = 16 << 20;
@@ -36,7 +36,7 @@ pub struct RequestBody {
 }
 
 /// The bodies of a request and of its response share this value.
-pub(super) struct RequestMemory {
+pub(crate) struct RequestMemory {
     _head: Option<HeldMemory>,
     body: HeldMemory,
     /// The number of bytes that the handler has read from the body.
@@ -46,7 +46,7 @@ pub(super) struct RequestMemory {
 }
 
 /// Begins to count the memory of a request. The response must keep the second result.
-pub(super) fn hold_request(
+pub(crate) fn hold_request(
     connection: &Connection,
     request: Request<Incoming>,
 ) -> (Request<RequestBody>, Arc<RequestMemory>) {
@@ -83,7 +83,7 @@ impl RequestBody {
     /// If the handler responds without reading the whole body, the rest is received and discarded. Otherwise the HTTP/2 library
     /// would reset the stream after the response, and clients such as curl lose a response that arrives together with a reset
     /// while they still send.
-    pub(super) fn discard_rest_when_dropped(&mut self) {
+    pub(crate) fn discard_rest_when_dropped(&mut self) {
         self.discards_rest = true;
     }
 
