@@ -210,7 +210,7 @@ impl MemberEndpoints {
     /// Returns the authors of the requested revisions, for the writes that this member has received.
     async fn authors(&self, body: &[u8]) -> Response {
         let Ok(revisions) = serde_json::from_slice(body) else { return invalid_request() };
-        match self.node.replica.authors_of(&Caller::MEMBER, revisions).await {
+        match self.node.authors.of_revisions(&Caller::MEMBER, revisions).await {
             Ok(authors) => json_response(&authors),
             Err(e) => text_error(StatusCode::INTERNAL_SERVER_ERROR, &e.to_string()),
         }

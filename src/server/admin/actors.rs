@@ -43,7 +43,7 @@ use super::{cluster::role, json_response, limits};
 use crate::{
     api::Handler,
     connection::{ServedEndpoints, origin},
-    node::Node,
+    node::{Node, audit, other_members},
     v2_api::basic_login,
 };
 
@@ -143,7 +143,7 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
         && parse::<limits::StateChange>(&body).is_ok_and(|new| new.state == ActorState::Running);
     let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
     let author = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
-        handler.node.replica.audit_denial(&caller, &audited, &reason);
+        audit::record_denial(handler.node.replica.accounts(), &caller, &audited, &reason);
         (StatusCode::FORBIDDEN, reason)
     })?;
     let node = &handler.node;
@@ -157,7 +157,7 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
             ));
         }
     };
-    node.replica.audit_administration(&caller, &audited);
+    audit::record_administration(node.replica.accounts(), &caller, &audited);
     Ok(answer)
 }
 
@@ -221,7 +221,7 @@ pub(crate) async fn authorized_client(
                 // Audit a refused read here, because the calling function audits only refused changes.
                 if let (Err(e), &Method::GET) = (&checked, request.method()) {
                     let audited = format!("GET {}", request.uri().path());
-                    handler.node.replica.audit_denial(&caller, &audited, &e.to_string());
+                    audit::record_denial(handler.node.replica.accounts(), &caller, &audited, &e.to_string());
                 }
                 checked.map(|()| name)
             }
@@ -276,7 +276,7 @@ impl StatusReport<'_> {
                 role: role(node, member, raft.leader),
                 is_self,
                 connected: is_self || node.replica.connected_since(member.id).is_some(),
-                links: node.replica.links_of(member.id),
+                links: other_members::links_of(&node.replica, member.id),
                 lag_entries: lag_entries.filter(|_| raft.leader == node.replica.settings().member_id),
             }
         });

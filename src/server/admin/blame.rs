@@ -49,7 +49,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
     } else {
         let end = if is_prefix { prefix_end(&key) } else { Vec::new() };
         let start = if key.is_empty() { vec![0] } else { key };
-        let blame = handler.node.replica.blame(&caller, &start, &end, limit.clamp(1, CHANGES_MAX)).await;
+        let blame = handler.node.authors.blame(&caller, &start, &end, limit.clamp(1, CHANGES_MAX)).await;
         blame.map_err(Status::from)
     };
     let (status, value) = match found {

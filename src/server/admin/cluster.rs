@@ -18,7 +18,7 @@ use actd_store::cluster::{
 use futures_util::future::join_all;
 
 use super::State;
-use crate::node::Node;
+use crate::node::{Node, other_members};
 
 /// The response is cached for this time, so that more clients do not cause more requests between members.
 const RESPONSE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
 pub(crate) async fn respond(node: &Node, state: &State) -> Response {
     let mut last = state.cluster_status.lock().await;
     // A member that has just stopped must not seem healthy.
-    let reached = node.replica.reached_by(node.replica.settings().member_id).unwrap_or_default();
+    let reached = other_members::reached_by(&node.replica, node.replica.settings().member_id).unwrap_or_default();
     let mut members = match &*last {
         Some(cached) if cached.time.elapsed() < RESPONSE_AGE_MAX && cached.reached == reached => cached.members.clone(),
         _ => {

@@ -58,7 +58,7 @@ async fn sizes(handler: &Handler, request: &Request<()>) -> Result<PrefixSizes, 
     let mut sizes = to_sizes(&prefix, &sum, &children, &node.health().growth);
     if requested_bytes(query, "writers") == b"true" {
         let view = node.replica.view().load_full();
-        match tokio::time::timeout(WRITERS_TIMEOUT, node.replica.writers(&caller, &view, prefix)).await {
+        match tokio::time::timeout(WRITERS_TIMEOUT, node.authors.writers(&caller, &view, prefix)).await {
             Ok(found) => (sizes.writers, sizes.missing_members) = found?,
             Err(_) => sizes.writers = vec![Writer { name: None, share: 1.0 }],
         }

@@ -21,8 +21,12 @@ use actd_kit::{
 use http::StatusCode;
 use http_body_util::Full;
 
-use crate::admission::Class;
-use crate::{admin::query_values, api::Handler, node::Node};
+use crate::{
+    admin::query_values,
+    admission::Class,
+    api::Handler,
+    node::{Node, leader},
+};
 
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
 const DISK_STALLED: &str = "the disk does not store the entries that the other members commit";
@@ -66,7 +70,7 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
     if let Some(reason) = node.replica.refusal() {
         return Some(reason.to_owned());
     }
-    if !node.replica.has_leader(None).await {
+    if !leader::exists(&node.replica, None).await {
         return Some("RAFT NO LEADER".to_owned());
     }
     if !node.has_joined.initialized() {

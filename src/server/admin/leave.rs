@@ -25,7 +25,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
     }
     tracing::info!(client, "leaving the cluster, as a client requested");
     let clients = handler.client.all();
-    let drain = async || clients.drain(replica.settings().request_timeout, || replica.has_proposals()).await;
+    let drain = async || clients.drain(replica.settings().request_timeout, || replica.limits().has_proposals()).await;
     // For HTTP/2, the HTTP library itself drops this future when the client disconnects.
     let disconnected = async {
         match request.extensions().get::<Connection>() {

@@ -216,7 +216,7 @@ pub(super) async fn change_state(
     if old != new {
         let old_value = format!(" (was {old})");
         let public_text = format!("The actor {name} of {} is {new}{old_value}", current(node).member);
-        node.replica.report_event(Event::Setting {
+        node.replica.monitor().report(Event::Setting {
             text: format!("{public_text}, by {author}"),
             public_text,
             old_value,

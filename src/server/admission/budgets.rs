@@ -109,7 +109,7 @@ fn limited_uses<'a>(replica: &Replica, request: KeyRequest<'a>) -> Vec<LimitedUs
     let mut limited: Vec<LimitedUse<'_>> = Vec::new();
     request.for_each_use(Branches::Both, &mut |operation| {
         replica.accounts().prefixes.for_each_limited(operation.key, |prefix| {
-            let written_bytes = replica.written_bytes(operation);
+            let written_bytes = operation.written_bytes(replica);
             match limited.iter_mut().find(|known| Arc::ptr_eq(&known.prefix, prefix)) {
                 Some(known) => known.written_bytes += written_bytes,
                 None => limited.push(LimitedUse { prefix: prefix.clone(), first_key: operation.key, written_bytes }),

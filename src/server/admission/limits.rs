@@ -114,4 +114,9 @@ impl Limits {
             passwords: gate("passwords", password_threads(), UNLIMITED),
         }
     }
+
+    /// Returns whether writes of this member's clients are in progress.
+    pub(crate) fn has_proposals(&self) -> bool {
+        self.proposals.slot_usage().used + self.urgent_proposals.slot_usage().used > 0
+    }
 }

@@ -89,7 +89,7 @@ pub(crate) async fn admit(
     // Steps 3 and 4.
     if let Some(request) = plan.keys {
         budgets::wait(budgets::take_of_prefixes(replica, caller, request)?).await;
-        request.for_each_use(Branches::Expected, &mut |operation| replica.count_use(caller, operation));
+        request.for_each_use(Branches::Expected, &mut |operation| operation.count(replica, caller));
     }
     let stored_bytes = entry_bytes + plan.cost.copied_bytes as usize;
     let had_budget = budgets::has_owner_limits(caller);

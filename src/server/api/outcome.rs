@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::status;
 use crate::{
-    node::{Caller, Replica},
+    node::{Caller, Replica, audit},
     telemetry::MethodMetrics,
 };
 
@@ -80,7 +80,7 @@ impl Origin {
         let mut caller = Caller::MEMBER;
         caller.owner = Some(self.owner.clone());
         caller.address = self.address;
-        self.replica.audit_denial(&caller, method, status.message());
+        audit::record_denial(self.replica.accounts(), &caller, method, status.message());
     }
 }
 

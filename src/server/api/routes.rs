@@ -21,7 +21,11 @@ use super::{
     metered::{BoxError, Call, Interrupt, PendingCall, RequestBody, RequestProgress, without_kind},
     overload, reflection, services, shedding, status, unary,
 };
-use crate::{admission::budgets, node, telemetry::Span};
+use crate::{
+    admission::budgets,
+    node::{self, leader},
+    telemetry::Span,
+};
 
 /// All services of one RPC runtime. Each connection gets a copy, see [`Self::for_client`].
 #[derive(Clone)]
@@ -292,7 +296,7 @@ impl Routes {
     ) -> Result<Option<Duration>, Status> {
         let began = Instant::now();
         stages.inspect(|stages| _ = stages.enter(Stage::Replicate, began));
-        let has_leader = self.handler.node.replica.has_leader(timeout).await;
+        let has_leader = leader::exists(&self.handler.node.replica, timeout).await;
         let ended = Instant::now();
         stages.inspect(|stages| _ = stages.enter(Stage::Handler, ended));
         if has_leader {

@@ -12,6 +12,7 @@ use super::{
     Handler, body, download, health,
     incoming::{IncomingCall, ResponseFuture, ResponseStream},
 };
+use crate::node::audit;
 
 /// Passes a call to the handler of its method.
 pub(super) fn dispatch<'a>(
@@ -119,7 +120,7 @@ async fn snapshot(
 ) -> Result<Response<ResponseStream<SnapshotResponse>>, Status> {
     let caller = handler.caller(&request);
     handler.node.replica.require_root(&caller).await?;
-    handler.node.replica.audit_administration(&caller, "Snapshot");
+    audit::record_administration(handler.node.replica.accounts(), &caller, "Snapshot");
     Ok(download::start(&handler.node))
 }
 

@@ -468,7 +468,7 @@ impl RunningMember {
         tracing::info!(connections = self.runtimes.connection_count(), "stopping");
         self.node.members.hand_over_leadership().await;
         self.node.recipes.stop();
-        self.clients.drain(STOP_TIMEOUT, || self.node.replica.has_proposals()).await;
+        self.clients.drain(STOP_TIMEOUT, || self.node.replica.limits().has_proposals()).await;
         let RunningMember { node, actor_threads, wal, monitor, transport, peer_port, backup, member_dir, .. } = self;
         let finish = async move {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;

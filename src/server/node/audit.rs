@@ -1,14 +1,17 @@
-//! Describes requests for the audit log.
+//! Describes requests, and adds them to the audit log.
 
 use actd_client::pb::etcdserverpb::{RequestOp, TxnRequest, request_op};
-use actd_control::accounts::audit::{Event, Keys, Kind};
+use actd_control::accounts::{
+    Accounts,
+    audit::{Event, Keys, Kind},
+};
 use actd_store::{
     cluster::{Change, ids::hex},
     request::Request,
 };
 use bytes::Bytes;
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error};
 
 /// Returns the event for a request that goes into the log of the cluster. Returns `None` if it is not audited.
 #[deny(clippy::wildcard_enum_match_arm)] // a wildcard would let a new kind of request go unaudited
@@ -44,7 +47,7 @@ pub(super) fn describe(request: &Request) -> Option<Event> {
         | Request::AuthUserList(_)
         | Request::AuthRoleGet(_)
         | Request::AuthRoleList(_) => administration(""),
-        // The login itself is audited, see `Replica::audit`.
+        // The login itself is audited, see `record`.
         Request::Authenticate(_) => None,
         // The admin API audits the changes of operators.
         Request::LimitChange(_) => None,
@@ -86,25 +89,31 @@ fn written_keys(txn: &TxnRequest) -> Vec<Keys> {
     keys
 }
 
-impl Replica {
-    /// Adds an administrative request that does not go into the log of the cluster to the audit log.
-    pub(crate) fn audit_administration(&self, caller: &Caller, request: &str) {
-        self.audit(caller, || Some(Event::new(Kind::Administration, request.to_owned())), &Ok(()));
-    }
+/// Adds an administrative request that does not go into the log of the cluster to the audit log.
+pub(crate) fn record_administration(accounts: &Accounts, caller: &Caller, request: &str) {
+    record(accounts, caller, || Some(Event::new(Kind::Administration, request.to_owned())), &Ok(()));
+}
 
-    /// Adds a request to the audit log that was refused, because its caller lacks a permission or a valid token.
-    pub(crate) fn audit_denial(&self, caller: &Caller, request: &str, error: &str) {
-        if self.accounts.has_audit_log() {
-            let event = with_caller(Event::new(Kind::Denied, request.to_owned()), caller);
-            self.accounts.audit(&event, Some(error.to_owned()));
-        }
+/// Adds a request to the audit log that was refused, because its caller lacks a permission or a valid token.
+pub(crate) fn record_denial(accounts: &Accounts, caller: &Caller, request: &str, error: &str) {
+    if accounts.has_audit_log() {
+        let event = with_caller(Event::new(Kind::Denied, request.to_owned()), caller);
+        accounts.audit(&event, Some(error.to_owned()));
     }
+}
 
-    /// Adds an event to the audit log, if there is one. `event` is called only then.
-    pub fn audit<T>(&self, caller: &Caller, event: impl FnOnce() -> Option<Event>, result: &Result<T, Error>) {
-        let Some(event) = self.accounts.has_audit_log().then(event).flatten() else { return };
-        self.accounts.audit(&with_caller(event, caller), result.as_ref().err().map(ToString::to_string));
+/// Adds an event to the audit log, if there is one. `event` is called only then.
+pub(super) fn record<T>(
+    accounts: &Accounts,
+    caller: &Caller,
+    event: impl FnOnce() -> Option<Event>,
+    result: &Result<T, Error>,
+) {
+    if !accounts.has_audit_log() {
+        return;
     }
+    let Some(event) = event() else { return };
+    accounts.audit(&with_caller(event, caller), result.as_ref().err().map(ToString::to_string));
 }
 
 /// Adds the address of the caller to an event, and its name unless the event has one.

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    sync::Arc,
     time::Duration,
 };
 
@@ -55,17 +56,22 @@ pub struct Blame {
     pub missing_members: Vec<MissingMember>,
 }
 
-impl Replica {
+/// Searches for the authors of changes.
+pub struct Authors {
+    pub(super) replica: Arc<Replica>,
+}
+
+impl Authors {
     /// Returns the newest changes in a range that are not compacted, and who has made them. The caller needs permission to
     /// read the range.
     pub async fn blame(&self, caller: &Caller, key: &[u8], range_end: &[u8], limit: usize) -> Result<Blame, Error> {
         let may_read = |access: Access| access.check_read(key, range_end);
-        let view = self.checked_view(caller, false, may_read).await?;
+        let view = self.replica.checked_view(caller, false, may_read).await?;
         let kv = view.kv.clone();
         let (key, range_end) = (key.to_vec(), range_end.to_vec());
         // With many keys, the search would delay other requests on this thread.
         let search = move || newest_changes(&kv.index, KeyRange::new(&key, &range_end), kv.revision, limit);
-        let found = self.limits.authors.run_blocking_from(caller.source(), search).await;
+        let found = self.replica.limits.authors.run_blocking_from(caller.source(), search).await;
         let mut changes = found.map_err(|e| Error::Storage(e.to_string()))?;
         let revisions: BTreeSet<i64> = changes.iter().map(|change| change.revision).collect();
         let (authors, missing_members) = self.ask_all_for_authors(caller, &view, &revisions).await;
@@ -85,7 +91,7 @@ impl Replica {
     ) -> Result<(Vec<Writer>, Vec<MissingMember>), Error> {
         let kv = view.kv.clone();
         let sample = move || sample_revisions(&kv.index, &prefix, SAMPLED_BYTES);
-        let sample = self.limits.authors.run_blocking_from(caller.source(), sample).await;
+        let sample = self.replica.limits.authors.run_blocking_from(caller.source(), sample).await;
         let sample = sample.map_err(|e| Error::Storage(e.to_string()))?;
         let (authors, missing) = self.ask_all_for_authors(caller, view, &sample.iter().copied().collect()).await;
         let mut counts = BTreeMap::<_, u32>::new();
@@ -120,9 +126,9 @@ impl Replica {
     }
 
     /// Returns the authors of these changes, as far as this member knows them.
-    pub(crate) async fn authors_of(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
-        let permit = self.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
-        self.accounts.find_authors(revisions, permit).await
+    pub(crate) async fn of_revisions(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
+        let permit = self.replica.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
+        self.replica.accounts.find_authors(revisions, permit).await
     }
 
     async fn ask_for_authors(
@@ -131,10 +137,17 @@ impl Replica {
         member: &Member,
         revisions: &BTreeSet<i64>,
     ) -> Result<Vec<Author>, String> {
-        if member.id == self.settings.member_id {
-            return self.authors_of(caller, revisions.clone()).await.map_err(|e| e.to_string());
+        if member.id == self.replica.settings.member_id {
+            return self.of_revisions(caller, revisions.clone()).await.map_err(|e| e.to_string());
         }
-        let ask = |url| self.peer_client.authors(url, self.member_connections.own_secret(), revisions, MEMBER_TIMEOUT);
+        let ask = |url| {
+            self.replica.peer_client.authors(
+                url,
+                self.replica.member_connections.own_secret(),
+                revisions,
+                MEMBER_TIMEOUT,
+            )
+        };
         client::ask_member(&member.peer_urls, ask).await.map_err(|e| match e {
             client::Error::Unsupported { .. } => "it runs etcd, which does not record this".to_owned(),
             e => e.to_string(),

@@ -56,24 +56,19 @@ impl<'a> KeyUse<'a> {
             }
         }
     }
-}
 
-impl Replica {
     /// Counts an operation whose response is small.
-    pub(crate) fn count_use(&self, caller: &Caller, operation: KeyUse<'_>) {
-        let counts = [(operation.kind, 1), (Count::WrittenBytes, self.written_bytes(operation))];
-        self.accounts.prefixes.count(caller.runtime_number(), operation.key, counts);
-    }
-
-    pub(crate) fn written_bytes(&self, operation: KeyUse<'_>) -> usize {
-        match operation.copies_value {
-            true => cost::row_bytes(&self.view.load().kv, operation.key) as usize,
-            false => operation.written_bytes,
-        }
+    pub(crate) fn count(self, replica: &Replica, caller: &Caller) {
+        let counts = [(self.kind, 1), (Count::WrittenBytes, self.written_bytes(replica))];
+        replica.accounts.prefixes.count(caller.runtime_number(), self.key, counts);
     }
 
     /// Counts a read that has returned rows of `bytes` bytes.
-    pub(crate) fn count_read(&self, caller: &Caller, read: KeyUse<'_>, bytes: usize) {
-        self.accounts.prefixes.count_response(caller.runtime_number(), read.key, Some(read.kind), bytes);
+    pub(crate) fn count_read(self, replica: &Replica, caller: &Caller, bytes: usize) {
+        replica.accounts.prefixes.count_response(caller.runtime_number(), self.key, Some(self.kind), bytes);
+    }
+
+    pub(crate) fn written_bytes(self, replica: &Replica) -> usize {
+        if self.copies_value { cost::row_bytes(&replica.view.load().kv, self.key) as usize } else { self.written_bytes }
     }
 }

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, Replica, leader};
 use crate::admission::{Class, budgets};
 
 /// Replaces [`APPLY_TIMEOUT`] for renewals that can succeed without the applier, so a slow disk does not delay them.
@@ -167,14 +167,14 @@ impl Leases {
         let caller = &caller.with_span("lease_renew", || vec![KeyValue::new("id", id)]);
         let try_here = |time_left| async move {
             let renewal = tokio::time::timeout(time_left, self.renew_lease_here(caller, id, Duration::MAX)).await;
-            match renewal.map_err(|_| self.replica.leader_timeout_error())?? {
+            match renewal.map_err(|_| leader::timeout_error(&self.replica))?? {
                 RenewalOutcome::Ttl(ttl) => Ok(ttl),
                 RenewalOutcome::Retry | RenewalOutcome::Expired => Err(request::Error::NotLeader.into()),
             }
         };
         let forward =
             |url: String, time_left| async move { self.replica.peer_client.renew_lease(&url, id, time_left).await };
-        match self.replica.call_leader(try_here, forward).await {
+        match leader::call(&self.replica, try_here, forward).await {
             Err(Error::Request(request::Error::LeaseNotFound)) => Ok(0),
             renewed => renewed,
         }
@@ -346,7 +346,7 @@ impl Leases {
             let response = self.replica.peer_client.lease_time_to_live(&url, id, with_keys, time_left).await?;
             Ok(LeaseTimeToLiveResponse { header: Some(self.replica.header_of(&self.replica.view.load())), ..response })
         };
-        match self.replica.call_leader(try_here, forward).await {
+        match leader::call(&self.replica, try_here, forward).await {
             Err(Error::Request(request::Error::LeaseNotFound)) => {
                 let header = Some(self.replica.header_of(&self.replica.view.load()));
                 Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() })

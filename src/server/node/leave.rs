@@ -17,7 +17,7 @@ use actd_store::{
 };
 use futures_util::TryFutureExt;
 
-use super::{Caller, Error, Invalid, Membership};
+use super::{Caller, Error, Invalid, Membership, other_members};
 
 /// How long a member tries to leave its cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ impl Membership {
         let earlier_commit = self.replica.guard_state().commit;
         // The last reports are too old, because members often stop at the same time.
         let reports = self.current_reports().await;
-        let mut now = self.replica.observe_cluster().await;
+        let mut now = other_members::observe(&self.replica).await;
         for member in &mut now.members {
             let report = reports.get(&member.id);
             member.round_trip = report.map(|_| member.round_trip.unwrap_or_default());

@@ -32,7 +32,7 @@ use actd_store::{
 };
 use tokio::sync::oneshot;
 
-use super::{Caller, Error, Invalid, Membership, Replica};
+use super::{Caller, Error, Invalid, Membership, Replica, audit};
 
 /// The quota that `Status` returns if none is configured.
 const DEFAULT_QUOTA: i64 = 2 << 30;
@@ -97,7 +97,7 @@ impl Maintenance {
 
     pub async fn defragment(&self, caller: &Caller, _: DefragmentRequest) -> Result<DefragmentResponse, Error> {
         self.replica.require_root(caller).await?;
-        self.replica.audit_administration(caller, "Defragment");
+        audit::record_administration(self.replica.accounts(), caller, "Defragment");
         let began = Instant::now();
         let _running = InProgress::start(&self.replica.metrics.defragments_running);
         // Wait until the applier has deleted all rows that compactions have made obsolete.
@@ -146,7 +146,7 @@ impl Maintenance {
         if self.replica.view.load().members.get(target).is_none_or(|member| member.is_learner) {
             return Err(Error::BadTransferee);
         }
-        self.replica.audit_administration(caller, "MoveLeader");
+        audit::record_administration(self.replica.accounts(), caller, "MoveLeader");
         if target != self.replica.settings.member_id {
             let cause = raft::ChangeCause::Operator;
             self.replica.raft.control(raft::Control::TransferLeadership { to: target, cause });

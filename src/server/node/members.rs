@@ -30,7 +30,7 @@ use actd_store::{
 };
 use futures_util::future::join_all;
 
-use super::{Caller, Error, Invalid, Replica};
+use super::{Caller, Error, Invalid, Replica, leader};
 use crate::admission::budgets;
 
 /// A member counts as healthy after it has been connected for this time.
@@ -164,7 +164,7 @@ impl Membership {
             promoted
         };
         let try_here = |_| async move { Ok(self.promote_and_count(caller, id).await?.iter().cloned().collect()) };
-        match self.replica.call_leader(try_here, forward).await {
+        match leader::call(&self.replica, try_here, forward).await {
             // An earlier attempt has succeeded, but its response was lost.
             Err(Error::Request(request::Error::Member(Refusal::NotLearner)))
                 if was_learner && has_unknown_result.load(Relaxed) =>

@@ -12,7 +12,7 @@
 
 pub(crate) mod actors;
 mod answer;
-mod audit;
+pub(crate) mod audit;
 pub(crate) mod blame;
 mod bottlenecks;
 mod caller;
@@ -23,11 +23,12 @@ mod key_sizes;
 pub(crate) mod key_use;
 pub(crate) mod knobs;
 mod kv;
-mod leader;
+pub(crate) mod leader;
 pub(crate) mod lease;
 mod leave;
 mod maintenance;
 mod members;
+pub(crate) mod other_members;
 mod pending_write;
 mod permissions;
 mod pods;
@@ -93,6 +94,7 @@ pub struct Node {
     pub leases: Arc<Leases>,
     pub members: Arc<Membership>,
     pub users: Users,
+    pub authors: blame::Authors,
     pub maintenance: Maintenance,
     pub watches: Arc<Watches>,
     /// Locks and elections.
@@ -178,6 +180,7 @@ impl Node {
         let watches = Arc::new(Watches::new(replica.clone(), hubs));
         let keys = Keys { replica: replica.clone(), watches: watches.clone() };
         Self {
+            authors: blame::Authors { replica: replica.clone() },
             users: Users { replica: replica.clone() },
             maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, store_writer },
             recipes: Arc::new(Recipes {

@@ -1,8 +1,8 @@
-//! This member's copy of the data, and its access to the cluster's log.
+//! This member, as its operations see it: its settings, its view, and its access to the cluster's log.
 //!
-//! All parts of [`super::Node`] use the [`Replica`]. Its methods are in several files: `permissions.rs` identifies callers
-//! and checks their permissions, `propose.rs` writes requests into the log, `read.rs` selects the view for a read, and
-//! `leader.rs` forwards calls to the leader.
+//! All services of [`super::Node`] share one [`Replica`]. It has the three steps that they have in common:
+//! `permissions.rs` identifies the caller and checks its permissions, `propose.rs` writes a request into the log, and
+//! `views.rs` selects the view for a read.
 
 use std::{
     sync::{
@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::{admin::links::Link, pb::etcdserverpb::ResponseHeader};
+use actd_client::pb::etcdserverpb::ResponseHeader;
 use actd_control::{accounts::Accounts, backup::BackupState, guard, monitor};
 use actd_kit::actor::{LARGE_BYTES, placement::stop_actor};
 use actd_replica::{
@@ -37,9 +37,6 @@ use crate::{
     admission::Limits,
     telemetry::{Metrics, stages::Ended},
 };
-
-/// If raft is overloaded, it does not respond within this time.
-const INSPECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings that the operations of a member need.
 #[derive(Clone, Debug)]
@@ -127,18 +124,12 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Only for the monitor.
-    pub(crate) fn take_slow_calls(&self) -> Vec<monitor::slow_log::SlowCall> {
-        self.monitor.take_slow_calls()
-    }
-
     pub(crate) fn record_stages(&self, ended: &Ended<'_>) {
         self.metrics.stages.record(ended, &self.monitor);
     }
 
-    /// Adds an event to the timeline of incidents.
-    pub(crate) fn report_event(&self, event: monitor::incidents::Event) {
-        self.monitor.report(event);
+    pub(crate) fn monitor(&self) -> &monitor::Handle {
+        &self.monitor
     }
 
     pub fn settings(&self) -> &Settings {
@@ -264,80 +255,6 @@ impl Replica {
     /// Fails all pending and later writes and linearizable reads, because this member was removed.
     pub(crate) fn fail_requests(&self) {
         let _ = self.raft.send_unlimited(raft::Input::Removed);
-    }
-
-    /// Returns whether writes of this member's clients are in progress.
-    pub(crate) fn has_proposals(&self) -> bool {
-        self.limits.proposals.slot_usage().used + self.limits.urgent_proposals.slot_usage().used > 0
-    }
-
-    /// Returns what is needed to choose a successor. The fields about this member's disk are left out.
-    pub(crate) async fn observe_cluster(&self) -> guard::Observation {
-        let raft = self.raft_status.read();
-        let mut progress = Vec::new();
-        if raft.is_leader
-            && !raft.is_only_member
-            && let Ok(Ok(inspection)) = tokio::time::timeout(INSPECT_TIMEOUT, self.inspect_raft()).await
-        {
-            progress = inspection.progress;
-        }
-        let own_id = self.settings.member_id;
-        let now = Instant::now();
-        let observe = |&Member { id, ref name, is_learner, .. }: &Member| {
-            let report = self.member_connections.report(id);
-            let connected_since = self.connected_since(id);
-            guard::MemberObservation {
-                id,
-                name: name.clone(),
-                is_learner,
-                is_connected: id == own_id || connected_since.is_some(),
-                connected_for: connected_since.map_or(Duration::ZERO, |since| now - since),
-                round_trip: self.member_connections.latency(id).last_round_trip(),
-                matched: progress.iter().find(|progress| progress.id == id).map(|progress| progress.matched),
-                is_unheard: id != own_id && progress.iter().any(|progress| progress.id == id && progress.is_unheard),
-                needs_snapshot: progress.iter().any(|progress| progress.id == id && progress.needs_snapshot),
-                reaches: self.reached_by(id),
-                report_age: report.asked_at.map(|at| now - at),
-                speed: report.speed,
-                obstacle: report.obstacle(),
-                is_disk_full: report.is_disk_full,
-                is_stopping: report.is_stopping,
-                is_old: report.runs_actd() && report.stated_obstacle.is_none(),
-            }
-        };
-        let members = self.view.load().members.iter().map(observe).collect();
-        guard::Observation {
-            own_id,
-            leader: raft.leader,
-            commit: raft.commit,
-            last_index: raft.last_index,
-            is_disk_stalled: raft.is_disk_stalled,
-            members,
-            ..Default::default()
-        }
-    }
-
-    /// Returns how many revisions the member `id` had more than this one after the same log entry, if that is known now.
-    pub(crate) fn revision_difference(&self, id: u64) -> Option<i32> {
-        // Any process at the URL answers probes. Only an open stream shows that it belongs to this cluster.
-        self.member_connections.signs_of_life(id)?;
-        self.view.revisions.difference(&self.member_connections.report(id).revisions)
-    }
-
-    /// Returns the links of a member, which can be this one. `None` if it reports none, or has not answered its last probe.
-    pub(crate) fn links_of(&self, id: u64) -> Option<Vec<Link>> {
-        let connections = &self.member_connections;
-        if id == self.settings.member_id {
-            return Some(connections.links());
-        }
-        let has_answered_probe = connections.latency(id).clock.is_some();
-        if has_answered_probe { connections.report(id).links } else { None }
-    }
-
-    /// Returns the members to which the member `id` has a link that works in both directions.
-    pub(crate) fn reached_by(&self, id: u64) -> Option<Vec<u64>> {
-        let working = self.links_of(id)?.into_iter().filter(Link::works);
-        Some(working.filter_map(|link| u64::from_str_radix(&link.peer, 16).ok()).collect())
     }
 
     /// Returns true if a member could be running a release older than `release`. In this case, do not propose entries

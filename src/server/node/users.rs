@@ -31,7 +31,7 @@ use actd_store::{
     request::{Replicated, Request},
 };
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, Replica, audit};
 use crate::admission::Class;
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
@@ -61,7 +61,7 @@ impl Users {
     ) -> Result<AuthenticateResponse, Error> {
         let outcome = self.log_in(caller, &name, &password).await;
         let login = || Some(Event { user: name, ..Event::new(Kind::Login, "Authenticate".to_owned()) });
-        self.replica.audit(caller, login, &outcome);
+        audit::record(self.replica.accounts(), caller, login, &outcome);
         outcome
     }
 

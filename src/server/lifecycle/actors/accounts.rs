@@ -184,7 +184,7 @@ impl ServerEnvironment {
             }
         };
         let text = format!("{text}, by {author}");
-        self.replica.report_event(Event::Setting { text, public_text, old_value });
+        self.replica.monitor().report(Event::Setting { text, public_text, old_value });
         let (kind, name) = (setting.kind.to_string(), setting.name);
         tracing::info!(kind, name, setting = setting.key, old, new, author, "changed a setting at runtime");
     }

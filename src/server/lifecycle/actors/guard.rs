@@ -18,7 +18,7 @@ use actd_store::storage::{Backlog, Storage};
 
 use crate::{
     admission::queue_delay::QueueDelay,
-    node::{Caller, Handles, Node},
+    node::{Caller, Handles, Node, other_members},
 };
 
 /// Starts the guard. When this returns, a full disk is protected.
@@ -106,7 +106,7 @@ impl Environment<Guard> for Effects {
 }
 
 async fn observe(node: &Node) -> Observation {
-    let cluster = node.replica.observe_cluster().await;
+    let cluster = other_members::observe(&node.replica).await;
     let now = Instant::now();
     let actors = node.registry.actors();
     let mut needed_actors = actors.iter().filter(|actor| NEEDED_FOR_WRITES.contains(&actor.name));

@@ -38,10 +38,10 @@ use actd_store::{
     storage::{Backlog, Storage, layout::has_store},
 };
 
-use crate::admission::deletions;
 use crate::{
+    admission::deletions,
     lifecycle::start::{next_start, security::self_signed_dir},
-    node::{Caller, Handles, Node},
+    node::{Caller, Handles, Node, other_members},
 };
 
 /// The running monitor, and the files to save when it stops.
@@ -206,7 +206,7 @@ impl Environment<Monitor> for Effects {
                 Message::PrefixesMeasured(workers.computing.run(move || growth::measure(&view.load().kv.index)).await)
             }
             Effect::FindWriters => {
-                let found = replica.writers(&Caller::MEMBER, &replica.view().load_full(), Vec::new()).await;
+                let found = node.authors.writers(&Caller::MEMBER, &replica.view().load_full(), Vec::new()).await;
                 Message::WritersFound(found.map(|(writers, _)| writers).unwrap_or_default())
             }
         }
@@ -301,8 +301,8 @@ fn observe(node: &Node) -> Observation {
             address_fault: replica.member_connections().address_fault(member.id),
             link: links.iter().find(|link| link.peer == hex(member.id)).cloned(),
             flags: report.flags,
-            reaches: replica.reached_by(member.id),
-            revision_difference: replica.revision_difference(member.id),
+            reaches: other_members::reached_by(replica, member.id),
+            revision_difference: other_members::revision_difference(replica, member.id),
             release: report.release,
             is_disk_full: report.is_disk_full,
             problems: report.problems,
@@ -326,7 +326,7 @@ fn observe(node: &Node) -> Observation {
         overload: Overload::find(&owners),
         holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),
         greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
-        slow_calls: replica.take_slow_calls(),
+        slow_calls: replica.monitor().take_slow_calls(),
         bulk_writer: owners::bulk_writer(&owners),
         large_writer: owners::large_writer(&owners),
         greedy_reader: owners::greedy_reader(&owners),

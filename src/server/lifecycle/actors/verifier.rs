@@ -23,7 +23,7 @@ use actd_store::{
 use anyhow::bail;
 use futures_util::future::join_all;
 
-use crate::node::{Caller, Node};
+use crate::node::{Caller, Node, other_members};
 
 /// How long one member may take to hash all its rows.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,7 +87,7 @@ impl Environment<Verifier> for Effects {
 }
 
 fn revision_differences(node: &Node) -> RevisionDifferences {
-    let difference = |member: &Member| Some((member.id, node.replica.revision_difference(member.id)?));
+    let difference = |member: &Member| Some((member.id, other_members::revision_difference(&node.replica, member.id)?));
     node.replica.view().load().members.iter().filter_map(difference).collect()
 }
 

@@ -125,7 +125,7 @@ impl List {
             let (cursor, header, form, rows) =
                 read_permitted(&replica, &caller, KeyRequest::Range(&request), view, read)??;
             replica.metrics.store.ranges.increment(1);
-            replica.count_read(&caller, KeyUse::range(&request), 0);
+            KeyUse::range(&request).count_read(&replica, &caller, 0);
             let key = request.key;
             let list = Self {
                 replica,

@@ -167,7 +167,7 @@ impl Keys {
         // The first range is charged for the whole response.
         let mut bytes = found.bytes;
         query.request().for_each_use(Branches::Expected, &mut |read| {
-            replica.count_read(caller, read, std::mem::take(&mut bytes));
+            read.count_read(replica, caller, std::mem::take(&mut bytes));
         });
         if let KeyRequest::Range(range) = query.request() {
             if found.rows >= LIST_ROWS_MIN {
