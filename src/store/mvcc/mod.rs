@@ -6,7 +6,7 @@
 //! - **Key index**: in memory, a persistent B-tree. Cloning it costs one pointer, so every view has its own. It is
 //!   saved in a file (`mvcc::saved_index`) at a normal stop, and whenever the file lacks many rows
 //!   (`writer`). A start reads this file and the newer rows. If the file is damaged, older than the last
-//!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::load`). The file, the log
+//!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::index_loader`). The file, the log
 //!   and the store are read by three threads at once (`lifecycle::start::data`).
 //! - **Sizes of prefixes**: the key index knows the size of each sub-tree, so the size of any range takes O(log n).
 //!   `GET /du` and `actdctl du` show which keys fill the store (`mvcc::prefix_sizes`), and a sample each minute shows
@@ -25,10 +25,10 @@ pub mod hash;
 #[cfg(test)]
 mod hash_tests;
 pub mod index;
+mod index_loader;
 pub mod key_revisions;
 mod key_set;
 pub mod large_revision;
-mod load;
 pub mod memory;
 #[cfg(test)]
 mod model_tests;

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Revision, View, index::IndexBuilder, load::LoadedState};
+use super::{Revision, View, index::IndexBuilder, index_loader::LoadedState};
 use crate::{
     mvcc::key_revisions::{History, Row},
     storage::Storage,
