@@ -94,7 +94,7 @@ impl PeriodicSchedule {
     }
 
     fn tick(&mut self, now: Duration, current_revision: i64, is_leader: bool) -> Option<i64> {
-        let target = is_leader.then(|| self.revision_if_due(now)).flatten();
+        let target = if is_leader { self.revision_if_due(now) } else { None };
         self.past_revisions.push_back(current_revision);
         if self.past_revisions.len() > self.past_revisions_max {
             self.past_revisions.pop_front();
@@ -103,9 +103,13 @@ impl PeriodicSchedule {
     }
 
     fn revision_if_due(&mut self, now: Duration) -> Option<i64> {
-        let wait = if self.has_attempted_compaction { self.compaction_interval } else { self.retention_period };
         let oldest = *self.past_revisions.front().expect("there is always at least one past revision");
-        if oldest == self.last_compacted_revision || now.saturating_sub(self.last_compacted_at) < wait {
+        if oldest == self.last_compacted_revision {
+            return None;
+        }
+        // Before the first compaction, the oldest known revision needs a whole retention period to become old enough.
+        let wait = if self.has_attempted_compaction { self.compaction_interval } else { self.retention_period };
+        if now.saturating_sub(self.last_compacted_at) < wait {
             return None;
         }
         self.has_attempted_compaction = true;
@@ -123,8 +127,14 @@ pub struct RevisionSchedule {
 
 impl RevisionSchedule {
     fn tick(&mut self, current_revision: i64, is_leader: bool) -> Option<i64> {
+        if !is_leader {
+            return None;
+        }
         let target = current_revision - self.revisions_kept;
-        (is_leader && target > 0 && target != self.last_compacted_revision).then_some(target)
+        if target <= 0 || target == self.last_compacted_revision {
+            return None;
+        }
+        Some(target)
     }
 }
 

@@ -56,7 +56,9 @@ impl Change {
         if let Some(event) = self.event_with_prev.get() {
             return Ok(event);
         }
-        let event = RawEvent::new(self.is_delete, &self.kv, load()?.as_ref());
+        // A failed read stores no event, so a later call tries again.
+        let prev_kv = load()?;
+        let event = RawEvent::new(self.is_delete, &self.kv, prev_kv.as_ref());
         Ok(self.event_with_prev.get_or_init(|| event))
     }
 }

@@ -1,8 +1,9 @@
-//! Estimates what a write causes beyond its own size. A request of a few bytes can read all keys, store large values again,
-//! or add a row for each key that it deletes.
+//! Estimates what a write causes beyond its own size. A request of a few bytes can read all keys, store large values
+//! again, or add a row for each key that it deletes.
 //!
-//! The member that receives a write uses the estimate to admit it. No result of the applier depends on it. It comes from the
-//! key index alone, and is quick enough for the thread of a connection: large ranges are estimated from their totals.
+//! The member that receives a write uses the estimate to admit it. No result of the applier depends on it. It comes
+//! from the key index alone, and is quick enough for the thread of a connection: large ranges are estimated from their
+//! totals.
 
 use actd_client::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare::CompareTarget,
@@ -54,7 +55,10 @@ impl Cost {
     /// Returns the cost of a transaction if its compares have this result.
     pub fn of_branch(view: &View, txn: &TxnRequest, succeeded: bool) -> Self {
         let mut estimator = Estimator::new(view);
-        estimator.compares(txn).plus(estimator.branch(if succeeded { &txn.success } else { &txn.failure }))
+        let operations = if succeeded { &txn.success } else { &txn.failure };
+        let compares = estimator.compares(txn);
+        let branch = estimator.branch(operations);
+        compares.plus(branch)
     }
 
     /// Returns about how much memory each member needs to apply the write. That leaves out the response.
@@ -89,7 +93,10 @@ impl Cost {
 
 /// Returns the size of the current row of `key`, or 0 if the key does not exist.
 pub fn row_bytes(view: &View, key: &[u8]) -> u64 {
-    view.index.get(key, view.revision).map_or(0, |meta| meta.row_bytes.into())
+    match view.index.get(key, view.revision) {
+        Some(meta) => meta.row_bytes.into(),
+        None => 0,
+    }
 }
 
 /// Returns the disk space that a checkpoint requires for the tombstone of an average key in `range`.
@@ -97,7 +104,8 @@ pub fn bytes_per_tombstone(view: &View, range: KeyRange<'_>) -> u64 {
     /// The tag and the length of the key.
     const ENCODING_BYTES: u64 = 3;
     let sum = view.index.summary(range);
-    CHANGE_OVERHEAD_BYTES + ENCODING_BYTES + sum.key_bytes.div_ceil(sum.keys.max(1)) as u64
+    let average_key_bytes = sum.key_bytes.div_ceil(sum.keys.max(1)) as u64;
+    CHANGE_OVERHEAD_BYTES + ENCODING_BYTES + average_key_bytes
 }
 
 /// The number and size of some rows.
@@ -156,27 +164,37 @@ impl<'a> Estimator<'a> {
 
     fn txn(&mut self, txn: &TxnRequest) -> Cost {
         let compares = self.compares(txn);
+        // Only one branch is executed, so the second one must not see the puts of the first.
         let written_before = self.written;
         let success = self.branch(&txn.success);
         let written_on_success = std::mem::replace(&mut self.written, written_before);
         let failure = self.branch(&txn.failure);
         self.written = self.written.max(written_on_success);
-        compares.plus(success.combine(failure, u64::max))
+        let higher_of_both = success.combine(failure, u64::max);
+        compares.plus(higher_of_both)
     }
 
     fn branch(&mut self, operations: &[RequestOp]) -> Cost {
-        let cost = |operation: &RequestOp| match &operation.request {
-            Some(Request::RequestRange(range)) => self.range(range),
-            Some(Request::RequestPut(put)) => self.put(put),
-            Some(Request::RequestDeleteRange(delete)) => self.delete(delete),
-            Some(Request::RequestTxn(txn)) => self.txn(txn),
-            None => Cost::default(),
-        };
-        operations.iter().map(cost).fold(Cost::default(), Cost::plus)
+        let mut total = Cost::default();
+        for operation in operations {
+            let cost = match &operation.request {
+                Some(Request::RequestRange(range)) => self.range(range),
+                Some(Request::RequestPut(put)) => self.put(put),
+                Some(Request::RequestDeleteRange(delete)) => self.delete(delete),
+                Some(Request::RequestTxn(txn)) => self.txn(txn),
+                None => Cost::default(),
+            };
+            total = total.plus(cost);
+        }
+        total
     }
 
     fn compares(&mut self, txn: &TxnRequest) -> Cost {
-        txn.compare.iter().map(|compare| self.compare(compare)).fold(Cost::default(), Cost::plus)
+        let mut total = Cost::default();
+        for compare in &txn.compare {
+            total = total.plus(self.compare(compare));
+        }
+        total
     }
 
     fn compare(&mut self, compare: &Compare) -> Cost {
@@ -229,13 +247,16 @@ impl<'a> Estimator<'a> {
         let returned = visited.limited_to(limit);
         let response_bytes = if request.keys_only {
             let sum = self.view.index.summary(range);
-            returned.count * (RECORD_OVERHEAD_BYTES + (sum.key_bytes / sum.keys.max(1)) as u64)
+            let average_key_bytes = (sum.key_bytes / sum.keys.max(1)) as u64;
+            returned.count * (RECORD_OVERHEAD_BYTES + average_key_bytes)
         } else if range.is_single() {
+            // An earlier put of the same transaction may have replaced the row.
             returned.bytes.max(self.written.largest_bytes)
         } else {
             returned.bytes + self.written.limited_to(limit).bytes
         };
-        // With `keys_only`, older rows with a lease are read, too.
+        // A sort by value reads the rows of all visited keys. The rows count even with `keys_only`, because an older
+        // row with a lease must still be read.
         let read = if request.sort_target() == SortTarget::Value { visited } else { returned };
         let memory_bytes = returned.memory_bytes() + self.written.memory_bytes();
         Cost { visited_keys, response_bytes, memory_bytes, ..read.read_cost() }
@@ -247,10 +268,12 @@ impl<'a> Estimator<'a> {
 
     /// Returns the rows that the first `count` keys of a range had at `revision`.
     fn rows(&mut self, range: KeyRange<'_>, revision: i64, count: u64) -> Rows {
+        // If there are too many keys to look at each one, estimate from the totals of the range.
         if count > 1 && self.examined_keys + count > EXAMINED_KEYS_MAX {
             let sum = self.view.index.summary(range);
             // The last row of a deleted key is a tombstone, which would lower the average.
-            let puts = sum.rows - (sum.keys - sum.live_keys);
+            let deleted_keys = sum.keys - sum.live_keys;
+            let puts = sum.rows - deleted_keys;
             let average_bytes = sum.row_bytes / puts.max(1) as u64;
             return Rows {
                 count,

@@ -36,17 +36,26 @@ impl GrowthHistory {
     /// Returns by how many bytes per hour the keys that begin with `prefix` grow. Returns `None` if the prefix is small
     /// or new. The prefix must be empty or end with a slash.
     pub fn bytes_per_hour(&self, prefix: &[u8]) -> Option<i64> {
-        self.sizes.get(prefix).and_then(bytes_per_hour)
+        let sizes = self.sizes.get(prefix)?;
+        bytes_per_hour(sizes)
     }
 
     /// Returns the prefix that causes most of the growth, and by how many bytes per hour it grows. The result is the
     /// empty prefix if several prefixes cause the growth. Returns `None` if nothing grows.
     pub fn fastest_growing(&self) -> Option<(&[u8], i64)> {
-        let growing: Vec<(&[u8], i64)> =
-            self.sizes.iter().filter_map(|(prefix, sizes)| Some((&prefix[..], bytes_per_hour(sizes)?))).collect();
-        let highest_rate = growing.iter().map(|(_, rate)| *rate).max().filter(|rate| *rate > 0)?;
+        let mut rates: Vec<(&[u8], i64)> = Vec::new();
+        for (prefix, sizes) in &self.sizes {
+            if let Some(rate) = bytes_per_hour(sizes) {
+                rates.push((prefix, rate));
+            }
+        }
+        let highest_rate = rates.iter().map(|(_, rate)| *rate).max()?;
+        if highest_rate <= 0 {
+            return None;
+        }
         // A prefix grows at least as fast as each of its children, unless other children shrink. So prefer longer ones.
-        growing.into_iter().filter(|(_, rate)| *rate > highest_rate / 2).max_by_key(|(prefix, _)| prefix.len())
+        let main_causes = rates.into_iter().filter(|(_, rate)| *rate > highest_rate / 2);
+        main_causes.max_by_key(|(prefix, _)| prefix.len())
     }
 }
 
@@ -56,10 +65,13 @@ pub fn measure(index: &Index) -> BTreeMap<Vec<u8>, u64> {
 }
 
 fn bytes_per_hour(sizes: &VecDeque<u64>) -> Option<i64> {
+    if sizes.len() < SAMPLES_MIN {
+        return None;
+    }
     let oldest = sizes.front()?.cast_signed();
     let newest = sizes.back()?.cast_signed();
     let intervals = sizes.len() as i64 - 1;
-    (sizes.len() >= SAMPLES_MIN).then(|| (newest - oldest) * SAMPLES_PER_HOUR as i64 / intervals)
+    Some((newest - oldest) * SAMPLES_PER_HOUR as i64 / intervals)
 }
 
 #[cfg(test)]

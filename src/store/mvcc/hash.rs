@@ -3,7 +3,7 @@
 //! Members compare the hashes of their key spaces. These hashes are computed after compactions and on request. Clients
 //! can also request a hash of all buckets ([`hash_all_buckets`]), which members do not compare.
 
-use std::sync::Arc;
+use std::{iter::Peekable, sync::Arc};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -28,23 +28,26 @@ const HASHES_MAX: usize = 10;
 /// The hashes of the newest compactions, in ascending order of their revisions. They exist only in memory, so a restart
 /// deletes them.
 #[derive(Clone, Debug, Default)]
-pub struct CompactionHashes(Arc<[HashKv]>);
+pub struct CompactionHashes {
+    hashes: Arc<[HashKv]>,
+}
 
 impl CompactionHashes {
     /// Returns the hash of the compaction at `revision`.
     pub fn find_by_revision(&self, revision: i64) -> Option<HashKv> {
-        self.0.iter().find(|hash| hash.hash_revision == revision).copied()
+        self.hashes.iter().find(|hash| hash.hash_revision == revision).copied()
     }
 
     pub fn newest_first(&self) -> impl Iterator<Item = HashKv> + '_ {
-        self.0.iter().rev().copied()
+        self.hashes.iter().rev().copied()
     }
 
     pub fn add(&mut self, hash: HashKv) {
-        let mut all = self.0.to_vec();
+        let mut all = self.hashes.to_vec();
         all.push(hash);
         all.sort_unstable_by_key(|hash| hash.hash_revision);
-        self.0 = all[all.len().saturating_sub(HASHES_MAX)..].into();
+        let excess = all.len().saturating_sub(HASHES_MAX);
+        self.hashes = all[excess..].into();
     }
 }
 
@@ -72,9 +75,9 @@ impl CompactionHashJob {
     pub fn run(self, mut after_row: impl FnMut()) -> Result<HashKv, Error> {
         let mut obsolete_revisions =
             self.index.obsolete_revisions(self.compaction_revision, self.previous_compaction_revision);
-        // The digest of each row in the index is added, and that of each stored row is subtracted. If both have the same
-        // rows, in any order, the difference is 0.
-        let digest = |key: &[u8], rev: Revision| xxh3_64_with_seed(key, (rev.main ^ rev.sub.rotate_left(40)) as u64);
+
+        // The digest of each row in the index is added, and that of each stored row is subtracted. If both have the
+        // same rows, in any order, the difference is 0.
         let mut difference = 0_u64;
         self.index.for_each(&mut |key, history| {
             for row in history.rows_up_to(self.compaction_revision) {
@@ -84,6 +87,7 @@ impl CompactionHashJob {
         });
         // This copy of the index keeps all nodes in memory that the clean-up replaces.
         drop(self.index);
+
         if !self.removed_earlier.is_empty() {
             obsolete_revisions.extend(&self.removed_earlier);
             obsolete_revisions.sort_unstable();
@@ -91,11 +95,13 @@ impl CompactionHashJob {
         let mut obsolete_revisions = obsolete_revisions.into_iter().peekable();
         let hash = hash_rows(&self.rows, self.compaction_revision, |rev, _, record| {
             after_row();
-            if self.removed_earlier.binary_search(&rev).is_err() {
+            let should_be_in_index = self.removed_earlier.binary_search(&rev).is_err();
+            if should_be_in_index {
                 difference = difference.wrapping_sub(digest(key_of_record(record), rev));
             }
-            while obsolete_revisions.next_if(|revision| *revision < rev).is_some() {}
-            obsolete_revisions.peek() != Some(&rev)
+            // Of the rows up to the previous compaction, the hash covers only those that this compaction keeps.
+            let is_obsolete = advance_to(&mut obsolete_revisions, rev);
+            !is_obsolete
         })?;
         if difference != 0 {
             let difference = format!("they differ up to revision {}", self.compaction_revision);
@@ -107,6 +113,23 @@ impl CompactionHashJob {
             hash_revision: self.compaction_revision,
         })
     }
+}
+
+/// Identifies a row by its key and revision, without its value.
+fn digest(key: &[u8], rev: Revision) -> u64 {
+    let seed = rev.main ^ rev.sub.rotate_left(40);
+    xxh3_64_with_seed(key, seed as u64)
+}
+
+/// Skips the revisions below `rev`, and returns whether the next one is `rev`. `revisions` must be in ascending order.
+fn advance_to(revisions: &mut Peekable<impl Iterator<Item = Revision>>, rev: Revision) -> bool {
+    while let Some(&next) = revisions.peek() {
+        if next >= rev {
+            return next == rev;
+        }
+        revisions.next();
+    }
+    false
 }
 
 /// Returns the hash that the API call `HashKV` reports for `revision`. If the hash of a compaction at this revision is
@@ -165,10 +188,13 @@ pub fn compute_hash_kv_in_steps(
             after_step();
         }
         bytes += record.len() + 1024;
-        while revisions_in_hash.next_if(|revision| *revision < rev).is_some() {}
-        let is_selected = revisions_in_hash.peek() == Some(&rev);
+        // The clean-up deletes no row above the compact revision, so all members have it.
+        if rev.main > compact_revision {
+            return true;
+        }
+        let is_selected = advance_to(&mut revisions_in_hash, rev);
         let is_tombstone_at_compaction = tombstone && rev.main == compact_revision;
-        rev.main > compact_revision || is_selected && !is_tombstone_at_compaction
+        is_selected && !is_tombstone_at_compaction
     })?;
     Ok(HashKv { hash, compact_revision, hash_revision })
 }
@@ -223,7 +249,8 @@ pub fn hash_all_buckets(storage: &dyn Storage) -> Result<u32, storage::Error> {
         }
         hash = crc32c::crc32c_append(hash, bucket.name().as_bytes());
         storage.scan(bucket, &[], &[], &mut |key, value| {
-            if bucket != Bucket::Meta || !LOCAL_META_KEYS.contains(&key) {
+            let is_local = bucket == Bucket::Meta && LOCAL_META_KEYS.contains(&key);
+            if !is_local {
                 hash = crc32c::crc32c_append(hash, key);
                 hash = crc32c::crc32c_append(hash, &value);
             }

@@ -1,4 +1,5 @@
-//! Builds the key index at startup: reads the rows that are newer than the [saved index](super::saved_index), or all rows.
+//! Builds the key index at startup: reads the rows that are newer than the [saved index](super::saved_index), or all
+//! rows.
 //!
 //! Rows are stored in the order of their revisions, not of their keys. The loader collects many rows and sorts them by
 //! key before it adds them to the index. This is about twice as fast as adding them in their stored order, because most
@@ -79,13 +80,16 @@ impl IndexLoader {
         let (rev, tombstone) = Revision::from_row_key(row_key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
         let bytes = row_bytes(row_key, &value);
         let record = decode_key_value(&RawKeyValue(value))?;
-        let row = match tombstone {
-            true => Row::tombstone(rev, bytes),
-            false => Row::put(rev, record.create_revision, record.version, bytes).with_lease(record.lease),
+        let row = if tombstone {
+            Row::tombstone(rev, bytes)
+        } else {
+            Row::put(rev, record.create_revision, record.version, bytes).with_lease(record.lease)
         };
         let start = self.batch_keys.len();
         self.batch_keys.extend_from_slice(&record.key);
         self.batch.push(LoadedRow { key: start..self.batch_keys.len(), row });
+
+        // Rows arrive oldest first, so the newest row of a key decides its lease.
         let loaded = &mut self.loaded;
         if record.lease != 0 && !tombstone {
             loaded.lease_by_key.insert(Bytes::copy_from_slice(&record.key), record.lease);
@@ -103,8 +107,10 @@ impl IndexLoader {
     /// Adds the rows of the current batch to the index.
     fn flush(&mut self) {
         let keys = &self.batch_keys;
+        // The index needs the rows of each key in ascending order.
         self.batch.sort_unstable_by(|a, b| {
-            keys[a.key.clone()].cmp(&keys[b.key.clone()]).then_with(|| a.row.revision.cmp(&b.row.revision))
+            let by_key = keys[a.key.clone()].cmp(&keys[b.key.clone()]);
+            by_key.then_with(|| a.row.revision.cmp(&b.row.revision))
         });
         for LoadedRow { key, row } in self.batch.drain(..) {
             self.loaded.index.load_row(&keys[key], row);

@@ -34,7 +34,8 @@ pub struct Row {
     pub version: i64,
     /// Size of the row key and the row value.
     pub bytes: u32,
-    /// Size of the lease field in the row; 0 without a lease. The lease itself would need eight more bytes for each key.
+    /// Size of the lease field in the row; 0 without a lease. Storing the lease ID here would need eight more bytes for
+    /// each key.
     pub lease_bytes: u8,
     pub tombstone: bool,
 }
@@ -80,7 +81,9 @@ pub struct ObsoleteRow {
 
 /// All stored rows of one key. A history has at least one row.
 #[derive(Clone, Debug)]
-pub struct History(StoredRows);
+pub struct History {
+    rows: StoredRows,
+}
 
 // The index stores one history per key, so the size of a history determines the memory per key.
 const _: () = assert!(size_of::<History>() == 24);
@@ -113,8 +116,9 @@ struct Chunk {
 
 #[derive(Clone, Debug)]
 enum ChunkRows {
+    /// At most [`NEWEST_CHUNK_ROWS_MAX`] rows. A put can append to them in place.
     Few(Vec<Row>),
-    /// They never change. A compaction links all chunks anew, but need not copy these rows.
+    /// Rows that never change. A compaction creates new chunks, which share these rows instead of copying them.
     Many(Arc<[Row]>),
 }
 
@@ -131,45 +135,69 @@ impl Deref for ChunkRows {
 
 impl Chunk {
     fn new(rows: Vec<Row>, older_chunk: Option<Arc<Chunk>>) -> Arc<Self> {
+        debug_assert!(!rows.is_empty(), "a chunk must have a row");
         let bytes = rows.iter().map(|row| u64::from(row.bytes)).sum();
         let rows = if rows.len() > NEWEST_CHUNK_ROWS_MAX { ChunkRows::Many(rows.into()) } else { ChunkRows::Few(rows) };
         Arc::new(Self { rows, bytes, older_chunk })
     }
+
+    fn oldest_row(&self) -> &Row {
+        &self.rows[0]
+    }
+
+    fn newest_row(&self) -> &Row {
+        self.rows.last().expect("a chunk is never empty")
+    }
 }
 
 const AGE_BYTES: usize = 5;
-const NOT_EMPTY: &str = "a chunk is never empty";
+
+impl StoredRows {
+    /// Returns `None` if `row` is a tombstone, or if one of its numbers is too large for [`Self::One`].
+    fn inline(row: Row) -> Option<Self> {
+        if row.tombstone {
+            return None;
+        }
+        let main = row.revision.main;
+        let version = u32::try_from(row.version).ok()?;
+        let sub = u16::try_from(row.revision.sub).ok()?;
+        // A little-endian number fits into a shorter field if its last bytes are zero.
+        let [age @ .., 0, 0, 0] = main.wrapping_sub(row.created).to_le_bytes() else { return None };
+        let [bytes @ .., 0] = row.bytes.to_le_bytes() else { return None };
+        Some(Self::One { main, age, version, sub, bytes, lease_bytes: row.lease_bytes })
+    }
+}
 
 impl History {
     pub fn new(row: Row) -> Self {
-        let age = row.revision.main.wrapping_sub(row.created).to_le_bytes();
-        let bytes = row.bytes.to_le_bytes();
-        // The row is stored inline if it is a put, and each of its numbers fits into the smaller field.
-        match (row.tombstone, u32::try_from(row.version), u16::try_from(row.revision.sub), age, bytes) {
-            (false, Ok(version), Ok(sub), [age @ .., 0, 0, 0], [bytes @ .., 0]) => {
-                let lease_bytes = row.lease_bytes;
-                Self(StoredRows::One { main: row.revision.main, age, version, sub, bytes, lease_bytes })
-            }
-            _ => Self(StoredRows::Many(Chunk::new(vec![row], None))),
+        match StoredRows::inline(row) {
+            Some(rows) => Self { rows },
+            None => Self { rows: StoredRows::Many(Chunk::new(vec![row], None)) },
         }
     }
 
     pub fn newest(&self) -> Row {
-        match &self.0 {
-            StoredRows::One { main, age: [a, b, c, d, e], version, sub, bytes: [low, middle, high], lease_bytes } => {
-                let created = main.wrapping_sub(i64::from_le_bytes([*a, *b, *c, *d, *e, 0, 0, 0]));
-                let bytes = u32::from_le_bytes([*low, *middle, *high, 0]);
-                let row = Row::put(Revision::new(*main, i64::from(*sub)), created, i64::from(*version), bytes);
-                Row { lease_bytes: *lease_bytes, ..row }
+        match &self.rows {
+            StoredRows::One { main, age, version, sub, bytes, lease_bytes } => {
+                let age = i64::from_le_bytes([age[0], age[1], age[2], age[3], age[4], 0, 0, 0]);
+                Row {
+                    revision: Revision::new(*main, i64::from(*sub)),
+                    created: main.wrapping_sub(age),
+                    version: i64::from(*version),
+                    bytes: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]),
+                    lease_bytes: *lease_bytes,
+                    tombstone: false,
+                }
             }
-            StoredRows::Many(chunk) => *chunk.rows.last().expect(NOT_EMPTY),
+            StoredRows::Many(chunk) => *chunk.newest_row(),
         }
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        match &self.0 {
+        match &self.rows {
+            // A tombstone is never stored inline.
             StoredRows::One { .. } => true,
-            StoredRows::Many(chunk) => !chunk.rows.last().expect(NOT_EMPTY).tombstone,
+            StoredRows::Many(chunk) => !chunk.newest_row().tombstone,
         }
     }
 
@@ -178,8 +206,14 @@ impl History {
         self.rows_up_to(revision).next()
     }
 
+    /// Like [`Self::row_at`], but returns `None` if the key was deleted at `revision`.
+    pub(crate) fn put_at(&self, revision: i64) -> Option<Row> {
+        let row = self.row_at(revision)?;
+        if row.tombstone { None } else { Some(row) }
+    }
+
     pub fn row_count(&self) -> usize {
-        match &self.0 {
+        match &self.rows {
             StoredRows::One { .. } => 1,
             StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.rows.len()).sum(),
         }
@@ -187,7 +221,7 @@ impl History {
 
     /// Total size of all rows.
     pub fn row_bytes(&self) -> u64 {
-        match &self.0 {
+        match &self.rows {
             StoredRows::One { .. } => u64::from(self.newest().bytes),
             StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.bytes).sum(),
         }
@@ -195,62 +229,81 @@ impl History {
 
     /// Iterates over the rows with a main revision up to `revision`, newest first.
     pub(crate) fn rows_up_to(&self, revision: i64) -> Rows<'_> {
-        match &self.0 {
-            StoredRows::One { main, .. } => {
-                Rows { inline_row: (*main <= revision).then(|| self.newest()), chunk: None, rows_left: 0 }
-            }
-            StoredRows::Many(newest) => {
-                let chunk = chunks(newest).find(|chunk| chunk.rows[0].revision.main <= revision);
-                let rows_left =
-                    chunk.map_or(0, |chunk| chunk.rows.partition_point(|row| row.revision.main <= revision));
-                Rows { inline_row: None, chunk, rows_left }
+        match &self.rows {
+            StoredRows::One { main, .. } if *main > revision => Rows::EMPTY,
+            StoredRows::One { .. } => Rows { inline_row: Some(self.newest()), ..Rows::EMPTY },
+            StoredRows::Many(newest_chunk) => {
+                for chunk in chunks(newest_chunk) {
+                    if chunk.oldest_row().revision.main <= revision {
+                        let rows_left = chunk.rows.partition_point(|row| row.revision.main <= revision);
+                        return Rows { inline_row: None, chunk: Some(chunk), rows_left };
+                    }
+                }
+                Rows::EMPTY
             }
         }
     }
 
     /// Calls `visit` for the rows from the main revision `first` on, oldest first, until it returns false.
     pub(crate) fn visit_from(&self, first: i64, mut visit: impl FnMut(Row) -> bool) {
-        let mut visit_rows =
-            |rows: &[Row]| rows[rows.partition_point(|row| row.revision.main < first)..].iter().all(|row| visit(*row));
-        match &self.0 {
-            StoredRows::One { main, .. } if *main < first => {}
-            StoredRows::One { .. } => _ = visit_rows(&[self.newest()]),
-            StoredRows::Many(newest) => {
-                let is_needed = |chunk: &&Chunk| chunk.rows.last().expect(NOT_EMPTY).revision.main >= first;
-                let older: Vec<_> = chunks(newest).skip(1).take_while(is_needed).collect();
-                older.into_iter().rev().chain([&**newest]).all(|chunk| visit_rows(&chunk.rows));
+        let newest_chunk: &Chunk = match &self.rows {
+            StoredRows::One { main, .. } => {
+                if *main >= first {
+                    visit(self.newest());
+                }
+                return;
+            }
+            StoredRows::Many(newest_chunk) => newest_chunk,
+        };
+
+        // Chunks link only to older chunks, so a visit in ascending order needs a list of them. The newest chunk stays
+        // out of this list, so that a visit of recent rows allocates nothing.
+        let mut older_chunks = Vec::new();
+        for chunk in chunks(newest_chunk).skip(1) {
+            if chunk.newest_row().revision.main < first {
+                break;
+            }
+            older_chunks.push(chunk);
+        }
+
+        let oldest_first = older_chunks.into_iter().rev().chain([newest_chunk]);
+        for chunk in oldest_first {
+            let start = chunk.rows.partition_point(|row| row.revision.main < first);
+            for row in &chunk.rows[start..] {
+                let wants_more = visit(*row);
+                if !wants_more {
+                    return;
+                }
             }
         }
-    }
-
-    /// The newest chunk comes first.
-    fn chunks(&self) -> impl Iterator<Item = &Chunk> {
-        let newest = if let StoredRows::Many(newest) = &self.0 { Some(&**newest) } else { None };
-        newest.into_iter().flat_map(chunks)
     }
 
     /// Appends a row, which must be newer than all other rows of the key.
     pub fn push(&mut self, row: Row) {
-        let newest = self.newest();
-        assert!(newest.revision < row.revision, "changes of a key must be in ascending order");
-        match &mut self.0 {
-            StoredRows::One { .. } => self.0 = StoredRows::Many(Chunk::new(vec![newest, row], None)),
-            StoredRows::Many(newest_chunk) if newest_chunk.rows.len() >= NEWEST_CHUNK_ROWS_MAX => {
-                *newest_chunk = Chunk::new(vec![row], Some(merge_chunks(newest_chunk)));
-            }
-            StoredRows::Many(newest_chunk) => match Arc::get_mut(newest_chunk) {
-                Some(Chunk { rows: ChunkRows::Few(rows), bytes, .. }) => {
-                    rows.push(row);
-                    *bytes += u64::from(row.bytes);
-                }
-                _ => {
-                    let mut rows = Vec::with_capacity(newest_chunk.rows.len() + 1);
-                    rows.extend_from_slice(&newest_chunk.rows);
-                    rows.push(row);
-                    *newest_chunk = Chunk::new(rows, newest_chunk.older_chunk.clone());
-                }
-            },
+        let newest_row = self.newest();
+        assert!(newest_row.revision < row.revision, "changes of a key must be in ascending order");
+        let StoredRows::Many(newest_chunk) = &mut self.rows else {
+            self.rows = StoredRows::Many(Chunk::new(vec![newest_row, row], None));
+            return;
+        };
+
+        if newest_chunk.rows.len() >= NEWEST_CHUNK_ROWS_MAX {
+            let older_chunk = merge_chunks(newest_chunk);
+            *newest_chunk = Chunk::new(vec![row], Some(older_chunk));
+            return;
         }
+
+        if let Some(Chunk { rows: ChunkRows::Few(rows), bytes, .. }) = Arc::get_mut(newest_chunk) {
+            rows.push(row);
+            *bytes += u64::from(row.bytes);
+            return;
+        }
+
+        // A view shares the chunk, and must not see the new row.
+        let mut rows = Vec::with_capacity(newest_chunk.rows.len() + 1);
+        rows.extend_from_slice(&newest_chunk.rows);
+        rows.push(row);
+        *newest_chunk = Chunk::new(rows, newest_chunk.older_chunk.clone());
     }
 
     /// Returns whether a compaction at `compact_revision` makes any rows obsolete.
@@ -260,46 +313,68 @@ impl History {
 
     /// Returns the revisions of the rows that a compaction at `compact_revision` makes obsolete, newest first.
     pub fn obsolete_revisions(&self, compact_revision: i64) -> impl Iterator<Item = Revision> + '_ {
-        let mut is_newest = true;
-        self.rows_up_to(compact_revision)
-            .filter(move |row| is_obsolete(row, std::mem::take(&mut is_newest), compact_revision))
-            .map(|row| row.revision)
+        let newest_first = self.rows_up_to(compact_revision).enumerate();
+        let obsolete = newest_first.filter(move |(position, row)| is_obsolete(row, *position == 0, compact_revision));
+        obsolete.map(|(_, row)| row.revision)
     }
 
     /// Removes the rows that a compaction at `compact_revision` makes obsolete. Appends them to `removed`, oldest
-    /// first. If no row would remain, leaves the history unchanged and returns false. The caller must then remove the key.
+    /// first. If no row would remain, leaves the history unchanged and returns false. The caller must then remove the
+    /// key.
     ///
     /// This function copies a chunk, so call it only if [`Self::has_obsolete_rows`] returns true.
     pub fn compact(&mut self, compact_revision: i64, removed: &mut Vec<ObsoleteRow>) -> bool {
-        let first_removed = removed.len();
-        let mut kept: Vec<Row> = Vec::new();
-        let mut is_newest = true;
-        let mut unchanged: Vec<_> =
-            self.chunks().take_while(|chunk| chunk.rows[0].revision.main > compact_revision).collect();
-        // Short chunks are copied, so that they are merged.
-        while unchanged.pop_if(|chunk| matches!(chunk.rows, ChunkRows::Few(_))).is_some() {}
-        let older_rows = match unchanged.last().map(|chunk| chunk.older_chunk.as_deref()) {
-            Some(chunk) => Rows { inline_row: None, chunk, rows_left: chunk.map_or(0, |chunk| chunk.rows.len()) },
+        let reused_chunks = self.reusable_chunks(compact_revision);
+        let other_rows = match reused_chunks.last() {
+            Some(oldest_reused) => Rows::older_than(oldest_reused),
             None => self.rows_up_to(i64::MAX),
         };
-        for row in older_rows {
-            if row.revision.main <= compact_revision
-                && is_obsolete(&row, std::mem::take(&mut is_newest), compact_revision)
-            {
+
+        let first_removed = removed.len();
+        let mut kept = Vec::new();
+        let mut is_newest = true;
+        for row in other_rows {
+            if row.revision.main > compact_revision {
+                kept.push(row);
+                continue;
+            }
+            if is_obsolete(&row, is_newest, compact_revision) {
                 removed.push(ObsoleteRow { revision: row.revision, tombstone: row.tombstone, bytes: row.bytes });
             } else {
                 kept.push(row);
             }
+            is_newest = false;
         }
+
+        // The loop has filled both lists newest first.
         removed[first_removed..].reverse();
-        if kept.is_empty() && unchanged.is_empty() {
+        if kept.is_empty() && reused_chunks.is_empty() {
             return false;
         }
         if removed.len() > first_removed {
             kept.reverse();
-            *self = Self::from_parts(&kept, &unchanged);
+            *self = Self::from_parts(&kept, &reused_chunks);
         }
         true
+    }
+
+    /// Returns the chunks whose rows a compaction at `compact_revision` need not visit, newest first.
+    fn reusable_chunks(&self, compact_revision: i64) -> Vec<&Chunk> {
+        let StoredRows::Many(newest_chunk) = &self.rows else { return Vec::new() };
+        let mut reusable = Vec::new();
+        for chunk in chunks(newest_chunk) {
+            if chunk.oldest_row().revision.main <= compact_revision {
+                break;
+            }
+            reusable.push(chunk);
+        }
+        // Short chunks at the old end are not reused, so that the compaction merges them with the rows that it keeps.
+        while let Some(oldest) = reusable.last()
+            && matches!(oldest.rows, ChunkRows::Few(_))
+        {
+            reusable.pop();
+        }
+        reusable
     }
 
     /// Returns the revision of the newest row up to `revision`, for
@@ -308,10 +383,16 @@ impl History {
     ///
     /// `Index::revisions_in_hash` describes the rule of etcd. The rule here is simpler, but selects the same rows.
     pub(crate) fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
-        let row = self.row_at(revision).filter(|row| !row.tombstone)?;
-        let was_deleted =
-            self.rows_up_to(revision).take_while(|row| row.revision.main == revision).any(|row| row.tombstone);
-        (!was_deleted).then_some(row.revision)
+        let newest_put = self.put_at(revision)?;
+        for row in self.rows_up_to(revision) {
+            if row.revision.main < revision {
+                break;
+            }
+            if row.tombstone {
+                return None;
+            }
+        }
+        Some(newest_put.revision)
     }
 
     /// Creates a history from its rows in ascending order. There must be at least one row.
@@ -319,20 +400,22 @@ impl History {
         Self::from_parts(rows, &[])
     }
 
-    /// `newer_chunks` begins with the newest one.
+    /// Creates a history from its oldest `rows` in ascending order, and the chunks that follow them, newest first.
     fn from_parts(rows: &[Row], newer_chunks: &[&Chunk]) -> Self {
         debug_assert!(rows.is_sorted_by(|a, b| a.revision < b.revision), "rows must be in ascending order");
-        if let ([row], []) = (rows, newer_chunks) {
-            return Self::new(*row);
+        if rows.len() == 1 && newer_chunks.is_empty() {
+            return Self::new(rows[0]);
         }
         let mut newest: Option<Arc<Chunk>> = None;
         for rows in rows.chunks(chunk_rows_max()) {
             newest = Some(Chunk::new(rows.to_vec(), newest));
         }
+        // Each of these chunks still links to the rows before the compaction, so it needs a copy with a new link.
         for chunk in newer_chunks.iter().rev() {
             newest = Some(Arc::new(Chunk { rows: chunk.rows.clone(), bytes: chunk.bytes, older_chunk: newest }));
         }
-        Self(StoredRows::Many(newest.expect("a history is never empty")))
+        let newest = newest.expect("a history is never empty");
+        Self { rows: StoredRows::Many(newest) }
     }
 }
 
@@ -345,31 +428,39 @@ impl History {
 fn is_obsolete(row: &Row, is_newest: bool, compact_revision: i64) -> bool {
     // Tests can simulate two bugs here. With either bug, a compaction also removes the tombstones at its own revision.
     let remove_all_tombstones = sim::has(Bug::CompactionRemovesTombstone) || sim::has(Bug::RevisionGoesDown);
-    if row.tombstone { row.revision.main != compact_revision || remove_all_tombstones } else { !is_newest }
+    if row.tombstone {
+        return row.revision.main != compact_revision || remove_all_tombstones;
+    }
+    // A read at the compact revision still returns the newest put.
+    !is_newest
 }
 
 /// Merges `newest_chunk` with older chunks. Stops at the first chunk that is larger than the rows merged so far,
 /// or if the result would be larger than [`chunk_rows_max`].
 fn merge_chunks(newest_chunk: &Arc<Chunk>) -> Arc<Chunk> {
     let mut merged = vec![newest_chunk];
-    let mut total = newest_chunk.rows.len();
-    while let Some(older_chunk) = &merged[merged.len() - 1].older_chunk {
-        if older_chunk.rows.len() > total || total + older_chunk.rows.len() > chunk_rows_max() {
+    let mut oldest_merged = newest_chunk;
+    let mut row_count = newest_chunk.rows.len();
+    while let Some(older_chunk) = &oldest_merged.older_chunk {
+        let older_count = older_chunk.rows.len();
+        if older_count > row_count || row_count + older_count > chunk_rows_max() {
             break;
         }
-        total += older_chunk.rows.len();
+        row_count += older_count;
         merged.push(older_chunk);
+        oldest_merged = older_chunk;
     }
     if merged.len() == 1 {
         return newest_chunk.clone();
     }
-    let mut rows = Vec::with_capacity(total);
+    let mut rows = Vec::with_capacity(row_count);
     for chunk in merged.iter().rev() {
         rows.extend_from_slice(&chunk.rows);
     }
-    Chunk::new(rows, merged[merged.len() - 1].older_chunk.clone())
+    Chunk::new(rows, oldest_merged.older_chunk.clone())
 }
 
+/// Iterates over `newest` and all older chunks, newest first.
 fn chunks(newest: &Chunk) -> impl Iterator<Item = &Chunk> {
     std::iter::successors(Some(newest), |chunk| chunk.older_chunk.as_deref())
 }
@@ -380,6 +471,18 @@ pub struct Rows<'a> {
     chunk: Option<&'a Chunk>,
     /// Number of rows in `chunk` that the iterator has not returned yet.
     rows_left: usize,
+}
+
+impl<'a> Rows<'a> {
+    const EMPTY: Self = Self { inline_row: None, chunk: None, rows_left: 0 };
+
+    /// Iterates over the rows of all chunks that are older than `chunk`.
+    fn older_than(chunk: &'a Chunk) -> Self {
+        match chunk.older_chunk.as_deref() {
+            Some(older) => Self { inline_row: None, chunk: Some(older), rows_left: older.rows.len() },
+            None => Self::EMPTY,
+        }
+    }
 }
 
 impl Iterator for Rows<'_> {
@@ -427,7 +530,7 @@ mod tests {
     }
 
     fn chunk_sizes(history: &History) -> Vec<usize> {
-        match &history.0 {
+        match &history.rows {
             StoredRows::One { .. } => vec![],
             StoredRows::Many(newest) => chunks(newest).map(|chunk| chunk.rows.len()).collect(),
         }
@@ -490,7 +593,7 @@ mod tests {
         assert!(history.has_obsolete_rows(399));
         assert!(history.compact(400, &mut removed));
         assert!(removed.iter().map(|row| row.revision.main).eq(1..400));
-        assert!(matches!(history.0, StoredRows::One { version: 400, .. }));
+        assert!(matches!(history.rows, StoredRows::One { version: 400, .. }));
         assert!(!history.has_obsolete_rows(400));
     }
 }

@@ -20,11 +20,13 @@ impl KeySet {
         if range.is_empty() {
             return;
         }
-        let end = match range {
-            _ if range.is_open_ended() => None,
+        let end = if range.is_open_ended() {
+            None
+        } else if range.is_single() {
             // The end is the smallest key after `range.key`, so the range contains only this key.
-            _ if range.is_single() => Some([range.key, &[0]].concat()),
-            _ => Some(range.end.to_vec()),
+            Some([range.key, &[0]].concat())
+        } else {
+            Some(range.end.to_vec())
         };
         self.add_range(range.key.to_vec(), end);
     }
@@ -32,14 +34,24 @@ impl KeySet {
     fn add_range(&mut self, mut key: Vec<u8>, mut end: Option<Vec<u8>>) {
         // Merges the new range with all ranges that it overlaps or touches, from the last one to the first.
         loop {
-            let last_start = end.as_ref().map_or(Unbounded, |end| Included(&end[..]));
-            let range = self.ranges.range::<[u8], _>((Unbounded, last_start)).next_back();
-            let Some((found_start, found_end)) = range.filter(|(_, end)| end.as_ref().is_none_or(|end| *end >= key))
-            else {
-                break;
+            let last_start = match &end {
+                Some(end) => Included(&end[..]),
+                None => Unbounded,
             };
+            let mut candidates = self.ranges.range::<[u8], _>((Unbounded, last_start));
+            let Some((found_start, found_end)) = candidates.next_back() else { break };
+            // The stored ranges do not overlap. So if this one ends before the new range, all earlier ones do.
+            if let Some(found_end) = found_end
+                && *found_end < key
+            {
+                break;
+            }
             let found_start = found_start.clone();
-            let found_ends_later = found_end.is_none() || end.is_some() && *found_end > end;
+            let found_ends_later = match (found_end, &end) {
+                (None, _) => true,
+                (Some(_), None) => false,
+                (Some(found_end), Some(end)) => found_end > end,
+            };
             if found_ends_later {
                 end.clone_from(found_end);
             }
@@ -50,19 +62,32 @@ impl KeySet {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        let range = self.ranges.range::<[u8], _>((Unbounded, Included(key))).next_back();
-        range.is_some_and(|(_, end)| end.as_ref().is_none_or(|end| key < &end[..]))
+        // The ranges do not overlap, so only the last one that starts at or before `key` can contain it.
+        let mut candidates = self.ranges.range::<[u8], _>((Unbounded, Included(key)));
+        let Some((_, end)) = candidates.next_back() else { return false };
+        match end {
+            Some(end) => key < &end[..],
+            None => true,
+        }
     }
 
     /// Returns whether at least one of `keys` is in the set.
     pub fn contains_any(&self, keys: &BTreeSet<&[u8]>) -> bool {
+        // Go through the smaller collection, and search in the larger one.
         if keys.len() < self.ranges.len() {
             return keys.iter().any(|key| self.contains(key));
         }
-        self.ranges.iter().any(|(key, end)| {
-            let end = end.as_ref().map_or(Unbounded, |end| Excluded(&end[..]));
-            keys.range::<[u8], _>((Included(&key[..]), end)).next().is_some()
-        })
+        for (start, end) in &self.ranges {
+            let end = match end {
+                Some(end) => Excluded(&end[..]),
+                None => Unbounded,
+            };
+            let first_key_inside = keys.range::<[u8], _>((Included(&start[..]), end)).next();
+            if first_key_inside.is_some() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Adds all ranges of `other`. The smaller set is inserted into the larger one, because this takes less time.

@@ -1,8 +1,8 @@
 //! A revision whose [`Change`]s would need too much memory, such as the deletion of a prefix with 20,000 keys.
 //!
-//! Neither the applier nor a watcher that catches up creates these changes all at once. Both pin a view instead. Its index has
-//! the key and the size of each change, so the size of the events is known before any row is read. Then the events are encoded one
-//! at a time.
+//! Neither the applier nor a watcher that catches up creates these changes all at once. Both pin a view instead. Its
+//! index has the key and the size of each change, so the size of the events is known before any row is read. Then the
+//! events are encoded one at a time.
 
 use actd_client::pb::record::RawKeyValue;
 use actd_kit::sim;
@@ -22,7 +22,9 @@ pub(crate) const CHANGES_BYTES_MAX: usize = 4 << 20;
 
 /// The memory that the changes of one revision need.
 #[derive(Clone, Copy, Default)]
-pub(super) struct ChangesSize(usize);
+pub(super) struct ChangesSize {
+    bytes: usize,
+}
 
 #[derive(Debug)]
 pub struct LargeRevision {
@@ -39,18 +41,19 @@ pub(crate) struct IndexedChange<'a> {
 
 impl ChangesSize {
     pub(super) fn add(&mut self, row_bytes: u32) {
-        self.0 += size_of::<Change>() + row_bytes as usize;
+        self.bytes += size_of::<Change>() + row_bytes as usize;
     }
 
     pub(super) fn is_large(self) -> bool {
-        self.0 > sim::constant("changes_bytes", CHANGES_BYTES_MAX)
+        self.bytes > sim::constant("changes_bytes", CHANGES_BYTES_MAX)
     }
 }
 
 impl LargeRevision {
     /// `pinned` must contain `revision`, and no compaction in it may have passed that revision.
     pub(crate) fn new(revision: i64, pinned: PinnedView) -> Self {
-        debug_assert!((pinned.view.compact_revision..=pinned.view.revision).contains(&revision));
+        debug_assert!(revision <= pinned.view.revision, "the view must contain the revision");
+        debug_assert!(revision >= pinned.view.compact_revision, "the revision must not be compacted");
         Self { revision, pinned }
     }
 
@@ -62,16 +65,17 @@ impl LargeRevision {
     /// Calls `visit` for each change of `range`, in the order of their keys.
     pub(crate) fn visit_by_key(&self, range: KeyRange<'_>, mut visit: impl FnMut(IndexedChange<'_>)) {
         self.pinned.view.index.visit_changes(range, self.revision, &mut |key, row| {
-            let is_wanted = row.revision.main == self.revision;
-            if is_wanted {
-                visit(IndexedChange { key, row });
+            // The view may have later changes of this key, too.
+            if row.revision.main != self.revision {
+                return false;
             }
-            is_wanted
+            visit(IndexedChange { key, row });
+            true
         });
     }
 
-    /// Returns the memory that [`Self::visit_in_order`] needs. That is 0 for the deletion of one range or of one lease, which goes
-    /// through its keys in ascending order.
+    /// Returns the memory that [`Self::visit_in_order`] needs. That is 0 for the deletion of one range or of one lease,
+    /// which goes through its keys in ascending order.
     pub(crate) fn bytes_to_sort(&self, range: KeyRange<'_>) -> usize {
         let mut bytes = 0;
         let mut last_sub = -1;
@@ -91,12 +95,17 @@ impl LargeRevision {
         range: KeyRange<'_>,
         mut visit: impl FnMut(IndexedChange<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        if self.bytes_to_sort(range) > 0 {
+        let needs_sort = self.bytes_to_sort(range) > 0;
+        if needs_sort {
             let mut changes = Vec::new();
             self.visit_by_key(range, |change| changes.push((change.row, change.key.to_vec())));
             changes.sort_unstable_by_key(|(row, _)| row.revision);
-            return changes.iter().try_for_each(|(row, key)| visit(IndexedChange { key, row: *row }));
+            for (row, key) in &changes {
+                visit(IndexedChange { key, row: *row })?;
+            }
+            return Ok(());
         }
+        // `visit_by_key` cannot stop early, so the changes after an error are skipped.
         let mut result = Ok(());
         self.visit_by_key(range, |change| {
             if result.is_ok() {
@@ -118,7 +127,9 @@ impl LargeRevision {
     pub(crate) fn previous_row(&self, change: IndexedChange<'_>) -> Option<PrevRow> {
         let view = &self.pinned.view;
         let creates_key = change.row.created == self.revision;
-        if creates_key || self.revision <= view.compact_revision {
+        // At the compact revision, the previous row may already be deleted.
+        let is_prev_readable = self.revision > view.compact_revision;
+        if creates_key || !is_prev_readable {
             return None;
         }
         view.index.get(change.key, self.revision - 1).map(PrevRow::from)

@@ -1,7 +1,8 @@
-//! Estimates the memory that a request needs, from the key index alone. The member that receives the request refuses it if that
-//! memory is not free. No result of the applier depends on these estimates.
+//! Estimates the memory that a request needs, from the key index alone. The member that receives the request refuses it
+//! if that memory is not free. No result of the applier depends on these estimates.
 //!
-//! [`Cost`](super::cost::Cost) has a quick upper bound for writes. The functions here visit each key, so they run on the reader.
+//! [`Cost`](super::cost::Cost) has a quick upper bound for writes. The functions here visit each key, so they run on
+//! the reader.
 
 use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
@@ -9,7 +10,8 @@ use actd_client::pb::etcdserverpb::{
 
 use super::{KeyRange, KeySet, Revision, View, cost, range};
 
-/// What a deletion needs for each key, besides the key itself: two rows in the index, a copy of its leaf, and the tombstone.
+/// What a deletion needs for each key, besides the key itself: two rows in the index, a copy of its leaf, and the
+/// tombstone.
 pub(super) const DELETED_KEY_BYTES: u64 = 300;
 /// While a row is read, it is in several lists.
 const LISTED_ROW_BYTES: usize = 224;
@@ -19,7 +21,9 @@ const SHARED_ROW_BYTES_MIN: usize = 1 << 10;
 const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// The memory of the rows of a response, by the power of two of their sizes.
-pub(super) struct RowMemory([SizeClass; usize::BITS as usize]);
+pub(super) struct RowMemory {
+    classes: [SizeClass; usize::BITS as usize],
+}
 
 #[derive(Clone, Copy, Default)]
 struct SizeClass {
@@ -30,16 +34,17 @@ struct SizeClass {
 
 impl Default for RowMemory {
     fn default() -> Self {
-        Self([SizeClass::default(); usize::BITS as usize])
+        Self { classes: [SizeClass::default(); usize::BITS as usize] }
     }
 }
 
 impl RowMemory {
     pub(super) fn add(&mut self, row_bytes: usize) {
-        // The lists are freed before the copy is made.
         let copied_bytes = if row_bytes < SHARED_ROW_BYTES_MIN { row_bytes + size_of::<bytes::Bytes>() } else { 0 };
-        let bytes = with_rounding(row_bytes as u64) as usize + copied_bytes.max(LISTED_ROW_BYTES);
-        let class = &mut self.0[bytes.ilog2() as usize];
+        // The lists are freed before the copy is made, so only the larger of the two counts.
+        let extra_bytes = copied_bytes.max(LISTED_ROW_BYTES);
+        let bytes = with_rounding(row_bytes as u64) as usize + extra_bytes;
+        let class = &mut self.classes[bytes.ilog2() as usize];
         class.rows += 1;
         class.bytes += bytes;
         class.largest_bytes = class.largest_bytes.max(bytes);
@@ -48,7 +53,7 @@ impl RowMemory {
     /// Returns an upper bound for the memory of any `count` of the rows.
     pub(super) fn of_largest(&self, mut count: usize) -> usize {
         let mut bytes = 0;
-        for class in self.0.iter().rev() {
+        for class in self.classes.iter().rev() {
             let rows = class.rows.min(count);
             bytes += class.bytes.min(rows * class.largest_bytes);
             count -= rows;
@@ -69,13 +74,21 @@ pub(super) fn of_rows(count: u64, bytes: u64) -> u64 {
 
 /// Returns what each member needs to delete `count` keys of `range`.
 pub(super) fn of_deleted_keys(view: &View, range: KeyRange<'_>, count: u64) -> u64 {
-    // Deleted keys are in this sum, too. The average would be too low if they are the shorter ones.
-    count * DELETED_KEY_BYTES + with_rounding(view.index.summary(range).key_bytes as u64)
+    // This total includes keys that are already deleted. An average from it would be too low if these are the shorter
+    // keys, so the whole total counts.
+    let key_bytes = view.index.summary(range).key_bytes as u64;
+    count * DELETED_KEY_BYTES + with_rounding(key_bytes)
 }
 
 pub fn of_put(view: &View, put: &PutRequest) -> u64 {
-    // With `ignore_value`, the old row and its copy are in memory together.
-    let copies = u64::from(put.prev_kv || put.ignore_value) + u64::from(put.ignore_value);
+    let copies = if put.ignore_value {
+        // The old row and its copy are in memory together.
+        2
+    } else if put.prev_kv {
+        1
+    } else {
+        0
+    };
     with_rounding(copies * cost::row_bytes(view, &put.key))
 }
 
@@ -100,7 +113,8 @@ fn of_delete_after(view: &View, delete: &DeleteRangeRequest, deleted: &KeySet) -
     bytes
 }
 
-/// Counts the branch that needs more, because other writes may change the result of the compares. Stops above `bytes_max`.
+/// Counts the branch that needs more, because other writes may change the result of the compares. Stops above
+/// `bytes_max`.
 pub fn of_txn(view: &View, txn: &TxnRequest, bytes_max: u64) -> u64 {
     of_branches(&mut view.clone(), txn, bytes_max)
 }
@@ -138,10 +152,11 @@ fn of_branch(view: &mut View, operations: &[RequestOp], bytes_max: u64) -> u64 {
     bytes
 }
 
-/// The key keeps at least its old size, because this put may not be executed.
+/// Adds `put` to the index of `view`. The key keeps at least its old size, because this put may not be executed.
 fn add_put(view: &mut View, put: &PutRequest) {
     let new_bytes = (ROW_OVERHEAD_BYTES + put.key.len() + put.value.len()) as u64;
     let row_bytes = new_bytes.max(cost::row_bytes(view, &put.key));
+    let row_bytes = u32::try_from(row_bytes).unwrap_or(u32::MAX);
     view.revision += 1;
-    view.index.put(&put.key, Revision::new(view.revision, 0), u32::try_from(row_bytes).unwrap_or(u32::MAX));
+    view.index.put(&put.key, Revision::new(view.revision, 0), row_bytes);
 }

@@ -6,8 +6,8 @@
 //! - **Key index**: in memory, a persistent B-tree. Cloning it costs one pointer, so every view has its own. It is
 //!   saved in a file (`mvcc::saved_index`) at a normal stop, and whenever the file lacks many rows
 //!   (`writer`). A start reads this file and the newer rows. If the file is damaged, older than the last
-//!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::index_loader`). The file, the log
-//!   and the store are read by three threads at once (`lifecycle::start::data`).
+//!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::index_loader`). The
+//!   file, the log and the store are read by three threads at once (`lifecycle::start::data`).
 //! - **Sizes of prefixes**: the key index knows the size of each sub-tree, so the size of any range takes O(log n).
 //!   `GET /du` and `actdctl du` show which keys fill the store (`mvcc::prefix_sizes`), and a sample each minute shows
 //!   how fast they grow (`mvcc::growth`).

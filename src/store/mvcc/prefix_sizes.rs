@@ -1,9 +1,9 @@
 //! Finds out which keys fill the store, by prefix, like a tool for disk usage. The time hardly depends on the number of
 //! keys, because the [`Index`] knows the size of each range.
 //!
-//! The size of a key includes all its revisions that are not compacted yet, and also those of deleted keys. The sizes of
-//! all keys add up to the [size of the key space](super::view::Sizes), except for its constant part and for rows that a
-//! compaction has not deleted yet.
+//! The size of a key includes all its revisions that are not compacted yet, and also those of deleted keys. The sizes
+//! of all keys add up to the [size of the key space](super::view::Sizes), except for its constant part and for rows
+//! that a compaction has not deleted yet.
 
 use std::collections::BTreeMap;
 
@@ -68,14 +68,18 @@ pub fn prefix_summary(index: &Index, prefix: &[u8]) -> Summary {
 pub fn sample_revisions(index: &Index, prefix: &[u8], count: u64) -> Vec<i64> {
     let first = index.first_byte_from(prefix);
     let bytes = prefix_summary(index, prefix).stored_bytes();
-    // Returns a pseudo-random number below `bytes`. With equal distances, the sample could miss one of two clients whose
-    // keys alternate.
+    // Returns a pseudo-random number below `bytes`. With equal distances, the sample could miss one of two clients
+    // whose keys alternate.
     let offset = |part: u64| {
         let hash = (part * part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         ((u128::from(hash) * u128::from(bytes)) >> 64) as u64
     };
-    let parts = if bytes == 0 { 0..0 } else { 0..count };
-    index.revisions_at_bytes(parts.map(|part| first + (part * bytes + offset(part)) / count))
+    if bytes == 0 {
+        return Vec::new();
+    }
+    // The bytes are divided into `count` equal parts, and each part gets one position.
+    let positions = (0..count).map(|part| first + (part * bytes + offset(part)) / count);
+    index.revisions_at_bytes(positions)
 }
 
 /// Returns the children of `prefix` and their sizes. A child ends at the next slash after the prefix, or it is a key
@@ -86,10 +90,16 @@ pub fn sample_revisions(index: &Index, prefix: &[u8], count: u64) -> Vec<i64> {
 pub fn children(index: &Index, prefix: &[u8]) -> Children {
     let end = prefix_end(prefix);
     let all = KeyRange::new(prefix, &end);
-    let (Some(first), Some(last)) = (index.first_key(all), index.last_key(all)) else { return Children::default() };
-    let same_name = &first[prefix.len()..common_prefix_len(&first, &last, prefix.len())];
-    let last_slash = same_name.iter().rposition(|byte| *byte == b'/');
-    let parent = &first[..prefix.len() + last_slash.map_or(0, |slash| slash + 1)];
+    let Some(first) = index.first_key(all) else { return Children::default() };
+    let Some(last) = index.last_key(all) else { return Children::default() };
+    // All keys share the bytes that the first and the last one share. Each slash in these bytes ends a level with only
+    // one child, which is skipped.
+    let common_len = common_prefix_len(&first, &last, prefix.len());
+    let last_slash = first[prefix.len()..common_len].iter().rposition(|byte| *byte == b'/');
+    let parent = match last_slash {
+        Some(slash) => &first[..prefix.len() + slash + 1],
+        None => prefix,
+    };
 
     let children = split(index, parent, children_max(), |key| {
         let name_end = key.len().min(parent.len() + NAME_BYTES_MAX);
@@ -114,34 +124,40 @@ pub fn children(index: &Index, prefix: &[u8]) -> Children {
 fn groups(index: &Index, parent: &[u8]) -> Vec<PrefixSize> {
     let total = prefix_summary(index, parent).stored_bytes();
     let mut groups = vec![PrefixSize { prefix: parent.to_vec(), is_key: false, keys: 0, bytes: total }];
-    loop {
-        let is_divisible = |group: &PrefixSize| {
-            let name = &group.prefix[parent.len()..];
-            !group.is_key && !name.ends_with(b"/") && name.len() < NAME_BYTES_MAX
-        };
+    let is_divisible = |group: &PrefixSize| {
+        let name = &group.prefix[parent.len()..];
+        !group.is_key && !name.ends_with(b"/") && name.len() < NAME_BYTES_MAX
+    };
+    while groups.len() < LISTED_MAX {
         let divisible = groups.iter().enumerate().filter(|(_, group)| is_divisible(group));
-        let largest = divisible.max_by_key(|(_, group)| group.bytes).map(|(i, _)| i);
-        let Some(largest) = largest.filter(|&i| groups[i].bytes > total / GROUP_PARTS && groups.len() < LISTED_MAX)
-        else {
-            return groups;
-        };
-        let group = groups.swap_remove(largest).prefix;
-        let parts = split(index, &group, usize::MAX, |first| {
-            if first.len() == group.len() {
-                return Part::Key;
-            }
-            // All keys of this part have the next letter in common, and possibly more.
-            let part = &first[..=group.len()];
-            let part_end = prefix_end(part);
-            let last = index.last_key(KeyRange::new(part, &part_end)).unwrap_or_else(|| first.to_vec());
-            let common_len = common_prefix_len(first, &last, parent.len());
-            match first[parent.len()..common_len].iter().position(|byte| *byte == b'/') {
-                Some(slash) => Part::Prefix(parent.len() + slash + 1),
-                None if last.len() == common_len => Part::Key,
-                None => Part::Prefix(common_len),
-            }
-        });
+        let Some((position, largest)) = divisible.max_by_key(|(_, group)| group.bytes) else { break };
+        if largest.bytes <= total / GROUP_PARTS {
+            break;
+        }
+        let group = groups.swap_remove(position).prefix;
+        let parts = split(index, &group, usize::MAX, |first| part_of_group(index, parent.len(), group.len(), first));
         groups.extend(parts.unwrap_or_default());
+    }
+    groups
+}
+
+/// Returns the part of a group that begins with the key `first`. The prefix of the group has `group_len` bytes, and
+/// that of its parent has `parent_len` bytes.
+fn part_of_group(index: &Index, parent_len: usize, group_len: usize, first: &[u8]) -> Part {
+    if first.len() == group_len {
+        return Part::Key;
+    }
+    // All keys of this part have the next letter in common, and possibly more.
+    let part = &first[..=group_len];
+    let part_end = prefix_end(part);
+    let last = index.last_key(KeyRange::new(part, &part_end)).unwrap_or_else(|| first.to_vec());
+    let common_len = common_prefix_len(first, &last, parent_len);
+    match first[parent_len..common_len].iter().position(|byte| *byte == b'/') {
+        // All keys belong to one child, which ends at this slash.
+        Some(slash) => Part::Prefix(parent_len + slash + 1),
+        // The first and the last key are the same.
+        None if last.len() == common_len => Part::Key,
+        None => Part::Prefix(common_len),
     }
 }
 
@@ -181,26 +197,29 @@ fn split(index: &Index, parent: &[u8], parts_max: usize, part_of: impl Fn(&[u8])
 pub fn largest_prefix(index: &Index) -> Option<(Vec<u8>, u64)> {
     let total = index.summary(KeyRange::ALL).stored_bytes();
     // At most one prefix of each length has more than half of the bytes, so the last one in the map is the longest.
-    let found = large_prefixes(index, 2).into_iter().rfind(|(_, bytes)| *bytes > total / 2);
-    found.filter(|(prefix, _)| !prefix.is_empty())
+    let (prefix, bytes) = large_prefixes(index, 2).into_iter().rfind(|(_, bytes)| *bytes > total / 2)?;
+    if prefix.is_empty() { None } else { Some((prefix, bytes)) }
 }
 
-/// Returns all prefixes with at least `1 / parts` of the total size, and their sizes. With 2 parts, these are the prefixes
-/// with at least half of the data. The result always contains the empty prefix. All others end with a slash. Skips
-/// prefixes that are longer than [`NAME_BYTES_MAX`] or have more than [`LEVELS_MAX`] slashes.
+/// Returns all prefixes with at least `1 / parts` of the total size, and their sizes. With 2 parts, these are the
+/// prefixes with at least half of the data. The result always contains the empty prefix. All others end with a slash.
+/// Skips prefixes that are longer than [`NAME_BYTES_MAX`] or have more than [`LEVELS_MAX`] slashes.
 pub(super) fn large_prefixes(index: &Index, parts: u64) -> BTreeMap<Vec<u8>, u64> {
     let total = index.summary(KeyRange::ALL).stored_bytes();
     let part_bytes = total.div_ceil(parts);
     let mut found = BTreeMap::from([(Vec::new(), total)]);
     // The samples are `part_bytes` apart, so each prefix of at least that size contains a sampled key.
-    for key in (0..parts).filter_map(|part| index.key_at_byte(part * part_bytes)) {
+    for part in 0..parts {
+        let Some(key) = index.key_at_byte(part * part_bytes) else { continue };
         let name = &key[..key.len().min(NAME_BYTES_MAX)];
         let slashes = name.iter().enumerate().filter(|(_, byte)| **byte == b'/').take(LEVELS_MAX);
-        for prefix in slashes.map(|(slash, _)| &name[..=slash]) {
+        for (slash, _) in slashes {
+            let prefix = &name[..=slash];
             if found.contains_key(prefix) {
                 continue;
             }
             let bytes = prefix_summary(index, prefix).stored_bytes();
+            // A longer prefix of the same key cannot have more bytes.
             if bytes < part_bytes {
                 break;
             }

@@ -26,7 +26,8 @@ use crate::storage::{Fetch, Storage};
 
 /// Reads a range of keys. The header of the response contains only the revision.
 pub fn range(view: &View, storage: &dyn Storage, req: &RangeRequest) -> Result<RangeResponse, Error> {
-    KeySpaceState::for_view(view, &StorageRows::new(view, storage, fetch_for_list(view, req))).range(req)
+    let rows = StorageRows::new(view, storage, fetch_for_list(view, req));
+    KeySpaceState::for_view(view, &rows).range(req)
 }
 
 /// Like [`range`], but fails with [`Error::TooLong`] if the response would exceed `limits`.
@@ -37,18 +38,23 @@ pub fn range_with_limits(
     fetch: Fetch,
     req: &RangeRequest,
 ) -> Result<RangeResponse, Error> {
-    // A short response can be one of many pages.
-    let fetch = if fetch == Fetch::Disk && req.limit > 1 { fetch_for_list(view, req) } else { fetch };
-    KeySpaceState::for_view(view, &StorageRows::new(view, storage, fetch)).with_limits(limits).range(req)
+    // Even a short response can be one page of a list that is too large for the cache.
+    let may_be_page = req.limit > 1;
+    let fetch = if fetch == Fetch::Disk && may_be_page { fetch_for_list(view, req) } else { fetch };
+    let rows = StorageRows::new(view, storage, fetch);
+    let state = KeySpaceState::for_view(view, &rows).with_limits(limits);
+    state.range(req)
 }
 
-/// The whole range counts, because the other pages will probably be read, too.
+/// Decides whether a list is so large that its rows are read in bulk. The size of the whole range decides, whatever
+/// the limit of the request is, because the client will probably read the other pages, too.
 fn fetch_for_list(view: &View, req: &RangeRequest) -> Fetch {
     /// An eighth of the smallest default cache.
     const CACHED_BYTES_MAX: u64 = 4 << 20;
     let sum = view.index.summary(KeyRange::new(&req.key, &req.range_end));
-    // The values of an older revision may have been deleted since.
-    let bytes = if (1..sum.newest_revision).contains(&req.revision) { sum.row_bytes } else { sum.live_row_bytes };
+    // A read of an older revision may return rows that were replaced or deleted since, so all rows count.
+    let reads_old_rows = req.revision > 0 && req.revision < sum.newest_revision;
+    let bytes = if reads_old_rows { sum.row_bytes } else { sum.live_row_bytes };
     if bytes > CACHED_BYTES_MAX { Fetch::DiskInBulk } else { Fetch::Disk }
 }
 
@@ -62,7 +68,7 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
     let plan = RangePlan::new(req);
     let mut matching = 0;
     let mut rows = RowMemory::default();
-    // The rank, the position and the size of the best rows so far, if the index decides which of them are read.
+    // The rank, the position and the size of the best rows so far, if the sort drops keys. The worst one is on top.
     let mut best = BinaryHeap::new();
     view.index.walk(range, &plan.walk(req, revision), &mut |key, meta| {
         if matches_filters(req, &meta) {
@@ -80,16 +86,21 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
         !plan.has_enough(matching)
     });
     if plan.target == SortTarget::Value {
-        // Only the values show which rows win, so assume the largest.
+        // The index does not know which rows the sort keeps, so assume the largest ones.
+        let kept_bytes = rows.of_largest(plan.sorted_values_max());
+        // Each key of a batch is in two lists, see `add_values`.
         let batch_bytes = matching.min(value_batch_keys()) * size_of::<(WantedRow, usize, WantedRow)>();
-        return rows.of_largest(plan.sorted_values_max()) + batch_bytes;
+        return kept_bytes + batch_bytes;
     }
-    best.into_iter().for_each(|(_, _, row_bytes)| rows.add(row_bytes));
+    for (_, _, row_bytes) in best {
+        rows.add(row_bytes);
+    }
+    // `select` collects up to twice the limit before it drops keys.
     let dropped_keys_max = matching.saturating_sub(plan.limit).min(plan.limit);
     rows.of_largest(plan.limit) + dropped_keys_max * size_of::<SelectedKey>()
 }
 
-/// A sort by value reads the rows of so many keys together, in their order on the disk. Their list needs about 5 MiB.
+/// A sort by value reads the rows of this many keys together, in their order on the disk. Their list needs about 5 MiB.
 fn value_batch_keys() -> usize {
     actd_kit::limit!(64 << 10, in_tests: 8)
 }
@@ -107,10 +118,11 @@ pub fn count_visited_keys(view: &View, req: &RangeRequest) -> u64 {
         return view.index.summary(range).keys as u64;
     }
     let keys = view.index.count(range, view.revision) as u64;
-    match u64::try_from(req.limit) {
-        Ok(limit @ 1..) if RangePlan::new(req).stops_early => keys.min(limit + 1),
-        _ => keys,
+    if req.limit > 0 && RangePlan::new(req).stops_early {
+        // The read visits one more key, to learn whether there are more.
+        return keys.min(req.limit.unsigned_abs() + 1);
     }
+    keys
 }
 
 /// Limits for the work of one read request.
@@ -159,28 +171,34 @@ impl<'a> KeySpaceState<'a> {
         self.remaining.as_ref().map(Cell::get)
     }
 
-    /// Subtracts one key and `bytes` from the remaining limits. If they are too small, changes nothing and returns
-    /// false.
-    pub(crate) fn admit_key(&self, bytes: usize) -> bool {
-        self.admit(1, bytes)
+    /// Subtracts one key and `bytes` from the remaining limits. If they are too small, changes nothing and fails with
+    /// [`Error::TooLong`].
+    pub(crate) fn charge_key(&self, bytes: usize) -> Result<(), Error> {
+        self.charge(1, bytes)
     }
 
-    fn admit(&self, key_count: usize, bytes: usize) -> bool {
-        let Some(remaining) = &self.remaining else { return true };
-        let ReadLimits { keys, bytes: free } = remaining.get();
-        let (Some(keys), Some(free)) = (keys.checked_sub(key_count), free.checked_sub(bytes)) else { return false };
-        remaining.set(ReadLimits { keys, bytes: free });
-        true
+    fn charge(&self, keys: usize, bytes: usize) -> Result<(), Error> {
+        let Some(remaining) = &self.remaining else { return Ok(()) };
+        let limits = remaining.get();
+        if keys > limits.keys || bytes > limits.bytes {
+            return Err(Error::TooLong);
+        }
+        remaining.set(ReadLimits { keys: limits.keys - keys, bytes: limits.bytes - bytes });
+        Ok(())
     }
 
     /// Returns the revision at which a request must be executed. 0 and negative numbers mean the current revision.
     fn read_revision(&self, requested: i64) -> Result<i64, Error> {
-        match requested {
-            r if r > self.revision => Err(Error::FutureRev),
-            r if r <= 0 => Ok(self.revision),
-            r if r < self.compact_revision => Err(Error::Compacted),
-            r => Ok(r),
+        if requested > self.revision {
+            return Err(Error::FutureRev);
         }
+        if requested <= 0 {
+            return Ok(self.revision);
+        }
+        if requested < self.compact_revision {
+            return Err(Error::Compacted);
+        }
+        Ok(requested)
     }
 
     pub(crate) fn range(&self, req: &RangeRequest) -> Result<RangeResponse, Error> {
@@ -192,16 +210,14 @@ impl<'a> KeySpaceState<'a> {
             return Ok(answer);
         }
         if range.is_single() {
-            if let Some(meta) = self.index.get(&req.key, revision) {
-                answer.count = 1;
-                if matches_filters(req, &meta) {
-                    if !self.admit_key(record_bytes_max(req, &req.key, &meta)) {
-                        return Err(Error::TooLong);
-                    }
-                    let selected =
-                        SelectedKey { key: req.key.clone(), row: WantedRow::new(&req.key, meta.modified), meta };
-                    answer.kvs = self.records(req, vec![selected])?;
-                }
+            let Some(meta) = self.index.get(&req.key, revision) else { return Ok(answer) };
+            // The count includes keys that the filters reject.
+            answer.count = 1;
+            if matches_filters(req, &meta) {
+                self.charge_key(record_bytes_max(req, &req.key, &meta))?;
+                let row = WantedRow::new(&req.key, meta.modified);
+                let selected = SelectedKey { key: req.key.clone(), row, meta };
+                answer.kvs = self.records(req, vec![selected])?;
             }
             return Ok(answer);
         }
@@ -217,12 +233,15 @@ impl<'a> KeySpaceState<'a> {
         };
         answer.kvs = kvs;
         answer.more = matching > plan.limit;
-        answer.count = if answer.more || has_filter(req) { self.count(range, revision) } else { matching as i64 };
+        // The count covers the whole range, whatever the limit and the filters are.
+        let has_counted_all_keys = !answer.more && !has_filter(req);
+        answer.count = if has_counted_all_keys { matching as i64 } else { self.count(range, revision) };
         assert!(answer.kvs.len() as i64 <= answer.count, "a response must not contain more keys than it counts");
         Ok(answer)
     }
 
-    /// Returns the records of the response, and how many matching keys it has seen. That is all, or more than the limit.
+    /// Returns the records of the response, and the number of keys that match the filters. If this number is above the
+    /// limit, it may be too low, because the walk can stop early.
     fn sorted_by_index(
         &self,
         req: &RangeRequest,
@@ -231,11 +250,13 @@ impl<'a> KeySpaceState<'a> {
     ) -> Result<(Vec<RawKeyValue>, usize), Error> {
         let (mut selected, matching) = self.select(req, plan, revision)?;
         plan.keep_best(&mut selected);
-        let bytes = selected.iter().map(|key| record_bytes_max(req, &key.key, &key.meta));
-        if plan.drops_keys() && !self.admit(0, bytes.sum()) {
-            return Err(Error::TooLong);
+        if plan.drops_keys() {
+            // `select` has charged only the keys, because it did not know yet which rows are read.
+            let bytes = selected.iter().map(|kept| record_bytes_max(req, &kept.key, &kept.meta)).sum();
+            self.charge(0, bytes)?;
         }
-        Ok((self.records(req, selected)?, matching))
+        let records = self.records(req, selected)?;
+        Ok((records, matching))
     }
 
     /// Returns the keys that may be in the response, and how many matching keys it has seen.
@@ -246,29 +267,43 @@ impl<'a> KeySpaceState<'a> {
         let mut matching = 0;
         // The rank of the worst key that is still needed. A later key with the same rank loses the tie.
         let mut rank_to_beat = i64::MAX;
-        let mut too_long = false;
+        let mut result = Ok(());
         self.index.walk(KeyRange::new(&req.key, &req.range_end), &walk, &mut |key, meta| {
             let matches = matches_filters(req, &meta);
-            matching += usize::from(matches);
-            // The key after the limit shows that there are more. It does not count towards `self.remaining`.
+            if matches {
+                matching += 1;
+            }
+            // The key after the limit shows that there are more. It is not charged.
             let is_last = plan.has_enough(matching);
-            // Only rows that are read count. If the sort drops some keys, these rows are known only afterwards. Otherwise they
-            // count at once, so that a read that is too long ends early.
-            let bytes = if matches && !plan.drops_keys() { record_bytes_max(req, key, &meta) } else { 0 };
-            too_long = !is_last && !self.admit_key(bytes);
-            if matches && plan.rank(&meta) < rank_to_beat {
-                selected.push(SelectedKey::new(key, meta, req.keys_only));
-                if plan.drops_keys() && selected.len() / 2 >= plan.limit {
-                    plan.keep_best(&mut selected);
-                    rank_to_beat = plan.rank(&selected[plan.limit - 1].meta);
-                    if is_newest_first {
-                        walk.modified_min.set(walk.modified_min.get().max(-rank_to_beat));
-                    }
+            if !is_last {
+                // Only rows that are read are charged. If the sort drops keys, these rows are known only afterwards.
+                // Otherwise they are charged at once, so that a read that is too long ends early.
+                let bytes = if matches && !plan.drops_keys() { record_bytes_max(req, key, &meta) } else { 0 };
+                if let Err(e) = self.charge_key(bytes) {
+                    result = Err(e);
+                    return false;
                 }
             }
-            !too_long && !is_last
+            if !matches || plan.rank(&meta) >= rank_to_beat {
+                return !is_last;
+            }
+
+            selected.push(SelectedKey::new(key, meta, req.keys_only));
+            // A sort at twice the limit bounds the memory, and is needed only once for many keys.
+            if plan.drops_keys() && selected.len() / 2 >= plan.limit {
+                plan.keep_best(&mut selected);
+                rank_to_beat = plan.rank(&selected[plan.limit - 1].meta);
+                if is_newest_first {
+                    // The rank is the negated revision. A key that was last changed before this revision cannot beat
+                    // it, so the walk may skip that key.
+                    let revision_to_beat = -rank_to_beat;
+                    walk.modified_min.set(walk.modified_min.get().max(revision_to_beat));
+                }
+            }
+            !is_last
         });
-        if too_long { Err(Error::TooLong) } else { Ok((selected, matching)) }
+        result?;
+        Ok((selected, matching))
     }
 
     fn count(&self, range: KeyRange<'_>, revision: i64) -> i64 {
@@ -281,47 +316,65 @@ impl<'a> KeySpaceState<'a> {
             return self.fetch(&selected);
         }
         if is_sorted_by_value(req) {
-            return self.fetch(&selected)?.iter().map(without_value).collect();
+            let records = self.fetch(&selected)?;
+            return records.iter().map(without_value).collect();
         }
         self.records_without_values(selected)
     }
 
-    /// The index knows all numbers of a record, except the lease of an older one. So this function reads only those rows.
+    /// Builds the records of `selected` from the index, without their values.
     fn records_without_values(&self, selected: Vec<SelectedKey>) -> Result<Vec<RawKeyValue>, Error> {
-        let mut leased: Vec<_> =
-            selected.iter().enumerate().filter(|(_, key)| key.meta.known_lease().is_none()).collect();
-        leased.sort_unstable_by_key(|(_, key)| key.meta.modified);
-        let wanted: Vec<WantedRow> = leased.iter().map(|(_, key)| key.row).collect();
-        let mut found = Vec::with_capacity(wanted.len());
-        self.rows.rows(&wanted, &mut |row| found.push(decode_key_value(&row).map(|record| record.lease)))?;
-        let mut leases: Vec<_> = selected.iter().map(|key| key.meta.known_lease().unwrap_or(0)).collect();
-        for ((place, _), lease) in leased.into_iter().zip(found) {
-            leases[place] = lease?;
+        let leases = self.leases_of(&selected)?;
+        let keys_with_leases = selected.into_iter().zip(leases);
+        let records = keys_with_leases.map(|(key, lease)| record_without_value(key.key, &key.meta, lease).to_raw());
+        Ok(records.collect())
+    }
+
+    /// Returns the lease of each key of `selected`, or 0 for none. The index knows only the lease of a key's newest
+    /// row, so older rows with a lease are read from storage.
+    fn leases_of(&self, selected: &[SelectedKey]) -> Result<Vec<i64>, Error> {
+        let mut leases = vec![0; selected.len()];
+        let mut unknown_positions = Vec::new();
+        for (position, key) in selected.iter().enumerate() {
+            match key.meta.known_lease() {
+                Some(lease) => leases[position] = lease,
+                None => unknown_positions.push(position),
+            }
         }
-        Ok(selected
-            .into_iter()
-            .zip(leases)
-            .map(|(key, lease)| record_without_value(key.key, &key.meta, lease).to_raw())
-            .collect())
+
+        // Storage reads rows in the order of their revisions.
+        unknown_positions.sort_unstable_by_key(|&position| selected[position].meta.modified);
+        let wanted: Vec<WantedRow> = unknown_positions.iter().map(|&position| selected[position].row).collect();
+        let mut stored_leases = Vec::with_capacity(wanted.len());
+        self.rows.rows(&wanted, &mut |row| {
+            let lease = decode_key_value(&row).map(|record| record.lease);
+            stored_leases.push(lease);
+        })?;
+        for (position, lease) in unknown_positions.into_iter().zip(stored_leases) {
+            leases[position] = lease?;
+        }
+        Ok(leases)
     }
 
     /// Reads the records of `selected` from storage and returns them in the same order. The rows are read in the order
     /// of their revisions, because this is their order on disk.
     fn fetch(&self, selected: &[SelectedKey]) -> Result<Vec<RawKeyValue>, Error> {
         if let [selected_key] = selected {
-            return Ok(vec![self.rows.row(selected_key.row)?]);
+            let record = self.rows.row(selected_key.row)?;
+            return Ok(vec![record]);
         }
-        let mut order: Vec<_> = selected.iter().map(|key| key.row).zip(0..).collect();
-        order.sort_unstable_by_key(|(row, _)| row.revision);
-        let wanted: Vec<WantedRow> = order.iter().map(|(row, _)| *row).collect();
-        let mut places = order.iter().map(|(_, place)| *place);
-        let mut out = vec![RawKeyValue::default(); selected.len()];
-        self.rows.rows(&wanted, &mut |row| {
-            let place = places.next().expect("storage returned more rows than requested");
-            out[place] = row;
+        // Each row keeps its position in the response through the sort.
+        let mut disk_order: Vec<(usize, WantedRow)> = selected.iter().map(|key| key.row).enumerate().collect();
+        disk_order.sort_unstable_by_key(|(_, row)| row.revision);
+        let wanted: Vec<WantedRow> = disk_order.iter().map(|(_, row)| *row).collect();
+        let mut positions = disk_order.iter().map(|(position, _)| *position);
+        let mut records = vec![RawKeyValue::default(); selected.len()];
+        self.rows.rows(&wanted, &mut |record| {
+            let position = positions.next().expect("storage returned more rows than requested");
+            records[position] = record;
         })?;
-        assert!(places.next().is_none(), "storage returned fewer rows than requested");
-        Ok(out)
+        assert!(positions.next().is_none(), "storage returned fewer rows than requested");
+        Ok(records)
     }
 
     /// Like [`Self::sorted_by_index`]. Must read the rows of all matching keys, but keeps only the best ones so far.
@@ -345,9 +398,8 @@ impl<'a> KeySpaceState<'a> {
             if plan.has_enough(matching) {
                 return false;
             }
-            if !self.admit_key(row_bytes) {
-                result = Err(Error::TooLong);
-            } else if batch.len() >= value_batch_keys() {
+            result = self.charge_key(row_bytes);
+            if result.is_ok() && batch.len() >= value_batch_keys() {
                 result = self.add_values(std::mem::take(&mut batch), plan, &mut best);
             }
             result.is_ok()
@@ -356,10 +408,11 @@ impl<'a> KeySpaceState<'a> {
         self.add_values(batch, plan, &mut best)?;
         plan.keep_best_values(&mut best);
         let to_record = |row: RowWithValue| if req.keys_only { without_value(&row.record) } else { Ok(row.record) };
-        Ok((best.into_iter().map(to_record).collect::<Result<_, _>>()?, matching))
+        let records = best.into_iter().map(to_record).collect::<Result<_, _>>()?;
+        Ok((records, matching))
     }
 
-    /// Reads the rows of `batch` into `best`. Each has its position among the matching keys.
+    /// Reads the rows of `batch` into `best`. Each row comes with its position among the matching keys.
     fn add_values(
         &self,
         mut batch: Vec<(WantedRow, usize)>,
@@ -416,6 +469,14 @@ fn record_without_value(key: Bytes, meta: &KeyMeta, lease: i64) -> KeyValue {
 /// Returns the encoded size of a field with `len` bytes, or of a record in a response.
 fn field_len(len: usize) -> usize {
     1 + prost::length_delimiter_len(len) + len
+}
+
+/// Returns the exact size of the encoded record of `key` without its value.
+fn key_only_record_len(key: &[u8], meta: &KeyMeta) -> usize {
+    // Protobuf leaves out an empty field.
+    let key_len = if key.is_empty() { 0 } else { field_len(key.len()) };
+    let numbers_len = record_without_value(Bytes::new(), meta, 0).encoded_len();
+    key_len + numbers_len + usize::from(meta.lease_bytes)
 }
 
 /// Returns the maximum size of the record that the request reads or builds for `key`.
@@ -476,7 +537,10 @@ impl RangePlan {
         // as many as its limit, and one more. If its sort target is not the key, these keys are then sorted by the
         // target, in ascending order. So the additional key can end up in the response.
         let first_keys_suffice = order == SortOrder::None || (order == SortOrder::Ascend && target == SortTarget::Key);
-        let limit = usize::try_from(req.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+        let limit = match usize::try_from(req.limit) {
+            Ok(0) | Err(_) => usize::MAX,
+            Ok(limit) => limit,
+        };
         Self {
             target,
             limit,
@@ -486,12 +550,12 @@ impl RangePlan {
     }
 
     fn walk(&self, req: &RangeRequest, revision: i64) -> Walk {
-        // A key was last changed when it was created, or later.
-        let modified_min = req.min_mod_revision.max(req.min_create_revision).into();
+        // The mod revision of a key is at least its create revision, so both filters give a lower bound for it.
+        let modified_min = Cell::new(req.min_mod_revision.max(req.min_create_revision));
         Walk { revision, is_backwards: self.descending && self.target == SortTarget::Key, modified_min }
     }
 
-    /// Returns whether the walk can stop after so many matching keys.
+    /// Returns whether the walk can stop after `matching` keys have passed the filters.
     fn has_enough(&self, matching: usize) -> bool {
         matching > self.limit && (self.stops_early || self.target == SortTarget::Key)
     }
@@ -512,14 +576,17 @@ impl RangePlan {
         if self.descending { -number } else { number }
     }
 
+    /// Sorts `selected` into the order of the response, and drops the keys beyond the limit.
     fn keep_best(&self, selected: &mut Vec<SelectedKey>) {
+        // The walk returns keys in key order. The sort must be stable, so that this order breaks ties.
         if self.target != SortTarget::Key {
             selected.sort_by_key(|key| self.rank(&key.meta));
         }
         selected.truncate(self.limit);
     }
 
-    /// Returns how many rows a sort by value holds at most. With a quarter more than the limit, it seldom has to sort them.
+    /// Returns how many rows a sort by value holds at most. This is a quarter more than the limit, so that the rows
+    /// need not be sorted after each new one.
     fn sorted_values_max(&self) -> usize {
         self.limit.saturating_add(self.limit / 4 + 1)
     }
@@ -570,10 +637,12 @@ impl RangeCursor {
         let state = KeySpaceState::for_view(view, &rows);
         let revision = state.read_revision(req.revision)?;
         let count = state.count(KeyRange::new(&req.key, &req.range_end), revision);
-        let wanted = match req.limit {
-            _ if req.count_only => 0,
-            limit if limit > 0 => count.min(limit),
-            _ => count,
+        let wanted = if req.count_only {
+            0
+        } else if req.limit > 0 {
+            count.min(req.limit)
+        } else {
+            count
         };
         Ok(Self {
             revision,
@@ -613,24 +682,23 @@ impl RangeCursor {
 
     /// Returns the encoded size of the records in all remaining chunks. Uses only the index and reads no rows.
     pub fn encoded_bytes(&self, view: &View) -> u64 {
+        if self.keys_left == 0 {
+            return 0;
+        }
         let mut keys_left = self.keys_left;
         let mut bytes = 0;
-        if keys_left > 0 {
-            view.index.visit(KeyRange::new(&self.next_key, &self.range_end), self.revision, &mut |key, meta| {
-                let record = if self.keys_only {
-                    let key_bytes = if key.is_empty() { 0 } else { field_len(key.len()) };
-                    key_bytes
-                        + record_without_value(Bytes::new(), &meta, 0).encoded_len()
-                        + usize::from(meta.lease_bytes)
-                } else {
-                    meta.row_bytes as usize - ROW_KEY_LEN
-                };
-                bytes += field_len(record) as u64;
-                keys_left -= 1;
-                keys_left > 0
-            });
-        }
+        view.index.visit(self.remaining_range(), self.revision, &mut |key, meta| {
+            let record_len =
+                if self.keys_only { key_only_record_len(key, &meta) } else { meta.row_bytes as usize - ROW_KEY_LEN };
+            bytes += field_len(record_len) as u64;
+            keys_left -= 1;
+            keys_left > 0
+        });
         bytes
+    }
+
+    fn remaining_range(&self) -> KeyRange<'_> {
+        KeyRange::new(&self.next_key, &self.range_end)
     }
 
     /// Returns the next chunk of the response. It has at least one key, unless the whole response has none. `max_bytes`
@@ -643,7 +711,8 @@ impl RangeCursor {
         max_keys: usize,
         max_bytes: usize,
     ) -> Result<RangeResponse, Error> {
-        self.read_chunk(view, &StorageRows::new(view, storage, self.fetch), max_keys, max_bytes)
+        let rows = StorageRows::new(view, storage, self.fetch);
+        self.read_chunk(view, &rows, max_keys, max_bytes)
     }
 
     /// Like [`Self::next_chunk`], after a compaction has passed the revision of this cursor.
@@ -655,7 +724,7 @@ impl RangeCursor {
     pub fn narrow(&self, pinned: &PinnedView) -> PinnedView {
         let rows = pinned.rows.narrow(|keep_row| {
             let mut keys_left = self.keys_left;
-            pinned.view.index.visit(KeyRange::new(&self.next_key, &self.range_end), self.revision, &mut |_, meta| {
+            pinned.view.index.visit(self.remaining_range(), self.revision, &mut |_, meta| {
                 keep_row(&meta.modified.to_row_key(false));
                 keys_left = keys_left.saturating_sub(1);
                 keys_left > 0
@@ -682,10 +751,12 @@ impl RangeCursor {
         let mut bytes = 0;
         let mut last_key = Vec::new();
         if chunk_keys_max > 0 {
-            let range = KeyRange::new(&self.next_key, &self.range_end);
-            let is_newer = sim::has(Bug::ChunkAtNewerRevision) && self.revision == self.header_revision;
-            view.index.visit(range, if is_newer { view.revision } else { self.revision }, &mut |key, meta| {
+            // Tests can simulate a bug here. A list of the current keys then reads each chunk at the newest revision.
+            let has_bug = sim::has(Bug::ChunkAtNewerRevision) && self.revision == self.header_revision;
+            let revision = if has_bug { view.revision } else { self.revision };
+            view.index.visit(self.remaining_range(), revision, &mut |key, meta| {
                 bytes += if self.keys_only { key_only_bytes_max(key, &meta) } else { meta.row_bytes as usize };
+                // The first row may exceed the limit. Otherwise the cursor could never pass a large row.
                 if !selected.is_empty() && bytes > max_bytes {
                     return false;
                 }
@@ -707,6 +778,9 @@ impl RangeCursor {
             chunk.count = self.count;
             chunk.more = self.more;
         }
+
+        // The cursor moves only after the rows are read, so that the caller can repeat a chunk that has failed. The
+        // next chunk starts at the smallest key after the last one.
         last_key.push(0);
         self.next_key = last_key.into();
         self.keys_left = keys_left;

@@ -1,8 +1,9 @@
 //! Reads earlier changes from the store, for watchers that start at an old revision or have fallen behind.
 //!
-//! Usually the index gives a [`Plan`]: the next rows of a range, so that no others are read. A search for a plan may visit all keys
-//! of the range, so a plan has enough rows for many steps. Only if that search is long, and the range has most of the store,
-//! [`scan`] reads the rows of all keys instead. Both stop before a [large revision](super::large_revision).
+//! Usually the index gives a [`Plan`]: the next rows of a range, so that no others are read. A search for a plan may
+//! visit all keys of the range, so a plan has enough rows for many steps. Only if that search is long, and the range
+//! has most of the store, [`scan`] reads the rows of all keys instead. Both stop before a
+//! [large revision](super::large_revision).
 
 use std::ops::Range;
 
@@ -14,13 +15,15 @@ use super::{
     error::Error,
     large_revision::ChangesSize,
     range::decode_key_value,
+    revision::ROW_KEY_LEN,
     rows::{RowReader, StorageRows, WantedRow, missing_row_error},
     store::{row_bytes, tombstone_record},
     view::View,
 };
 use crate::storage::{Bucket, Fetch, Storage};
 
-/// A search visits at most this number of keys for each row of its plan, unless the plan would exceed [`PLANNED_ROWS_MAX`].
+/// A search visits at most this number of keys for each row of its plan, unless the plan would exceed
+/// [`PLANNED_ROWS_MAX`].
 const KEYS_PER_PLANNED_ROW: usize = 8;
 const PLANNED_ROWS_MAX: usize = 64 << 10;
 
@@ -28,8 +31,21 @@ const PLANNED_ROWS_MAX: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Plan {
     pub revisions: Range<i64>,
-    /// In ascending order, with their sizes. Of a large revision, only enough to show that it is large.
-    rows: Vec<(WantedRow, u32)>,
+    /// In ascending order. Of a large revision, only enough rows to show that it is large.
+    rows: Vec<PlannedRow>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PlannedRow {
+    wanted: WantedRow,
+    /// Size of the row key and the row value.
+    bytes: u32,
+}
+
+impl PlannedRow {
+    fn main_revision(&self) -> i64 {
+        self.wanted.revision.main
+    }
 }
 
 /// A part of the earlier changes. The changes of one revision are never divided between two replays.
@@ -63,11 +79,17 @@ pub(crate) fn is_search_long(view: &View, range: KeyRange<'_>, first_revision: i
     const KEYS_PER_CHANGE: i64 = 32;
     let keys_max = actd_kit::limit!(50_000, in_tests: 200);
     let sum = view.index.summary(range);
-    sum.keys > keys_max && (sum.newest_revision - first_revision) * KEYS_PER_CHANGE > keys_max as i64
+    if sum.keys <= keys_max {
+        return false;
+    }
+    let revision_count = sum.newest_revision - first_revision;
+    revision_count * KEYS_PER_CHANGE > keys_max as i64
 }
 
 pub(crate) fn has_most_rows(view: &View, range: KeyRange<'_>) -> bool {
-    view.index.summary(range).stored_bytes() > view.index.summary(KeyRange::ALL).stored_bytes() / 2
+    let range_bytes = view.index.summary(range).stored_bytes();
+    let all_bytes = view.index.summary(KeyRange::ALL).stored_bytes();
+    range_bytes > all_bytes / 2
 }
 
 /// Returns the changes of all keys since `first_revision`. Stops at the revision of the view, or earlier if `limit` is
@@ -88,15 +110,22 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
     let mut expected = Revision::new(first_revision.max(compact_revision + 1).max(2), 0);
     let mut bytes = 0;
     let mut revision_size = ChangesSize::default();
+    let start = Revision::new(first_revision, 0).to_row_key(false);
     let end = Revision::new(replay.next, 0).to_row_key(false);
-    storage.try_scan(Bucket::Key, &Revision::new(first_revision, 0).to_row_key(false), &end, |key, value| {
+    storage.try_scan(Bucket::Key, &start, &end, |key, value| {
         let (rev, tombstone) = Revision::from_row_key(key).ok_or_else(|| Error::damaged("a row key is invalid"))?;
-        let is_next_revision = replay.changes.last().is_some_and(|last| last.revision.main < rev.main);
+        let is_next_revision = match replay.changes.last() {
+            Some(last) => last.revision.main < rev.main,
+            None => false,
+        };
+        // A replay ends only between two revisions.
         if is_next_revision && limit.is_reached(replay.changes.len(), bytes) {
             replay.next = rev.main;
             return Ok(false);
         }
+
         if rev.main > compact_revision {
+            // The number of rows in a revision is not known. So the next revision may begin after any row.
             if rev.main > expected.main && expected.sub > 0 {
                 expected = Revision::new(expected.main + 1, 0);
             }
@@ -105,20 +134,25 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
             }
             expected.sub += 1;
         }
+
         if is_next_revision {
             revision_size = ChangesSize::default();
         }
         revision_size.add(row_bytes(key, &value));
         if revision_size.is_large() {
+            // Drop the first changes of this revision, because a replay must not have a part of one.
             replay.changes.retain(|change| change.revision.main < rev.main);
             replay.next = rev.main;
             replay.is_next_large = true;
             return Ok(false);
         }
         bytes += value.len();
-        replay.changes.push(change_of_row(view, rev, tombstone, RawKeyValue(value))?);
+        let change = change_of_row(view, rev, tombstone, RawKeyValue(value))?;
+        replay.changes.push(change);
         Ok(true)
     })?;
+
+    // The scan notices a gap only at the row after it. Whole revisions may also be missing at the end.
     if expected.sub > 0 {
         expected = Revision::new(expected.main + 1, 0);
     }
@@ -132,7 +166,14 @@ fn change_of_row(view: &View, rev: Revision, tombstone: bool, row: RawKeyValue) 
     let record = decode_key_value(&row)?;
     let kv = if tombstone { tombstone_record(record.key.clone(), rev.main) } else { row };
     let creates_key = !tombstone && record.create_revision == rev.main;
-    Ok(build_change(view, rev, tombstone, record.key, kv, creates_key))
+    // A change at the compact revision is returned without its previous row. The previous row may already be deleted,
+    // and the result must not depend on this.
+    let is_prev_readable = rev.main > view.compact_revision;
+    let mut prev = None;
+    if !creates_key && is_prev_readable {
+        prev = view.index.get(&record.key, rev.main - 1).map(PrevRow::from);
+    }
+    Ok(Change::new(rev, record.key, tombstone, kv, prev))
 }
 
 impl Plan {
@@ -142,39 +183,48 @@ impl Plan {
             return Err(Error::Compacted);
         }
         let sum = view.index.summary(range);
-        let wanted = (sum.keys / KEYS_PER_PLANNED_ROW).clamp(actd_kit::limit!(1_024, in_tests: 4), PLANNED_ROWS_MAX);
+        let planned_rows_min = actd_kit::limit!(1_024, in_tests: 4);
+        let planned_rows = (sum.keys / KEYS_PER_PLANNED_ROW).clamp(planned_rows_min, PLANNED_ROWS_MAX);
+
+        // The index returns rows in the order of their keys, but the plan needs the oldest ones. So whenever the list
+        // has doubled, its newer rows are dropped, and `last_revision` goes down.
         let mut last_revision = view.revision;
-        let mut rows: Vec<(WantedRow, u32)> = Vec::new();
-        let mut rows_max = 2 * wanted;
+        let mut rows: Vec<PlannedRow> = Vec::new();
+        let mut rows_max = 2 * planned_rows;
         let mut is_last_large = false;
         view.index.visit_changes(range, first_revision, &mut |key, row| {
-            if row.revision.main > last_revision || (row.revision.main == last_revision && is_last_large) {
+            if row.revision.main > last_revision {
                 return false;
             }
-            let mut found = WantedRow::new(key, row.revision);
-            found.is_tombstone = row.tombstone;
-            rows.push((found, row.bytes));
+            // `read` stops before a large revision, so it needs no further rows of it.
+            if row.revision.main == last_revision && is_last_large {
+                return false;
+            }
+            let mut wanted = WantedRow::new(key, row.revision);
+            wanted.is_tombstone = row.tombstone;
+            rows.push(PlannedRow { wanted, bytes: row.bytes });
             if rows.len() >= rows_max {
                 // Drop the newer rows, but never a part of a revision.
-                let (_, (newest_kept, _), _) = rows.select_nth_unstable(wanted);
-                last_revision = newest_kept.revision.main;
-                rows.retain(|(row, _)| row.revision.main <= last_revision);
+                let (_, newest_kept, _) = rows.select_nth_unstable(planned_rows);
+                last_revision = newest_kept.main_revision();
+                rows.retain(|row| row.main_revision() <= last_revision);
                 rows_max = 2 * rows.len();
-                is_last_large = is_large(rows.iter().filter(|(row, _)| row.revision.main == last_revision));
+                is_last_large = is_large(rows.iter().filter(|row| row.main_revision() == last_revision));
             }
             true
         });
         rows.sort_unstable();
         rows.shrink_to_fit();
-        Ok(Self { revisions: first_revision..first_revision.max(last_revision + 1), rows })
+        let end_revision = first_revision.max(last_revision + 1);
+        Ok(Self { revisions: first_revision..end_revision, rows })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(&self.rows[..])
     }
 
-    /// Reads the changes from `first_revision` on, until `limit` is reached or the plan ends. `view` may be newer than the plan,
-    /// but must have the same compact revision.
+    /// Reads the changes from `first_revision` on, until `limit` is reached or the plan ends. `view` may be newer than
+    /// the plan, but must have the same compact revision.
     pub(crate) fn read(
         &self,
         view: &View,
@@ -187,31 +237,38 @@ impl Plan {
         let mut is_next_large = false;
         let mut wanted: Vec<WantedRow> = Vec::new();
         let mut bytes = 0;
-        let rest = &self.rows[self.rows.partition_point(|(row, _)| row.revision.main < first_revision)..];
-        for rows in rest.chunk_by(|(a, _), (b, _)| a.revision.main == b.revision.main) {
+        let start = self.rows.partition_point(|row| row.main_revision() < first_revision);
+        let rows_by_revision = self.rows[start..].chunk_by(|a, b| a.main_revision() == b.main_revision());
+        for rows in rows_by_revision {
             is_next_large = is_large(rows);
-            if is_next_large || (!wanted.is_empty() && limit.is_reached(wanted.len(), bytes)) {
-                let (first_row, _) = rows[0];
-                next = first_row.revision.main;
+            // The first revision is read whatever the limit is, so that the watcher makes progress.
+            let is_full = !wanted.is_empty() && limit.is_reached(wanted.len(), bytes);
+            if is_next_large || is_full {
+                next = rows[0].main_revision();
                 break;
             }
-            for (row, row_bytes) in rows {
-                wanted.push(*row);
-                bytes += *row_bytes as usize - super::revision::ROW_KEY_LEN;
+            for row in rows {
+                wanted.push(row.wanted);
+                bytes += row.bytes as usize - ROW_KEY_LEN;
             }
         }
+
         let mut records = Vec::with_capacity(wanted.len());
         StorageRows::new(view, storage, fetch).rows(&wanted, &mut |record| records.push(record))?;
-        let changes =
-            wanted.iter().zip(records).map(|(row, record)| change_of_row(view, row.revision, row.is_tombstone, record));
-        Ok(Replay { changes: changes.collect::<Result<_, _>>()?, next, is_next_large })
+        let mut changes = Vec::new();
+        for (row, record) in wanted.iter().zip(records) {
+            changes.push(change_of_row(view, row.revision, row.is_tombstone, record)?);
+        }
+        Ok(Replay { changes, next, is_next_large })
     }
 }
 
-/// `rows` belong to one revision.
-fn is_large<'a>(rows: impl IntoIterator<Item = &'a (WantedRow, u32)>) -> bool {
+/// Returns whether `rows`, which belong to one revision, make it a large revision.
+fn is_large<'a>(rows: impl IntoIterator<Item = &'a PlannedRow>) -> bool {
     let mut size = ChangesSize::default();
-    rows.into_iter().for_each(|(_, row_bytes)| size.add(*row_bytes));
+    for row in rows {
+        size.add(row.bytes);
+    }
     size.is_large()
 }
 
@@ -225,22 +282,4 @@ pub(crate) fn changes_of_keys(
     limit: ReplayLimit,
 ) -> Result<Replay, Error> {
     Plan::new(view, range, first_revision)?.read(view, storage, first_revision, limit, Fetch::Disk)
-}
-
-fn build_change(
-    view: &View,
-    rev: Revision,
-    tombstone: bool,
-    key: bytes::Bytes,
-    kv: RawKeyValue,
-    creates_key: bool,
-) -> Change {
-    // A change at the compact revision is returned without its previous row. The previous row may already be deleted,
-    // and the result must not depend on this.
-    let is_prev_readable = rev.main > view.compact_revision;
-    let prev = match creates_key || !is_prev_readable {
-        true => None,
-        false => view.index.get(&key, rev.main - 1).map(PrevRow::from),
-    };
-    Change::new(rev, key, tombstone, kv, prev)
 }

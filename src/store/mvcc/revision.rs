@@ -79,7 +79,10 @@ impl<'a> KeyRange<'a> {
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        if self.is_single() { key == self.key } else { key >= self.key && (self.is_open_ended() || key < self.end) }
+        if self.is_single() {
+            return key == self.key;
+        }
+        key >= self.key && (self.is_open_ended() || key < self.end)
     }
 }
 

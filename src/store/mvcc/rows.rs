@@ -1,5 +1,5 @@
-//! Reads the rows that the index has selected. Each costs at most one block, whatever else is in the store: a scan reads only rows
-//! that directly follow each other, and all others are read one by one.
+//! Reads the rows that the index has selected. Each row costs at most one block read, however large the store is. A
+//! scan is used only for rows that directly follow each other, and all other rows are read one by one.
 
 use actd_client::pb::record::RawKeyValue;
 use bytes::Bytes;
@@ -56,13 +56,15 @@ impl WantedRow {
         self.revision.to_row_key(self.is_tombstone)
     }
 
-    /// Returns whether this row is the next one after `earlier`, unless the write of `earlier` has more rows.
+    /// Returns whether this row seems to be the next one in storage after `earlier`. If it is the first row of the next
+    /// write, the write of `earlier` may have more rows in between.
     fn follows(self, earlier: Self) -> bool {
         let Revision { main, sub } = earlier.revision;
         self.revision == Revision::new(main, sub + 1) || self.revision == Revision::new(main + 1, 0)
     }
 
-    /// Returns the record if it has the right key. Otherwise a client would get data that it may not be allowed to read.
+    /// Returns the record if it has the right key. Otherwise a client would get data that it may not be allowed to
+    /// read.
     fn check(self, storage: &dyn Storage, record: Bytes) -> Result<RawKeyValue, Error> {
         if xxh3_64(key_of_record(&record)) == self.key_hash {
             return Ok(RawKeyValue(record));
@@ -74,16 +76,20 @@ impl WantedRow {
 
 /// Returns the key in an encoded record. It is the first field, unless it is empty.
 pub(super) fn key_of_record(record: &[u8]) -> &[u8] {
-    let Some(mut rest) = record.strip_prefix(b"\x0a") else { return &[] };
-    prost::decode_length_delimiter(&mut rest).ok().and_then(|len| rest.get(..len)).unwrap_or_default()
+    /// The protobuf tag of field 1, with a length.
+    const KEY_TAG: u8 = 0x0a;
+    let Some(mut rest) = record.strip_prefix(&[KEY_TAG]) else { return &[] };
+    let Ok(len) = prost::decode_length_delimiter(&mut rest) else { return &[] };
+    rest.get(..len).unwrap_or_default()
 }
 
 /// Returns `None` if the row does not exist, for example because it was deleted after a compaction.
 pub fn record_at(storage: &dyn Storage, wanted: WantedRow, fetch: Fetch) -> Result<Option<RawKeyValue>, Error> {
-    to_record(storage, wanted, fetch, storage.get_row(&wanted.row_key(), fetch)?)
+    let found = storage.get_row(&wanted.row_key(), fetch)?;
+    to_record(storage, wanted, fetch, found)
 }
 
-/// Checks what a read of `wanted` has found.
+/// Checks the result of a read of `wanted`. If the read was limited to memory, a missing row may still be on disk.
 pub(crate) fn to_record(
     storage: &dyn Storage,
     wanted: WantedRow,
@@ -121,9 +127,11 @@ impl<'a> StorageRows<'a> {
                 return Ok(false);
             }
             self.storage.on_scanned(row_key, &value, self.fetch);
-            take(row.check(self.storage, value)?);
+            let record = row.check(self.storage, value)?;
+            take(record);
             count += 1;
-            Ok(wanted.get(count).is_some_and(|next| next.follows(row)))
+            let Some(next) = wanted.get(count) else { return Ok(false) };
+            Ok(next.follows(row))
         })?;
         Ok(count)
     }
@@ -131,34 +139,49 @@ impl<'a> StorageRows<'a> {
 
 impl RowReader for StorageRows<'_> {
     fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error> {
-        let missing = || missing_row_error(self.storage, self.compact_revision, wanted.revision);
-        record_at(self.storage, wanted, self.fetch)?.ok_or_else(missing)
+        match record_at(self.storage, wanted, self.fetch)? {
+            Some(record) => Ok(record),
+            None => Err(missing_row_error(self.storage, self.compact_revision, wanted.revision)),
+        }
     }
 
     fn rows(&self, mut wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
         debug_assert!(wanted.is_sorted(), "revisions must be in ascending order");
+        // A scan reads from the disk.
         let mut may_scan = self.fetch != Fetch::Memory;
-        while let Some(&row) = wanted.first() {
-            let are_neighbours = |rows: &[WantedRow]| rows.is_sorted_by(|a, b| b.follows(*a));
-            let mut count = 1;
-            if !may_scan || !wanted.get(..SCAN_ROWS_MIN).is_some_and(are_neighbours) {
+        while let Some((&row, later_rows)) = wanted.split_first() {
+            if !may_scan || !is_worth_a_scan(wanted) {
                 take(self.row(row)?);
-            } else if let Some(record) = self.storage.get_row(&row.row_key(), Fetch::Memory)? {
-                take(row.check(self.storage, record)?);
-            } else {
-                count = self.scan(wanted, take)?;
-                // If these writes have other rows, too, each further scan would read one of them in vain.
-                may_scan = count >= SCAN_ROWS_MIN;
+                wanted = later_rows;
+                continue;
             }
-            wanted = &wanted[count..];
+            // A scan starts only at a row that is not in memory.
+            if let Some(record) = self.storage.get_row(&row.row_key(), Fetch::Memory)? {
+                take(row.check(self.storage, record)?);
+                wanted = later_rows;
+                continue;
+            }
+            let scanned_count = self.scan(wanted, take)?;
+            wanted = &wanted[scanned_count..];
+            // A short scan has met a row that is not wanted, and further scans would probably do the same. If it has
+            // found nothing, the row is missing, and the next round reports that.
+            may_scan = scanned_count >= SCAN_ROWS_MIN;
         }
         Ok(())
     }
 }
 
+/// Returns whether `wanted` begins with enough rows that seem to follow each other in storage.
+fn is_worth_a_scan(wanted: &[WantedRow]) -> bool {
+    let Some(first_rows) = wanted.get(..SCAN_ROWS_MIN) else { return false };
+    first_rows.windows(2).all(|pair| pair[1].follows(pair[0]))
+}
+
 impl RowReader for PinnedView {
     fn row(&self, wanted: WantedRow) -> Result<RawKeyValue, Error> {
-        let record = self.rows.get_row(&wanted.row_key(), Fetch::DiskInBulk)?;
-        wanted.check(&*self.storage, record.ok_or_else(|| Error::missing_row(wanted.revision))?)
+        // No compaction can delete rows of a pinned view, so a missing row means damage.
+        let found = self.rows.get_row(&wanted.row_key(), Fetch::DiskInBulk)?;
+        let Some(record) = found else { return Err(Error::missing_row(wanted.revision)) };
+        wanted.check(&*self.storage, record)
     }
 }

@@ -6,17 +6,18 @@
 //! state     FORMAT, revision, revision of the last finished clean-up + 1 (0 if there was none)
 //! keys      for each key: shared length, rest of the key, number of rows, rows from the oldest to the newest
 //!           shared length: number of bytes at the start that are the same as in the previous key
-//!           row: main revision, sub revision, main revision - create revision, version, size * 2 (plus 1 for a tombstone),
-//!                size of the lease field
+//!           row: main revision, sub revision, main revision - create revision, version,
+//!                size * 2 (plus 1 for a tombstone), size of the lease field
 //! leases    for each key with a lease: lease, key
 //! ```
 //!
-//! A compaction up to the saved revision leaves the newer rows alone, so the saved index stays usable: the next start removes the
-//! obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old. After a compaction at a
-//! higher revision, the index is saved as it was before the first step of the clean-up, which can take minutes.
+//! A compaction up to the saved revision leaves the newer rows alone, so the saved index stays usable: the next start
+//! removes the obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old. After a
+//! compaction at a higher revision, the index is saved as it was before the first step of the clean-up, which can take
+//! minutes.
 //!
-//! All numbers are varints, and the length of a key is written before the key. A
-//! server that cannot read the saved data builds the index from the rows.
+//! All numbers are varints, and the length of a key is written before the key. A server that cannot read the saved data
+//! builds the index from the rows.
 
 use std::io::{self, Read, Write};
 
@@ -36,18 +37,22 @@ fn block_bytes() -> usize {
     actd_kit::limit!(64 << 10, in_tests: 100)
 }
 
-/// Saves the index of `view`, and returns its size. `lease_keys` returns all keys that have a lease, and their leases. Keeps
-/// the older file if the index cannot be saved, see [`write()`].
+/// Saves the index of `view`, and returns its size. `lease_keys` returns all keys that have a lease, and their leases.
+/// Keeps the older file if the index cannot be saved, see [`write()`].
 pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<u64> {
-    let mut bytes = 0;
-    if view.cleaned_revision.is_some() {
-        storage.save_index(&mut |output| write(view, lease_keys, output).map(|written| bytes = written))?;
+    if view.cleaned_revision.is_none() {
+        return Ok(0);
     }
+    let mut bytes = 0;
+    storage.save_index(&mut |output| {
+        bytes = write(view, lease_keys, output)?;
+        Ok(())
+    })?;
     Ok(bytes)
 }
 
-/// Writes the index to `output`, and returns its size. Writes nothing in the middle of a clean-up: the index then lacks some
-/// rows that are still in storage, and the clean-up would not find them after the next start.
+/// Writes the index to `output`, and returns its size. Writes nothing in the middle of a clean-up: the index then lacks
+/// some rows that are still in storage, and the clean-up would not find them after the next start.
 pub fn write(
     view: &View,
     lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>,
@@ -57,6 +62,7 @@ pub fn write(
     let mut blocks = BlockWriter { output, block: FORMAT.to_vec(), written_bytes: 0, result: Ok(()) };
     blocks.add_numbers([view.revision, cleaned_revision + 1]);
     blocks.end_section();
+
     let mut rows = Vec::<Row>::new();
     let mut previous_key = Vec::new();
     view.index.for_each(&mut |key, history| {
@@ -67,22 +73,22 @@ pub fn write(
         blocks.add_numbers([shared as i64]);
         blocks.add_key(&key[shared..]);
         blocks.add_numbers([rows.len() as i64]);
+        // A history returns its newest row first, but the file begins with the oldest one.
         for row in rows.drain(..).rev() {
-            let size_and_mark = i64::from(row.bytes) << 1 | i64::from(row.tombstone);
-            let age = row.revision.main.wrapping_sub(row.created);
-            blocks.add_numbers([row.revision.main, row.revision.sub, age, row.version, size_and_mark]);
-            blocks.add_numbers([row.lease_bytes.into()]);
+            blocks.add_row(row);
         }
         blocks.write_if_full();
     });
     blocks.end_section();
+
     for (lease, key) in lease_keys {
         blocks.add_numbers([lease]);
         blocks.add_key(key);
         blocks.write_if_full();
     }
     blocks.end_section();
-    blocks.result.map(|()| blocks.written_bytes)
+    blocks.result?;
+    Ok(blocks.written_bytes)
 }
 
 /// An index that was read, but not yet compared with the rows of the store.
@@ -102,24 +108,20 @@ pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
         Ok(())
     })?;
     let compact_revision = compact_revision.ok_or(io::ErrorKind::InvalidData)?;
+
     let mut index = IndexBuilder::default();
     let mut rows = Vec::new();
     let mut key = Vec::new();
     read_section(input, |rest| {
-        key.truncate(read_number(rest)? as usize);
+        let shared_len = read_number(rest)? as usize;
+        key.truncate(shared_len);
         key.extend_from_slice(read_key(rest)?);
         rows.clear();
-        for _ in 0..read_number(rest)? {
-            let revision = Revision::new(read_number(rest)?, read_number(rest)?);
-            let age = read_number(rest)?;
-            let version = read_number(rest)?;
-            let size_and_mark = read_number(rest)?;
-            let bytes = (size_and_mark >> 1) as u32;
-            let tombstone = size_and_mark & 1 == 1;
-            let lease_bytes = read_number(rest)? as u8;
-            let created = revision.main.wrapping_sub(age);
-            state.add_size(bytes);
-            rows.push(Row { revision, created, version, bytes, lease_bytes, tombstone });
+        let row_count = read_number(rest)?;
+        for _ in 0..row_count {
+            let row = read_row(rest)?;
+            state.add_size(row.bytes);
+            rows.push(row);
         }
         if rows.is_empty() {
             return Err(io::ErrorKind::InvalidData.into());
@@ -130,7 +132,8 @@ pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
     state.index = index.finish();
     read_section(input, |rest| {
         let lease = read_number(rest)?;
-        state.lease_by_key.insert(Bytes::copy_from_slice(read_key(rest)?), lease);
+        let key = read_key(rest)?;
+        state.lease_by_key.insert(Bytes::copy_from_slice(key), lease);
         Ok(())
     })?;
     Ok(SavedIndex { state, compact_revision })
@@ -151,18 +154,39 @@ fn read_section(input: &mut dyn Read, mut read_item: impl FnMut(&mut &[u8]) -> i
 }
 
 fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
-    let mut read_u64 = || {
-        let mut bytes = [0; 8];
-        input.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
-    };
-    let len = read_u64()?;
-    let checksum = read_u64()?;
+    let len = read_u64(input)?;
+    let checksum = read_u64(input)?;
+    // The length may be damaged, so it must not decide how much memory is allocated.
     let mut block = Vec::new();
     input.take(len).read_to_end(&mut block)?;
     if block.len() as u64 != len || xxh3_64(&block) != checksum {
         return Err(io::ErrorKind::InvalidData.into());
     }
     Ok(block)
+}
+
+fn read_u64(input: &mut dyn Read) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    input.read_exact(&mut bytes)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+/// Reads what [`BlockWriter::add_row`] has written.
+fn read_row(rest: &mut &[u8]) -> io::Result<Row> {
+    let main = read_number(rest)?;
+    let sub = read_number(rest)?;
+    let age = read_number(rest)?;
+    let version = read_number(rest)?;
+    let size_and_mark = read_number(rest)?;
+    let lease_bytes = read_number(rest)? as u8;
+    Ok(Row {
+        revision: Revision::new(main, sub),
+        created: main.wrapping_sub(age),
+        version,
+        bytes: (size_and_mark >> 1) as u32,
+        lease_bytes,
+        tombstone: size_and_mark & 1 == 1,
+    })
 }
 
 fn read_number(rest: &mut &[u8]) -> io::Result<i64> {
@@ -186,7 +210,16 @@ struct BlockWriter<'a> {
 
 impl BlockWriter<'_> {
     fn add_numbers<const N: usize>(&mut self, numbers: [i64; N]) {
-        numbers.into_iter().for_each(|number| encode_varint(number as u64, &mut self.block));
+        for number in numbers {
+            encode_varint(number as u64, &mut self.block);
+        }
+    }
+
+    fn add_row(&mut self, row: Row) {
+        let Revision { main, sub } = row.revision;
+        let age = main.wrapping_sub(row.created);
+        let size_and_mark = (i64::from(row.bytes) << 1) | i64::from(row.tombstone);
+        self.add_numbers([main, sub, age, row.version, size_and_mark, row.lease_bytes.into()]);
     }
 
     fn add_key(&mut self, key: &[u8]) {
@@ -204,20 +237,24 @@ impl BlockWriter<'_> {
         if !self.block.is_empty() {
             self.write();
         }
+        // The block is empty now, and an empty block marks the end of the section.
         self.write();
     }
 
     fn write(&mut self) {
-        let block = &self.block;
-        let len = (block.len() as u64).to_le_bytes();
-        let checksum = xxh3_64(block).to_le_bytes();
-        let mut write = || [&len[..], &checksum, block].into_iter().try_for_each(|part| self.output.write_all(part));
         if self.result.is_ok() {
-            self.result = write();
+            self.result = write_block(self.output, &self.block);
         }
         self.written_bytes += self.block.len() as u64;
         self.block.clear();
     }
+}
+
+fn write_block(output: &mut dyn Write, block: &[u8]) -> io::Result<()> {
+    let len = block.len() as u64;
+    output.write_all(&len.to_le_bytes())?;
+    output.write_all(&xxh3_64(block).to_le_bytes())?;
+    output.write_all(block)
 }
 
 #[cfg(test)]

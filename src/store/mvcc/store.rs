@@ -3,8 +3,9 @@
 //! Requests add rows to the current batch. The caller takes the batch with [`Store::take_batch`] and commits it to
 //! storage. After that it may publish [`Store::view`] to readers. Transactions are in `txn.rs`.
 //!
-//! A deletion needs about 300 bytes for each key: in the index, and for its tombstone until the next checkpoint. So it keeps no
-//! list of its keys, and if it is [large](super::large_revision), no [`Change`]s either.
+//! A deletion needs about 300 bytes for each key: in the index, and for its tombstone until the next checkpoint. To
+//! need no more than that, it keeps no list of its keys. A [large](super::large_revision) deletion keeps no [`Change`]s
+//! either.
 //!
 //! Callers must validate requests first. For example, they must reject empty keys, and transactions that put the same
 //! key twice. The store checks only conditions that depend on its data.
@@ -28,11 +29,11 @@ use super::{
     key_revisions::ObsoleteRow,
     large_revision::ChangesSize,
     range::{KeySpaceState, decode_key_value, header},
-    rows::{RowReader, WantedRow},
+    rows::{RowReader, WantedRow, record_at},
     saved_index::{self, SavedIndex},
     view::{Sizes, View},
 };
-use crate::storage::{Bucket, Storage, WriteBatch};
+use crate::storage::{Bucket, Fetch, Storage, WriteBatch};
 
 /// Key in `Bucket::Meta`. Its value is the revision of the newest compaction, encoded as a row key.
 pub const SCHEDULED_COMPACT_KEY: &[u8] = b"scheduledCompactRev";
@@ -128,6 +129,13 @@ impl PendingRows {
         let (_, record) = &self.rows[position];
         Some(record)
     }
+
+    fn push(&mut self, rev: Revision, record: RawKeyValue) {
+        if let Some((last, _)) = self.rows.last() {
+            assert!(*last < rev, "pending rows must be in ascending order");
+        }
+        self.rows.push((rev, record));
+    }
 }
 
 /// Numbers of operations for metrics, counted as in etcd. `ranges` also counts other reads of keys, for example
@@ -191,8 +199,8 @@ impl RowReader for WriterRows<'_> {
         }
         // The store removes a row from the key index before it deletes the row from storage. So if a row of the index
         // is missing, the storage is damaged.
-        super::rows::record_at(self.storage, wanted, crate::storage::Fetch::Disk)?
-            .ok_or_else(|| Error::missing_row(rev))
+        let record = record_at(self.storage, wanted, Fetch::Disk)?;
+        record.ok_or_else(|| Error::missing_row(rev))
     }
 }
 
@@ -213,6 +221,7 @@ impl Store {
         let compact_revision = scheduled.max(finished).unwrap_or(-1);
         let cleaned_revision = finished.unwrap_or(-1);
         let is_cleaning = scheduled > finished;
+
         let saved = load_saved_index(&*storage, index, compact_revision, cleaned_revision)?;
         let may_have_deleted_rows = saved.is_some() && is_cleaning;
         // Delete the saved index. If it was rejected, it may not match the rows that are written from now on. If it was
@@ -222,18 +231,23 @@ impl Store {
             storage.delete_saved_index();
         }
         let mut loaded = load_rows(&*storage, saved)?;
-        // The clean-up may have deleted any of the obsolete rows in the saved index, so readers must not find them there.
-        // It deletes all of them now, some for the second time, which does no harm.
+
+        // The interrupted clean-up may have deleted any of the obsolete rows in the saved index, so readers must not
+        // find them there. The resumed clean-up deletes all of them, some for the second time, which does no harm.
         let mut obsolete_rows = Vec::new();
         if may_have_deleted_rows {
             loaded.index.remove_obsolete_rows(compact_revision, &[], usize::MAX, &mut obsolete_rows);
         }
+        // The index cannot be saved while it lacks rows that may still be in storage.
+        let cleaned_revision = if obsolete_rows.is_empty() { Some(cleaned_revision) } else { None };
+
         for (key, lease) in &loaded.lease_by_key {
             loaded.index.load_lease(key, *lease);
             if leases.exists(*lease) {
                 leases.attach(*lease, key);
             }
         }
+
         // A compaction may have deleted the newest rows. Even then, the revision of the store must not go down. So it
         // is at least the compact revision.
         let revision_min = if sim::has(Bug::RevisionGoesDown) { 1 } else { compact_revision };
@@ -241,8 +255,10 @@ impl Store {
         // Tests can simulate a bug here. The resumed clean-up then goes one revision too far and deletes rows that are
         // still needed.
         let simulated_offset = i64::from(sim::has(Bug::ResumedCompactionLosesRows));
+        let mut clean_up = None;
         if is_cleaning {
             sim::count_branch("compaction goes on after a restart");
+            clean_up = Some(CleanUp::new(compact_revision + simulated_offset));
         }
         Ok(Self {
             storage,
@@ -250,8 +266,8 @@ impl Store {
             revision,
             compact_revision,
             sizes: loaded.sizes,
-            clean_up: is_cleaning.then(|| CleanUp::new(compact_revision + simulated_offset)),
-            cleaned_revision: obsolete_rows.is_empty().then_some(cleaned_revision),
+            clean_up,
+            cleaned_revision,
             obsolete_rows: obsolete_rows.into_iter().collect(),
             hashes: CompactionHashes::default(),
             hash_job: None,
@@ -304,7 +320,9 @@ impl Store {
     /// call [`Self::on_batches_committed`], and only then publish a view that contains the writes.
     pub fn take_batch(&mut self) -> (WriteBatch, Vec<Change>) {
         self.pending.taken_revision = self.revision;
-        (std::mem::take(&mut self.batch), std::mem::take(&mut self.changes))
+        let batch = std::mem::take(&mut self.batch);
+        let changes = std::mem::take(&mut self.changes);
+        (batch, changes)
     }
 
     /// Returns whether the newest revision deletes so many keys that [`Self::take_batch`] leaves out its changes.
@@ -329,7 +347,10 @@ impl Store {
     /// previous record.
     pub fn put(&mut self, req: &PutRequest, leases: &mut dyn Leases, has_caller: bool) -> Result<PutResponse, Error> {
         if let Err(e) = self.check_put(req, leases) {
-            self.counts.ranges += u64::from(matches!(e, Error::KeyNotFound));
+            // The lookup that did not find the key counts as a range.
+            if matches!(e, Error::KeyNotFound) {
+                self.counts.ranges += 1;
+            }
             return Err(e);
         }
         let mut write = self.begin_write(has_caller);
@@ -377,9 +398,12 @@ impl Store {
         if revision > self.revision {
             return Err(Error::FutureRev);
         }
-        let previous_compaction_revision = std::mem::replace(&mut self.compact_revision, revision);
-        self.hash_job
-            .get_or_insert(HashJobState::Waiting { compaction_revision: revision, previous_compaction_revision });
+        let previous_compaction_revision = self.compact_revision;
+        self.compact_revision = revision;
+        // As in etcd, this compaction gets no hash if the job of an earlier one has not ended.
+        if self.hash_job.is_none() {
+            self.hash_job = Some(HashJobState::Waiting { compaction_revision: revision, previous_compaction_revision });
+        }
         // A compaction counts as a range, because etcd reads a key to fill the header of the response.
         self.counts.ranges += 1;
         self.batch.put(Bucket::Meta, SCHEDULED_COMPACT_KEY, Revision::new(revision, 0).to_row_key(false));
@@ -398,12 +422,12 @@ impl Store {
     /// clean-up is running.
     pub(crate) fn clean_up_progress(&self) -> f64 {
         let Some(CleanUp { cursor: Some(cursor), .. }) = &self.clean_up else { return 1.0 };
-        let checked_keys = KeyRange::new(&[], cursor);
+        // A range with an empty end would mean a single key.
         if cursor.is_empty() {
-            0.0
-        } else {
-            self.index.summary(checked_keys).keys as f64 / self.index.len().max(1) as f64
+            return 0.0;
         }
+        let checked_keys = self.index.summary(KeyRange::new(&[], cursor)).keys;
+        checked_keys as f64 / self.index.len().max(1) as f64
     }
 
     /// Returns whether a compaction still has to delete obsolete rows or to compute its hash.
@@ -445,7 +469,12 @@ impl Store {
     /// this store replaces `old_store` after the installation of a snapshot.
     pub(crate) fn inherit_hashes(&mut self, old_store: &Self) {
         self.hashes = old_store.hashes.clone();
-        self.hash_job = old_store.hash_job.filter(|job| *job == HashJobState::Running);
+        self.hash_job = match old_store.hash_job {
+            // The job has its own copy of the old data, and will still report its result.
+            Some(HashJobState::Running) => Some(HashJobState::Running),
+            // A job that has not started would need the rows of the old store.
+            Some(HashJobState::Waiting { .. }) | None => None,
+        };
     }
 
     /// Does the next step of the clean-up after a compaction: either searches up to `keys_max` keys for obsolete rows,
@@ -461,6 +490,8 @@ impl Store {
             // The hash needs rows that are deleted from now on, so the compaction gets no hash.
             self.hash_job = None;
         }
+
+        // First step: remove obsolete rows from the index, until enough are collected or all keys are checked.
         if !clean_up.is_deleting {
             let mut removed = Vec::new();
             if let Some(cursor) = &clean_up.cursor {
@@ -468,17 +499,24 @@ impl Store {
                     self.index.remove_obsolete_rows(clean_up.compact_revision, cursor, keys_max, &mut removed);
             }
             self.obsolete_rows.extend(removed);
-            clean_up.is_deleting = clean_up.cursor.is_none() || self.obsolete_rows.len() >= obsolete_rows_max();
-            // If at most `keys_max` obsolete rows were found, this call also deletes them. Otherwise the next calls
-            // delete them.
-            if !clean_up.is_deleting || self.obsolete_rows.len() > keys_max {
+            let has_checked_all_keys = clean_up.cursor.is_none();
+            if !has_checked_all_keys && self.obsolete_rows.len() < obsolete_rows_max() {
+                return false;
+            }
+            clean_up.is_deleting = true;
+            // This call has already searched the index, so it has time to delete only a few rows.
+            if self.obsolete_rows.len() > keys_max {
                 return false;
             }
         }
+
+        // Second step: delete these rows from storage. IMPORTANT: the oldest row goes first. If a tombstone were
+        // deleted before the puts of its key, a crash in between would bring the key back.
         for _ in 0..2 * keys_max.max(1) {
             let Some(row) = self.obsolete_rows.pop_first() else { break };
             self.counts.cleaned_rows += 1;
-            self.batch.deleted_rows.push((row.revision.to_row_key(row.tombstone).into(), row.bytes));
+            let row_key = row.revision.to_row_key(row.tombstone);
+            self.batch.deleted_rows.push((row_key.into(), row.bytes));
             let bytes = u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
             assert!(self.sizes.total >= Sizes::EMPTY.total + bytes, "the size must include every row that is deleted");
             self.sizes.total -= bytes;
@@ -488,6 +526,7 @@ impl Store {
         if clean_up.is_deleting || clean_up.cursor.is_some() {
             return false;
         }
+
         let compact_revision = clean_up.compact_revision;
         self.clean_up = None;
         self.cleaned_revision = Some(compact_revision);
@@ -507,7 +546,10 @@ impl Store {
 
     pub(super) fn end_write(&mut self, write: UnfinishedWrite) {
         assert_eq!(write.main, self.revision + 1, "writes must not overlap");
-        self.counts.txns += u64::from(write.operation_count > 1);
+        if write.operation_count > 1 {
+            self.counts.txns += 1;
+        }
+        // A write without changes does not use up a revision.
         self.revision = write.revision();
     }
 
@@ -524,7 +566,8 @@ impl Store {
         if req.lease != 0 && !leases.exists(req.lease) {
             return Err(Error::LeaseNotFound);
         }
-        if (req.ignore_value || req.ignore_lease) && self.index.get(&req.key, i64::MAX).is_none() {
+        let needs_old_record = req.ignore_value || req.ignore_lease;
+        if needs_old_record && self.index.get(&req.key, i64::MAX).is_none() {
             return Err(Error::KeyNotFound);
         }
         Ok(())
@@ -538,37 +581,48 @@ impl Store {
         leases: &mut dyn Leases,
     ) -> Result<PutResponse, Error> {
         let old = self.index.get(&req.key, i64::MAX);
-        let mut prev_kv = None;
-        let mut value = req.value.clone();
-        let mut lease = req.lease;
         let needs_old_record = req.ignore_value || req.ignore_lease;
+        // The metrics count the lookup on every member, even if this member skips it.
         let lookups = u64::from(req.prev_kv || needs_old_record);
         self.counts.ranges += lookups;
         self.counts.puts += 1;
         write.operation_count += lookups + 1;
+
+        // The old row may be on disk, so read it only if the new record or the response needs it.
         let returns_prev = req.prev_kv && write.has_caller;
-        if let Some(old) = old.filter(|_| returns_prev || needs_old_record) {
-            let raw = self.rows().row(WantedRow::new(&req.key, old.modified))?;
+        let mut prev_kv = None;
+        let mut value = req.value.clone();
+        let mut lease = req.lease;
+        if let Some(old) = old
+            && (returns_prev || needs_old_record)
+        {
+            let old_row = self.rows().row(WantedRow::new(&req.key, old.modified))?;
             if needs_old_record {
-                let record = decode_key_value(&raw)?;
+                let old_record = decode_key_value(&old_row)?;
                 if req.ignore_value {
-                    value = record.value;
+                    value = old_record.value;
                 }
                 if req.ignore_lease {
-                    lease = record.lease;
+                    lease = old_record.lease;
                 }
             }
-            prev_kv = returns_prev.then_some(raw);
+            if returns_prev {
+                prev_kv = Some(old_row);
+            }
         }
 
         self.counts.put_bytes += (req.key.len() + value.len()) as u64;
         let rev = write.next_revision();
-        let (create_revision, version) = old.map_or((rev.main, 1), |old| (old.created, old.version + 1));
+        let (create_revision, version) = match old {
+            Some(old) => (old.created, old.version + 1),
+            None => (rev.main, 1),
+        };
         let record = KeyValue { key: req.key.clone(), create_revision, mod_revision: rev.main, version, value, lease };
-        let raw = record.to_raw();
-        let row_bytes = self.write_row(rev, false, raw.0.clone());
+        let RawKeyValue(row) = record.to_raw();
+        let row_bytes = self.write_row(rev, false, row.clone());
         let meta = self.index.put_with_lease(&req.key, rev, row_bytes, lease);
-        debug_assert_eq!((meta.created, meta.version), (create_revision, version), "the index must agree with the row");
+        debug_assert_eq!(meta.created, create_revision, "the index must have the create revision of the row");
+        debug_assert_eq!(meta.version, version, "the index must have the version of the row");
         if lease == 0 {
             leases.detach(&req.key);
         } else {
@@ -577,15 +631,15 @@ impl Store {
             leases.attach(lease, &Bytes::copy_from_slice(&req.key));
         }
 
-        let is_new = create_revision == rev.main;
-        let prev = old.filter(|_| !is_new).and_then(|old| self.row_before_write(&req.key, rev.main, old));
-        let key = key_in_record(&raw.0, &req.key);
-        assert!(
-            self.pending.rows.last().is_none_or(|(last, _)| *last < rev),
-            "pending rows must be in ascending order"
-        );
-        self.pending.rows.push((rev, raw.clone()));
-        self.push_change(Change::new(rev, key, false, raw, prev));
+        // For watchers, a key that this write has created has no previous record, even if the write deleted it before.
+        let prev = match old {
+            Some(old) if old.created != rev.main => self.row_before_write(&req.key, rev.main, old),
+            _ => None,
+        };
+        let key = key_in_record(&row, &req.key);
+        // Later requests may read the row before its batch is in storage.
+        self.pending.push(rev, RawKeyValue(row.clone()));
+        self.push_change(Change::new(rev, key, false, RawKeyValue(row), prev));
         Ok(PutResponse { header: header(write.revision()), prev_kv })
     }
 
@@ -596,23 +650,27 @@ impl Store {
         leases: &mut dyn Leases,
     ) -> Result<DeleteRangeResponse, Error> {
         let range = KeyRange::new(&req.key, &req.range_end);
-        self.counts.ranges += u64::from(req.prev_kv);
+        let lookups = u64::from(req.prev_kv);
+        self.counts.ranges += lookups;
         self.counts.deletes += 1;
-        write.operation_count += u64::from(req.prev_kv) + 1;
+        write.operation_count += lookups + 1;
         let mut response = DeleteRangeResponse::default();
         if req.prev_kv && write.has_caller {
             response.prev_kvs = self.current_records(range)?;
         }
         let changes_before = write.change_count;
-        if !range.is_single() {
-            // Deletions do not change a clone, so it can list the keys meanwhile.
-            self.index.clone().visit(range, i64::MAX, &mut |key, meta| {
+        if range.is_single() {
+            // This frequent case avoids the clone below, which makes a deletion copy nodes of the index.
+            if let Some(meta) = self.index.get(&req.key, i64::MAX) {
+                self.delete_key(write, &req.key, meta, leases);
+            }
+        } else {
+            // The deletions do not change a clone, so it can list the keys meanwhile.
+            let index_before = self.index.clone();
+            index_before.visit(range, i64::MAX, &mut |key, meta| {
                 self.delete_key(write, key, meta, leases);
                 true
             });
-        } else if let Some(meta) = self.index.get(&req.key, i64::MAX) {
-            // A clone would make this frequent case copy nodes of the index.
-            self.delete_key(write, &req.key, meta, leases);
         }
         response.deleted = write.change_count - changes_before;
         response.header = header(write.revision());
@@ -636,6 +694,8 @@ impl Store {
         let deleted = self.index.delete(key, rev, row_bytes);
         debug_assert_eq!(deleted, Some(old), "the index must contain the deleted key");
         leases.detach(key);
+
+        // The rest is for watchers. Those of a large revision read its changes from the index instead.
         if self.large_revision == rev.main {
             return;
         }
@@ -663,8 +723,9 @@ impl Store {
         if change.revision.main == self.large_revision {
             return;
         }
-        let last = self.changes.last();
-        assert!(last.is_none_or(|last| last.revision < change.revision), "changes must be in ascending order");
+        if let Some(last) = self.changes.last() {
+            assert!(last.revision < change.revision, "changes must be in ascending order");
+        }
         self.changes.push(change);
     }
 
@@ -692,31 +753,35 @@ impl Store {
 
 /// Builds the state of the store from its rows. If there is a saved state, reads only the newer rows.
 fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<LoadedState, Error> {
-    let from = saved.as_ref().map(|saved| Revision::new(saved.newest_revision + 1, 0).to_row_key(false));
+    let first_row_key = match &saved {
+        Some(saved) => Revision::new(saved.newest_revision + 1, 0).to_row_key(false),
+        None => Vec::new(),
+    };
     let mut loader = IndexLoader::new(saved.unwrap_or_else(LoadedState::new));
-    let add_row = |key: &[u8], value| loader.add_row(key, value).map(|()| true);
-    storage.try_scan(Bucket::Key, from.as_deref().unwrap_or_default(), &[], add_row)?;
+    storage.try_scan::<Error>(Bucket::Key, &first_row_key, &[], |row_key, value| {
+        loader.add_row(row_key, value)?;
+        Ok(true)
+    })?;
     Ok(loader.finish())
 }
 
-/// Loads the saved index, without the rows that are obsolete at `cleaned_revision`, the newest compaction whose clean-up
-/// has finished. Returns `None` if the index is missing or damaged, or if it does not match the rows. It does not match
-/// if the compact revision is above the revision of the index, or if a power loss has undone writes that it contains.
+/// Loads the saved index, without the rows that are obsolete at `cleaned_revision`, the newest compaction whose
+/// clean-up has finished. Returns `None` if the index is missing or damaged, or if it does not match the rows. It does
+/// not match if the compact revision is above the revision of the index, or if a power loss has undone writes that it
+/// contains.
 fn load_saved_index(
     storage: &dyn Storage,
     index: Option<SavedIndex>,
     compact_revision: i64,
     cleaned_revision: i64,
 ) -> Result<Option<LoadedState>, Error> {
-    let saved = index.or_else(|| saved_index::load(&mut storage.open_saved_index()?).ok());
+    let saved = index.or_else(|| read_saved_index(storage));
     let Some(SavedIndex { mut state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
-    // A compaction may have deleted the newest rows.
-    let mut has_newest_rows = state.newest_revision == compact_revision.max(1);
-    let from = Revision::new(state.newest_revision, 0).to_row_key(false);
-    storage.scan(Bucket::Key, &from, &[], &mut |key, _| {
-        has_newest_rows |= Revision::from_row_key(key).is_some_and(|(first, _)| first.main == state.newest_revision);
-        false
-    })?;
+
+    // A power loss may have undone the newest write of the index. But its rows may also be missing for a good reason:
+    // a compaction at this revision can delete them, and revision 1 is the empty store.
+    let may_have_no_rows = state.newest_revision == compact_revision.max(1);
+    let has_newest_rows = has_rows_of(storage, state.newest_revision)? || may_have_no_rows;
     // A compaction above the saved revision may have removed tombstones, so deleted keys would reappear.
     let may_lack_deletions = compact_revision > state.newest_revision;
     let matches_rows = if may_lack_deletions { sim::has(Bug::OutdatedIndexIsUsed) } else { has_newest_rows };
@@ -727,10 +792,31 @@ fn load_saved_index(
     if saved_compact_revision > cleaned_revision {
         return Ok(None);
     }
+    // A clean-up has finished since the index was saved, so the index has rows that are no longer in storage.
     if cleaned_revision > saved_compact_revision {
         state.remove_obsolete_rows(cleaned_revision);
     }
     Ok(Some(state))
+}
+
+/// Returns `None` if the file is missing or damaged. That is no error, because the index can be built from the rows.
+fn read_saved_index(storage: &dyn Storage) -> Option<SavedIndex> {
+    let mut file = storage.open_saved_index()?;
+    saved_index::load(&mut file).ok()
+}
+
+/// Returns whether storage has a row with the main revision `main`.
+fn has_rows_of(storage: &dyn Storage, main: i64) -> Result<bool, Error> {
+    let first_row_key = Revision::new(main, 0).to_row_key(false);
+    let mut has_rows = false;
+    storage.scan(Bucket::Key, &first_row_key, &[], &mut |row_key, _| {
+        if let Some((revision, _)) = Revision::from_row_key(row_key) {
+            has_rows = revision.main == main;
+        }
+        // Rows are sorted by revision, so the first one decides.
+        false
+    })?;
+    Ok(has_rows)
 }
 
 pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u32 {
@@ -739,7 +825,9 @@ pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u32 {
 
 /// Creates the stored value of a tombstone: a record with only the key.
 fn tombstone_row(key: &[u8]) -> Bytes {
-    KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() }.to_raw().0
+    let record = KeyValue { key: Bytes::copy_from_slice(key), ..Default::default() };
+    let RawKeyValue(row) = record.to_raw();
+    row
 }
 
 /// Creates the record that watchers receive when a key is deleted.
@@ -755,6 +843,7 @@ fn key_in_record(record: &Bytes, key: &[u8]) -> Bytes {
         // contain one.
         return Bytes::new();
     }
+    // The key follows one byte for the tag of its field, and its length.
     let start = 1 + prost::length_delimiter_len(key.len());
     let slice = record.slice(start..start + key.len());
     debug_assert_eq!(slice, key, "the record must start with the key");

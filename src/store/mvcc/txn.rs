@@ -27,7 +27,8 @@ use crate::storage::{Fetch, Storage};
 /// Returns whether both branches of a transaction contain only ranges. Such a transaction needs no log entry and is
 /// executed on a view.
 pub fn is_read_only(req: &TxnRequest) -> bool {
-    req.success.iter().chain(&req.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_)) | None))
+    let mut operations = req.success.iter().chain(&req.failure);
+    operations.all(|op| matches!(op.request, Some(Request::RequestRange(_)) | None))
 }
 
 /// Executes a read-only transaction on a view. The header of the response contains only the revision. Also returns how
@@ -42,21 +43,24 @@ pub fn txn_read_only(
     req: &TxnRequest,
 ) -> Result<(TxnResponse, u64), Error> {
     let rows = StorageRows::new(view, storage, fetch);
-    execute_read_only(&KeySpaceState::for_view(view, &rows).with_limits(limits), req)
+    let state = KeySpaceState::for_view(view, &rows).with_limits(limits);
+    execute_read_only(&state, req)
 }
 
 /// Like [`range::estimate_bytes`], for [`txn_read_only`]. Executes the compares, to learn which branch counts.
 pub fn estimate_bytes(view: &View, storage: &dyn Storage, req: &TxnRequest) -> usize {
     let branch_bytes = |ops: &[RequestOp]| -> usize {
-        ops.iter()
-            .map(|op| match &op.request {
-                Some(Request::RequestRange(req)) => range::estimate_bytes(view, req),
-                _ => 0,
-            })
-            .sum()
+        let mut bytes = 0;
+        for op in ops {
+            if let Some(Request::RequestRange(range)) = &op.request {
+                bytes += range::estimate_bytes(view, range);
+            }
+        }
+        bytes
     };
     let rows = StorageRows::new(view, storage, Fetch::DiskInBulk);
-    match Branch::select(&KeySpaceState::for_view(view, &rows), req) {
+    let state = KeySpaceState::for_view(view, &rows);
+    match Branch::select(&state, req) {
         Ok(branch) => branch_bytes(branch.ops(req)),
         // The read itself reports the error, or is repeated with a newer view.
         Err(_) => branch_bytes(&req.success).max(branch_bytes(&req.failure)),
@@ -71,17 +75,17 @@ const COMPARED_ROW_COST: u64 = 20;
 /// branches, uses the one with more keys. Stops when the count exceeds `limit`. Needs no storage, and takes O(log n)
 /// for each range.
 pub fn count_visited_keys(view: &View, req: &TxnRequest, limit: u64) -> u64 {
-    let mut count = 0;
+    let mut compared_keys = 0;
     for compare in &req.compare {
-        let needs_row = [CompareTarget::Value as i32, CompareTarget::Lease as i32].contains(&compare.target);
+        let needs_row = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
         let cost = if needs_row { COMPARED_ROW_COST } else { 1 };
-        count += cost * keys_in_range(view, &compare.key, &compare.range_end);
-        if count > limit {
-            return count;
+        compared_keys += cost * keys_in_range(view, &compare.key, &compare.range_end);
+        if compared_keys > limit {
+            return compared_keys;
         }
     }
-    let branch_count = |ops: &[RequestOp]| -> u64 {
-        let mut count = count;
+    let count_with_branch = |ops: &[RequestOp]| -> u64 {
+        let mut count = compared_keys;
         for op in ops {
             count += match &op.request {
                 Some(Request::RequestRange(range)) => range::count_visited_keys(view, range),
@@ -95,7 +99,7 @@ pub fn count_visited_keys(view: &View, req: &TxnRequest, limit: u64) -> u64 {
         }
         count
     };
-    branch_count(&req.success).max(branch_count(&req.failure))
+    count_with_branch(&req.success).max(count_with_branch(&req.failure))
 }
 
 fn keys_in_range(view: &View, key: &[u8], range_end: &[u8]) -> u64 {
@@ -114,11 +118,13 @@ fn execute_read_only(state: &KeySpaceState<'_>, req: &TxnRequest) -> Result<(Txn
     let mut responses = Vec::new();
     for op in branch.ops(req) {
         if let Some(Request::RequestRange(range)) = &op.request {
-            responses.push(ResponseOp { response: Some(Response::ResponseRange(state.range(range)?)) });
+            let response = Response::ResponseRange(state.range(range)?);
+            responses.push(ResponseOp { response: Some(response) });
         }
     }
     let lookups = branch.compare_count + responses.len() as u64;
-    Ok((TxnResponse { header: header(state.revision), succeeded: branch.succeeded, responses }, lookups))
+    let response = TxnResponse { header: header(state.revision), succeeded: branch.succeeded, responses };
+    Ok((response, lookups))
 }
 
 /// Estimated size that a put needs in the store besides its key and value. Of the v3 requests, only puts, transactions
@@ -134,16 +140,19 @@ pub fn put_cost(req: &PutRequest) -> u64 {
 
 /// Returns how many bytes of the space quota a transaction needs. Uses the branch with the higher cost.
 pub fn txn_cost(req: &TxnRequest) -> u64 {
-    let branch_cost = |ops: &[RequestOp]| -> u64 {
-        ops.iter()
-            .map(|op| match &op.request {
-                Some(Request::RequestPut(put)) => put_cost(put),
-                Some(Request::RequestTxn(txn)) => txn_cost(txn),
-                _ => 0,
-            })
-            .sum()
-    };
     branch_cost(&req.success).max(branch_cost(&req.failure))
+}
+
+fn branch_cost(ops: &[RequestOp]) -> u64 {
+    let mut cost = 0;
+    for op in ops {
+        match &op.request {
+            Some(Request::RequestPut(put)) => cost += put_cost(put),
+            Some(Request::RequestTxn(txn)) => cost += txn_cost(txn),
+            _ => {}
+        }
+    }
+    cost
 }
 
 /// Limits for all ranges of a writing transaction together. Without these limits, one small request could read all data
@@ -159,6 +168,7 @@ impl Store {
     /// ranges and previous records of the transaction are not read. If this function returns [`Error::TooLong`], the
     /// transaction was executed, but its response would be too long.
     pub fn txn(&mut self, req: &TxnRequest, leases: &mut dyn Leases, has_caller: bool) -> Result<TxnResponse, Error> {
+        // A write cannot be rolled back, so everything that can reject the transaction comes before its first change.
         let rows = self.rows();
         let state = self.state_at(self.revision, &rows);
         let branch = Branch::select(&state, req)?;
@@ -166,14 +176,23 @@ impl Store {
         self.check_operations(&state, req, &branch, leases, &mut checks)?;
         let lookups = branch.compare_count + checks.lookups;
         self.counts.ranges += lookups;
-        self.counts.txns += u64::from(lookups > 1);
+        // etcd counts the checks as a transaction of their own.
+        if lookups > 1 {
+            self.counts.txns += 1;
+        }
 
         let mut write = self.begin_write(has_caller);
-        let mut remaining_limits = has_caller.then_some(TXN_RESPONSE_MAX);
+        let mut remaining_limits = if has_caller { Some(TXN_RESPONSE_MAX) } else { None };
         let mut response = self.execute_branch(&mut write, req, &branch, leases, &mut remaining_limits)?;
         response.header = header(write.revision());
         self.end_write(write);
-        if has_caller && remaining_limits.is_none() { Err(Error::TooLong) } else { Ok(response) }
+
+        // The changes stay even if the response is too long. Members without a caller do not read the ranges, so they
+        // apply the changes in any case.
+        if has_caller && remaining_limits.is_none() {
+            return Err(Error::TooLong);
+        }
+        Ok(response)
     }
 
     /// Checks that all selected operations can be executed on the state before the transaction.
@@ -192,16 +211,21 @@ impl Store {
                 Some(Request::RequestPut(put)) => {
                     self.check_put(put, leases)?;
                     let needs_old_record = put.ignore_value || put.ignore_lease;
+                    // The key exists now, but an earlier operation will have deleted it when this put is executed.
                     if needs_old_record && checks.deleted_ranges.contains(&put.key) {
                         return Err(Error::KeyNotFound);
                     }
-                    checks.lookups += u64::from(needs_old_record || put.prev_kv);
+                    if needs_old_record || put.prev_kv {
+                        checks.lookups += 1;
+                    }
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let branch = nested.next().expect("each nested transaction has a branch");
                     self.check_operations(state, txn, branch, leases, checks)?;
                 }
-                Some(Request::RequestDeleteRange(r)) => checks.deleted_ranges.add(KeyRange::new(&r.key, &r.range_end)),
+                Some(Request::RequestDeleteRange(delete)) => {
+                    checks.deleted_ranges.add(KeyRange::new(&delete.key, &delete.range_end));
+                }
                 None => {}
             }
         }
@@ -224,15 +248,21 @@ impl Store {
                 Some(Request::RequestRange(range)) => {
                     self.counts.ranges += 1;
                     write.operation_count += 1;
-                    Some(Response::ResponseRange(self.execute_range(write, range, remaining_limits)?))
+                    let response = self.execute_range(write, range, remaining_limits)?;
+                    Some(Response::ResponseRange(response))
                 }
-                Some(Request::RequestPut(put)) => Some(Response::ResponsePut(self.execute_put(write, put, leases)?)),
+                Some(Request::RequestPut(put)) => {
+                    let response = self.execute_put(write, put, leases)?;
+                    Some(Response::ResponsePut(response))
+                }
                 Some(Request::RequestDeleteRange(delete)) => {
-                    Some(Response::ResponseDeleteRange(self.execute_delete_range(write, delete, leases)?))
+                    let response = self.execute_delete_range(write, delete, leases)?;
+                    Some(Response::ResponseDeleteRange(response))
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let branch = nested.next().expect("each nested transaction has a branch");
-                    Some(Response::ResponseTxn(self.execute_branch(write, txn, branch, leases, remaining_limits)?))
+                    let response = self.execute_branch(write, txn, branch, leases, remaining_limits)?;
+                    Some(Response::ResponseTxn(response))
                 }
                 // The API rejects operations without a request. But other members may have written them into the log.
                 None => None,
@@ -254,16 +284,14 @@ impl Store {
         let Some(limits) = *remaining_limits else { return Ok(RangeResponse::default()) };
         let rows = self.rows();
         let state = self.state_at(write.revision(), &rows).with_limits(limits);
-        match state.range(range) {
-            Err(Error::TooLong) => {
-                *remaining_limits = None;
-                Ok(RangeResponse::default())
-            }
-            found => {
-                *remaining_limits = state.remaining_limits();
-                found
-            }
+        let result = state.range(range);
+        if matches!(result, Err(Error::TooLong)) {
+            // The transaction must go on, because all members must apply the same changes.
+            *remaining_limits = None;
+            return Ok(RangeResponse::default());
         }
+        *remaining_limits = state.remaining_limits();
+        result
     }
 }
 
@@ -283,8 +311,8 @@ struct Checks {
 fn check_range(state: &KeySpaceState<'_>, range: &RangeRequest) -> Result<(), Error> {
     match range.revision {
         0 => Ok(()),
-        r if r > state.revision => Err(Error::FutureRev),
-        r if r < state.compact_revision => Err(Error::Compacted),
+        revision if revision > state.revision => Err(Error::FutureRev),
+        revision if revision < state.compact_revision => Err(Error::Compacted),
         _ => Ok(()),
     }
 }
@@ -327,45 +355,55 @@ impl Branch {
 /// its version, revisions and lease are 0, and no compare of its value is true (KV-51).
 fn compare_is_true(state: &KeySpaceState<'_>, compare: &Compare) -> Result<bool, Error> {
     let number = compared_number(compare);
-    let mut is_true = None;
-    state.index.visit(KeyRange::new(&compare.key, &compare.range_end), i64::MAX, &mut |key, meta| {
-        let result = match state.admit_key(0) {
-            true => compare_key(state, compare, number, key, &meta).map(|ordering| matches_result(compare, ordering)),
-            false => Err(Error::TooLong),
-        };
-        let goes_on = matches!(result, Ok(true));
-        is_true = Some(result);
-        goes_on
+    let range = KeyRange::new(&compare.key, &compare.range_end);
+    let mut has_keys = false;
+    let mut result = Ok(true);
+    state.index.visit(range, i64::MAX, &mut |key, meta| {
+        has_keys = true;
+        result = compare_key(state, compare, number, key, &meta);
+        // The first key that does not match decides, and so does the first error.
+        matches!(result, Ok(true))
     });
-    let compares_value = compare.target == CompareTarget::Value as i32;
-    is_true.unwrap_or_else(|| Ok(!compares_value && matches_result(compare, 0.cmp(&number))))
+    if has_keys {
+        return result;
+    }
+    if compare.target == CompareTarget::Value as i32 {
+        return Ok(false);
+    }
+    Ok(matches_result(compare, 0.cmp(&number)))
 }
 
-/// Compares a property of one key with the operand of `compare`. `number` is this operand, unless it is a value.
+/// Returns whether `compare` is true for one key. `number` is the operand of `compare`, unless that is a value.
 fn compare_key(
     state: &KeySpaceState<'_>,
     compare: &Compare,
     number: i64,
     key: &[u8],
     meta: &KeyMeta,
-) -> Result<Ordering, Error> {
-    let record = || decode_key_value(&state.rows.row(WantedRow::new(key, meta.modified))?);
-    Ok(match CompareTarget::try_from(compare.target) {
+) -> Result<bool, Error> {
+    state.charge_key(0)?;
+    let read_record = || {
+        let row = state.rows.row(WantedRow::new(key, meta.modified))?;
+        decode_key_value(&row)
+    };
+    let ordering = match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Version) => meta.version.cmp(&number),
         Ok(CompareTarget::Create) => meta.created.cmp(&number),
         Ok(CompareTarget::Mod) => meta.modified.main.cmp(&number),
-        Ok(CompareTarget::Lease) => {
-            meta.known_lease().map_or_else(|| record().map(|record| record.lease), Ok)?.cmp(&number)
-        }
+        Ok(CompareTarget::Lease) => match meta.known_lease() {
+            Some(lease) => lease.cmp(&number),
+            None => read_record()?.lease.cmp(&number),
+        },
         Ok(CompareTarget::Value) => {
             let wanted = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => &value[..],
                 _ => &[],
             };
-            record()?.value[..].cmp(wanted)
+            read_record()?.value[..].cmp(wanted)
         }
         Err(_) => Ordering::Equal,
-    })
+    };
+    Ok(matches_result(compare, ordering))
 }
 
 /// Returns the number that `compare` contains as its operand, for example a version. Returns 0 if it contains no

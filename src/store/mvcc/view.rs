@@ -17,13 +17,14 @@ pub struct View {
     pub sizes: Sizes,
     /// Whether the rows that the last compaction has made obsolete are still being removed.
     pub is_cleaning: bool,
-    /// The revision of the newest compaction whose clean-up has finished, or -1 if there is none. `None` from the first step of
-    /// the next clean-up to its end. The index then lacks rows that are still in storage, and cannot be saved.
+    /// The revision of the newest compaction whose clean-up has finished, or -1 if there is none. `None` from the first
+    /// step of the next clean-up to its end. The index then lacks rows that are still in storage, and cannot be saved.
     pub cleaned_revision: Option<i64>,
     pub hashes: CompactionHashes,
 }
 
-/// A view with its rows, which stay readable whatever is compacted later. It keeps old memory and files, so drop it soon.
+/// A view with its rows, which stay readable after later compactions. It keeps old memory and files in use, so drop it
+/// soon.
 pub struct PinnedView {
     pub(super) view: Arc<View>,
     pub(super) rows: Snapshot,
@@ -32,7 +33,7 @@ pub struct PinnedView {
 }
 
 impl PinnedView {
-    /// The clean-up of a compaction that `view` lacks must not have begun when this function returns.
+    /// If there is a compaction newer than `view`, its clean-up must not begin before this function returns.
     pub(crate) fn new(view: Arc<View>, storage: Arc<dyn Storage>) -> Self {
         Self { view, rows: storage.snapshot(), storage }
     }

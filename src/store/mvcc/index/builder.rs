@@ -4,7 +4,7 @@ use std::{mem::take, ops::Range};
 
 use super::{
     History, Index,
-    keys::KeyBuffer,
+    keys::{KeyBuffer, whole_key},
     node::{Inner, Leaf, Node, SubTree, inner_children_max, leaf_key_bytes_max, leaf_keys_max, shortest_separator},
 };
 
@@ -30,21 +30,25 @@ pub struct IndexBuilder {
 impl IndexBuilder {
     /// Adds a key. It must be greater than all keys that were added before.
     pub(crate) fn add_key(&mut self, key: &[u8], history: History) {
-        if let Some(previous) = self.keys.last().map(|range| &self.key_bytes[range.clone()]) {
+        if let Some(previous_range) = self.keys.last() {
+            let previous = &self.key_bytes[previous_range.clone()];
             debug_assert!(previous < key, "keys must be in ascending order");
-            if self.keys.len() == keys_per_leaf() || self.key_bytes.len() + key.len() > leaf_key_bytes_max() {
+            let is_leaf_full =
+                self.keys.len() == keys_per_leaf() || self.key_bytes.len() + key.len() > leaf_key_bytes_max();
+            if is_leaf_full {
                 let bound = shortest_separator(previous, key).to_vec();
                 self.finish_leaf();
                 self.bound = bound;
             }
         }
-        self.keys.push(self.key_bytes.len()..self.key_bytes.len() + key.len());
+        let start = self.key_bytes.len();
         self.key_bytes.extend_from_slice(key);
+        self.keys.push(start..self.key_bytes.len());
         self.histories.push(history);
     }
 
     fn finish_leaf(&mut self) {
-        let keys = KeyBuffer::new(self.keys.iter().map(|range| (&[][..], &self.key_bytes[range.clone()])));
+        let keys = KeyBuffer::new(self.keys.iter().map(|range| whole_key(&self.key_bytes[range.clone()])));
         let leaf = Leaf { keys, histories: self.histories.drain(..).collect(), leases: Default::default() };
         self.leaves.push((take(&mut self.bound), SubTree::new(Node::Leaf(leaf))));
         self.keys.clear();
@@ -57,7 +61,8 @@ impl IndexBuilder {
         while nodes.len() > 1 {
             nodes = add_parents(nodes);
         }
-        Index { root: nodes.pop().map(|(_, root)| root).unwrap_or_default() }
+        let (_, root) = nodes.pop().expect("even an index without keys has a leaf");
+        Index { root }
     }
 }
 
@@ -66,9 +71,14 @@ fn add_parents(nodes: Vec<(Vec<u8>, SubTree)>) -> Vec<(Vec<u8>, SubTree)> {
     let mut parents = Vec::new();
     let mut nodes = nodes.into_iter();
     loop {
-        let (mut bounds, children): (Vec<_>, Vec<_>) = nodes.by_ref().take(inner_children_max()).unzip();
-        let Some(first_bound) = bounds.first_mut().map(take) else { return parents };
-        let bounds = KeyBuffer::new(bounds[1..].iter().map(|bound| (&[][..], &bound[..])));
+        let siblings = nodes.by_ref().take(inner_children_max());
+        let (mut bounds, children): (Vec<_>, Vec<_>) = siblings.unzip();
+        if children.is_empty() {
+            return parents;
+        }
+        // A node stores only the bounds between its children. The bound of the first child is that of the node itself.
+        let first_bound = take(&mut bounds[0]);
+        let bounds = KeyBuffer::new(bounds[1..].iter().map(|bound| whole_key(bound)));
         parents.push((first_bound, SubTree::new(Node::Inner(Inner { bounds, children }))));
     }
 }

@@ -1,7 +1,7 @@
 //! Stores the keys of an index node in one buffer, so that a node can be copied quickly.
 //!
-//! All keys of a node share a prefix, which may be empty. The buffer has this prefix once, followed by the suffix of each key.
-//! Neighbouring keys of Kubernetes share their resource and namespace, and often most of their name.
+//! All keys of a node share a prefix, which may be empty. The buffer has this prefix once, followed by the suffix of
+//! each key. Neighbouring keys of Kubernetes share their resource and namespace, and often most of their name.
 //!
 //! The "head" of a key is the first four bytes of its suffix. A binary search compares only the heads, which are stored
 //! separately. Usually only one key has the same head as the searched key, and only this key is compared completely.
@@ -42,20 +42,21 @@ impl KeyBuffer {
         let mut count = 0;
         let mut total_len = 0;
         let mut last = first;
-        keys.clone().for_each(|(start, rest)| {
+        for (start, rest) in keys.clone() {
             count += 1;
             total_len += start.len() + rest.len();
             last = (start, rest);
-        });
-        let bytes_of = |(start, rest): KeyParts<'a>| start.iter().chain(rest);
-        let prefix_len = match count {
-            1 => total_len,
-            _ => bytes_of(first).zip(bytes_of(last)).take_while(|(a, b)| a == b).count(),
-        };
+        }
+        // The keys are sorted, so all of them share the prefix that the first and the last one share.
+        let prefix_len = if count == 1 { total_len } else { common_prefix_len_of_parts(first, last) };
+
+        // The prefix may end in either part of a key.
         let mut bytes = Vec::with_capacity(total_len - (count - 1) * prefix_len);
         let (first_start, first_rest) = first;
-        bytes.extend_from_slice(&first_start[..prefix_len.min(first_start.len())]);
-        bytes.extend_from_slice(&first_rest[..prefix_len - bytes.len()]);
+        let prefix_len_in_start = prefix_len.min(first_start.len());
+        bytes.extend_from_slice(&first_start[..prefix_len_in_start]);
+        bytes.extend_from_slice(&first_rest[..prefix_len - prefix_len_in_start]);
+
         let mut slots = Vec::with_capacity(count);
         for (start, rest) in keys {
             let suffix_start = bytes.len();
@@ -78,7 +79,8 @@ impl KeyBuffer {
 
     /// Total length of all keys.
     pub(crate) fn byte_len(&self) -> usize {
-        self.bytes.len() + self.len() * self.prefix_len - self.prefix_len
+        let suffixes_len = self.bytes.len() - self.prefix_len;
+        suffixes_len + self.len() * self.prefix_len
     }
 
     pub(crate) fn key_len(&self, i: usize) -> usize {
@@ -97,24 +99,30 @@ impl KeyBuffer {
         (0..self.len()).map(|i| self.parts(i))
     }
 
-    /// Calls `visit` with the position and the key, until it returns false. Each key is put together in `buffer`.
-    pub(crate) fn all(
+    /// Calls `visit` with each of `positions` and its key. Stops and returns false as soon as `visit` returns false.
+    /// Each key is put together in `buffer`.
+    pub(crate) fn visit(
         &self,
-        mut positions: impl Iterator<Item = usize>,
+        positions: impl Iterator<Item = usize>,
         buffer: &mut Vec<u8>,
         mut visit: impl FnMut(usize, &[u8]) -> bool,
     ) -> bool {
         self.prefix().clone_into(buffer);
-        positions.all(|i| {
+        for i in positions {
             buffer.truncate(self.prefix_len);
             buffer.extend_from_slice(self.suffix(i));
-            visit(i, buffer)
-        })
+            let wants_more = visit(i, buffer);
+            if !wants_more {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns the position of `key`. If the key does not exist, the error is the position where it would be inserted.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let (prefix, suffix) = key.split_at(key.len().min(self.prefix_len));
+        // A key with another prefix comes before all keys, or after all of them.
         match prefix.cmp(self.prefix()) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.len()),
@@ -122,6 +130,7 @@ impl KeyBuffer {
         }
         let head = head(suffix);
         let mut low = self.slots.partition_point(|slot| slot.head < head);
+        // Only the whole suffixes can tell keys with the same head apart.
         while low < self.len() && self.slots[low].head == head {
             match self.suffix(low).cmp(suffix) {
                 Ordering::Less => low += 1,
@@ -134,24 +143,34 @@ impl KeyBuffer {
 
     /// Number of keys less than `key`.
     pub(crate) fn count_below(&self, key: &[u8]) -> usize {
-        self.search(key).unwrap_or_else(|i| i)
+        match self.search(key) {
+            Ok(i) | Err(i) => i,
+        }
     }
 
     /// Number of keys less than or equal to `key`.
     pub(crate) fn count_at_or_below(&self, key: &[u8]) -> usize {
-        self.search(key).map_or_else(|i| i, |i| i + 1)
+        match self.search(key) {
+            Ok(i) => i + 1,
+            Err(i) => i,
+        }
     }
 
     /// Inserts `key` at position `i`. The caller must choose `i` so that the keys stay in ascending order.
     pub(crate) fn insert(&mut self, i: usize, key: &[u8]) {
         debug_assert_eq!(self.search(key), Err(i), "keys must be in ascending order");
-        let Some(suffix) = key.strip_prefix(self.prefix()).filter(|_| self.len() > 0) else {
-            *self = Self::new(self.iter().take(i).chain([whole_key(key)]).chain(self.iter().skip(i)));
+        if self.slots.is_empty() || !key.starts_with(self.prefix()) {
+            // The prefix changes, and with it all suffixes and heads.
+            let keys_before = self.iter().take(i);
+            let keys_after = self.iter().skip(i);
+            *self = Self::new(keys_before.chain([whole_key(key)]).chain(keys_after));
             return;
-        };
+        }
+        let suffix = &key[self.prefix_len..];
         let start = self.suffix_start(i);
         let (before, after) = self.bytes.split_at(start);
         self.bytes = [before, suffix, after].concat().into();
+        // The new slot starts out empty. Then its end moves by the length of the suffix, like all later ends.
         super::insert_with_small_growth(&mut self.slots, i, KeySlot { head: head(suffix), end: to_u32(start) });
         for slot in &mut self.slots[i..] {
             slot.end += to_u32(suffix.len());
@@ -159,7 +178,9 @@ impl KeyBuffer {
     }
 
     pub(crate) fn remove(&mut self, i: usize) {
-        *self = Self::new(self.iter().take(i).chain(self.iter().skip(i + 1)));
+        let keys_before = self.iter().take(i);
+        let keys_after = self.iter().skip(i + 1);
+        *self = Self::new(keys_before.chain(keys_after));
     }
 
     /// Removes and returns the keys from position `i` on.
@@ -184,6 +205,12 @@ impl KeyBuffer {
 
 pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+fn common_prefix_len_of_parts((a_start, a_rest): KeyParts<'_>, (b_start, b_rest): KeyParts<'_>) -> usize {
+    let a = a_start.iter().chain(a_rest);
+    let b = b_start.iter().chain(b_rest);
+    a.zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// Returns the head of a key as a number. `suffix` is the part of the key after the shared prefix. The numbers have the

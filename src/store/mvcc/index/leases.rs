@@ -2,48 +2,62 @@
 
 use std::sync::Arc;
 
-/// By the position of a key in its leaf. 0 means that the key has no lease, or that it is not known.
+/// Maps the position of a key in its leaf to its lease. 0 means that the key has no lease, or that it is not known.
 #[derive(Clone, Default)]
-pub(super) struct LeafLeases(Option<Arc<Leased>>);
+pub(super) struct LeafLeases {
+    /// `None` if no key has a lease. Copies of a leaf share it until a lease changes.
+    leased: Option<Arc<Leased>>,
+}
 
 #[derive(Clone, Default)]
 struct Leased {
     /// Has a bit for each position with a lease. A leaf has fewer than 64 keys.
     positions: u64,
+    /// The lease of each of these positions, from the lowest position to the highest.
     ids: Vec<i64>,
 }
 
 impl LeafLeases {
     pub(super) fn get(&self, position: usize) -> i64 {
-        match &self.0 {
-            Some(leased) if leased.positions & 1 << position != 0 => leased.ids[leased.count_before(position)],
-            _ => 0,
+        let Some(leased) = &self.leased else { return 0 };
+        if leased.positions & bit(position) == 0 {
+            return 0;
         }
+        leased.ids[leased.count_before(position)]
     }
 
     pub(super) fn set(&mut self, position: usize, lease: i64) {
-        let old = self.get(position);
-        if old == lease {
+        // Most puts do not change the lease. They must not allocate a list, or copy a shared one.
+        let old_lease = self.get(position);
+        if old_lease == lease {
             return;
         }
-        let leased = Arc::make_mut(self.0.get_or_insert_default());
+        let leased = Arc::make_mut(self.leased.get_or_insert_default());
         let index = leased.count_before(position);
-        match (old, lease) {
-            (0, _) => super::insert_with_small_growth(&mut leased.ids, index, lease),
-            (_, 0) => _ = leased.ids.remove(index),
-            _ => leased.ids[index] = lease,
+        if old_lease == 0 {
+            super::insert_with_small_growth(&mut leased.ids, index, lease);
+            leased.positions |= bit(position);
+        } else if lease == 0 {
+            leased.ids.remove(index);
+            leased.positions &= !bit(position);
+        } else {
+            leased.ids[index] = lease;
         }
-        leased.positions = leased.positions & !(1 << position) | u64::from(lease != 0) << position;
+        debug_assert_eq!(leased.ids.len(), leased.positions.count_ones() as usize, "each bit must have a lease");
         if leased.ids.is_empty() {
-            self.0 = None;
+            self.leased = None;
         }
     }
 
-    /// Adds a new key, which moves the later ones.
+    /// Adds a new key at `position`. The keys from there on move up by one position.
     pub(super) fn insert(&mut self, position: usize, lease: i64) {
-        if let Some(leased) = self.0.as_mut().filter(|leased| leased.positions >> position != 0) {
-            let later = leased.positions >> position << position;
-            Arc::make_mut(leased).positions ^= later ^ later << 1;
+        if let Some(leased) = &mut self.leased {
+            let staying = leased.positions & bits_below(position);
+            let moving = leased.positions & !bits_below(position);
+            // If no lease moves, a shared list need not be copied.
+            if moving != 0 {
+                Arc::make_mut(leased).positions = staying | (moving << 1);
+            }
         }
         self.set(position, lease);
     }
@@ -51,13 +65,24 @@ impl LeafLeases {
     /// Returns the leases for a leaf that has only the keys at `positions`.
     pub(super) fn select(&self, positions: impl Iterator<Item = usize>) -> Self {
         let mut selected = Self::default();
-        positions.enumerate().for_each(|(new, old)| selected.set(new, self.get(old)));
+        for (new_position, old_position) in positions.enumerate() {
+            selected.set(new_position, self.get(old_position));
+        }
         selected
     }
 }
 
+fn bit(position: usize) -> u64 {
+    1 << position
+}
+
+fn bits_below(position: usize) -> u64 {
+    bit(position) - 1
+}
+
 impl Leased {
+    /// Returns how many keys before `position` have a lease. That is the index of its own lease in `ids`.
     fn count_before(&self, position: usize) -> usize {
-        (self.positions & ((1 << position) - 1)).count_ones() as usize
+        (self.positions & bits_below(position)).count_ones() as usize
     }
 }

@@ -39,9 +39,14 @@ pub struct KeyMeta {
 }
 
 impl KeyMeta {
-    /// Returns the lease, or 0 for none. The index knows only that of a key's newest row.
+    /// Returns the lease, or 0 for none. Returns `None` if only the stored row has the lease: the index keeps it only
+    /// for the newest row of a key.
     pub fn known_lease(&self) -> Option<i64> {
-        (self.lease_bytes == 0 || self.lease != 0).then_some(self.lease)
+        let has_lease = self.lease_bytes > 0;
+        if has_lease && self.lease == 0 {
+            return None;
+        }
+        Some(self.lease)
     }
 }
 
@@ -82,6 +87,8 @@ impl Index {
         // If each key has only one row, the histories store all rows inline. Otherwise this estimate assumes that all
         // rows are in lists.
         let listed_rows = if sum.rows > sum.keys { sum.rows } else { 0 };
+
+        // The totals count the keys at their full length. Some leaves show how much the shared prefixes save.
         const SAMPLES: usize = 64;
         let mut sampled = KeyBytes::default();
         for n in 0..SAMPLES {
@@ -90,7 +97,8 @@ impl Index {
             sampled.full += leaf.full;
         }
         let key_bytes = (sum.key_bytes as f64 * sampled.stored as f64 / sampled.full.max(1) as f64) as usize;
-        key_bytes + sum.keys * (keys::SLOT_BYTES + size_of::<History>()) + listed_rows * size_of::<Row>()
+        let overhead_per_key = keys::SLOT_BYTES + size_of::<History>();
+        key_bytes + sum.keys * overhead_per_key + listed_rows * size_of::<Row>()
     }
 
     /// Returns the state of `key` at main revision `revision`, or `None` if the key did not exist at this revision.
@@ -105,16 +113,18 @@ impl Index {
         if range.is_single() {
             return usize::from(self.get(range.key, revision).is_some());
         }
-        span(range).map_or(0, |span| self.root.count(span, revision))
+        let Some(span) = span(range) else { return 0 };
+        self.root.count(span, revision)
     }
 
     /// Returns the totals of the keys in `range`. Takes O(log n).
     pub fn summary(&self, range: KeyRange<'_>) -> Summary {
         if range.is_single() {
-            let history = self.root.find(range.key);
-            return history.map_or(Summary::default(), |history| Summary::of_key(range.key.len(), history));
+            let Some(history) = self.root.find(range.key) else { return Summary::default() };
+            return Summary::of_key(range.key.len(), history);
         }
-        span(range).map_or(Summary::default(), |span| self.root.summary(span))
+        let Some(span) = span(range) else { return Summary::default() };
+        self.root.summary(span)
     }
 
     /// Returns the first key in `range`, which must not be a single key. The key may be deleted.
@@ -134,21 +144,29 @@ impl Index {
 
     /// Returns the position of the first byte of the keys from `key` on, in the sense of [`Self::key_at_byte`].
     pub(crate) fn first_byte_from(&self, key: &[u8]) -> u64 {
-        let later = KeyRange::new(key, KeyRange::ALL.end);
-        self.summary(KeyRange::ALL).stored_bytes().saturating_sub(self.summary(later).stored_bytes())
+        let all_bytes = self.summary(KeyRange::ALL).stored_bytes();
+        let later_bytes = self.summary(KeyRange::new(key, KeyRange::ALL.end)).stored_bytes();
+        all_bytes.saturating_sub(later_bytes)
     }
 
     /// Returns the main revisions of the rows that contain the bytes at `positions`, which must be in ascending order.
     pub(crate) fn revisions_at_bytes(&self, positions: impl Iterator<Item = u64>) -> Vec<i64> {
         let mut positions = positions.peekable();
         let mut found = Vec::new();
-        while let Some(key) = positions.peek().and_then(|position| self.key_at_byte(*position)) {
-            let mut end = self.first_byte_from(&key);
+        while let Some(&position) = positions.peek() {
+            let Some(key) = self.key_at_byte(position) else { break };
             let found_before = found.len();
-            for row in self.root.find(&key).into_iter().flat_map(|history| history.rows_up_to(i64::MAX)) {
-                end += u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
-                while positions.next_if(|position| *position < end).is_some() {
-                    found.push(row.revision.main);
+            if let Some(history) = self.root.find(&key) {
+                // One pass over the rows of this key serves all positions that lie in them.
+                let mut row_end = self.first_byte_from(&key);
+                for row in history.rows_up_to(i64::MAX) {
+                    row_end += u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
+                    while let Some(&position) = positions.peek()
+                        && position < row_end
+                    {
+                        found.push(row.revision.main);
+                        positions.next();
+                    }
                 }
             }
             if found.len() == found_before {
@@ -197,7 +215,8 @@ impl Index {
     ) -> Vec<KeyChange> {
         let keep_newest = |found: &mut Vec<KeyChange>| {
             found.sort_unstable_by_key(|change| change.revision);
-            found.drain(..found.len().saturating_sub(limit));
+            let excess = found.len().saturating_sub(limit);
+            found.drain(..excess);
         };
         let mut found = Vec::new();
         self.visit_changes(range, first_revision, &mut |key, row| {
@@ -214,8 +233,8 @@ impl Index {
         found
     }
 
-    /// Calls `visit` for the rows in `range` from `first_revision` on, key by key, and oldest first. If it returns false, the
-    /// later rows of that key are skipped.
+    /// Calls `visit` for the rows in `range` from `first_revision` on, key by key, and oldest first. If it returns
+    /// false, the later rows of that key are skipped.
     pub(super) fn visit_changes(
         &self,
         range: KeyRange<'_>,
@@ -239,7 +258,8 @@ impl Index {
     /// Like [`Self::put`], for a record with this lease.
     pub(crate) fn put_with_lease(&mut self, key: &[u8], rev: Revision, row_bytes: u32, lease: i64) -> KeyMeta {
         let new_row = |newest| Row::put_after(newest, rev, row_bytes).with_lease(lease);
-        KeyMeta { lease, ..meta(self.add_newest_row(key, rev, lease, new_row).after) }
+        let row_change = self.add_newest_row(key, rev, lease, new_row);
+        KeyMeta { lease, ..meta(row_change.after) }
     }
 
     /// Adds a tombstone for `key` at revision `rev`. Returns the state of the key before the deletion. If the key does
@@ -263,8 +283,8 @@ impl Index {
     }
 
     /// Removes rows that the compaction at `compact_revision` has made obsolete. Visits up to `keys_max` keys, starting
-    /// at `cursor`; an empty cursor means the first key. Appends each removed row to `removed`. Returns the next cursor,
-    /// or `None` when the clean-up is complete.
+    /// at `cursor`; an empty cursor means the first key. Appends each removed row to `removed`. Returns the next
+    /// cursor, or `None` when the clean-up is complete.
     ///
     /// All rows above `compact_revision` are kept. Of the other rows of a key, the newest one is kept if it is a put. A
     /// tombstone is kept only if its revision is `compact_revision`.
@@ -295,6 +315,7 @@ impl Index {
                 let after_found = [&found[..], &[0]].concat();
                 return Some(next.unwrap_or(after_found).into());
             }
+            // Without a next key, this was the last leaf, and the clean-up is complete.
             cursor = next?;
         }
     }
@@ -317,7 +338,11 @@ impl Index {
     /// newest row up to `revision` in this lifetime, unless this row is the tombstone.
     pub fn revisions_in_hash(&self, revision: i64) -> Vec<Revision> {
         let mut revisions = Vec::new();
-        self.for_each(&mut |_, history| revisions.extend(history.revision_in_hash(revision)));
+        self.for_each(&mut |_, history| {
+            if let Some(selected) = history.revision_in_hash(revision) {
+                revisions.push(selected);
+            }
+        });
         revisions.sort_unstable();
         revisions
     }
@@ -361,8 +386,11 @@ fn meta(row: Row) -> KeyMeta {
 
 /// Converts a range of several keys to a span of the tree. Returns `None` if the range is empty.
 fn span(range: KeyRange<'_>) -> Option<KeySpan<'_>> {
-    let end = (!range.is_open_ended()).then_some(range.end);
-    (!range.is_empty()).then_some(KeySpan { start: Some(range.key), end })
+    if range.is_empty() {
+        return None;
+    }
+    let end = if range.is_open_ended() { None } else { Some(range.end) };
+    Some(KeySpan { start: Some(range.key), end })
 }
 
 /// Number of elements by which the buffers of a node grow when they are full. It is small to save memory: each node can

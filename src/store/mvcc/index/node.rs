@@ -13,7 +13,7 @@ use actd_kit::sim;
 
 use super::{
     KeyMeta, Walk,
-    keys::{KeyBuffer, common_prefix_len, whole_key},
+    keys::{KeyBuffer, SLOT_BYTES, common_prefix_len, whole_key},
     leases::LeafLeases,
     meta,
 };
@@ -91,6 +91,30 @@ impl Summary {
         self.live_row_bytes += other.live_row_bytes;
         self.key_bytes += other.key_bytes;
         self.newest_revision = self.newest_revision.max(other.newest_revision);
+    }
+
+    /// Updates the totals for a new row of a key with `key_bytes` bytes.
+    #[inline]
+    fn add_row(&mut self, key_bytes: usize, RowChange { before, after }: &RowChange) {
+        self.rows += 1;
+        self.row_bytes += u64::from(after.bytes);
+        self.newest_revision = self.newest_revision.max(after.revision.main);
+        if !after.tombstone {
+            self.live_keys += 1;
+            self.live_row_bytes += u64::from(after.bytes);
+        }
+        match before {
+            None => {
+                self.keys += 1;
+                self.key_bytes += key_bytes;
+            }
+            // The replaced put stays until a compaction removes it, but it is no longer live.
+            Some(before) if !before.tombstone => {
+                self.live_keys -= 1;
+                self.live_row_bytes -= u64::from(before.bytes);
+            }
+            Some(_) => {}
+        }
     }
 
     /// Returns true if no key is deleted and every key has only one row. A compaction then finds no obsolete rows.
@@ -204,26 +228,32 @@ impl SubTree {
     }
 
     pub(crate) fn find(&self, key: &[u8]) -> Option<&History> {
-        self.find_position(key).map(|(leaf, i)| &leaf.histories[i])
+        let (leaf, i) = self.find_position(key)?;
+        Some(&leaf.histories[i])
     }
 
     pub(crate) fn find_position(&self, key: &[u8]) -> Option<(&Leaf, usize)> {
         let mut node = &*self.node;
         loop {
             match node {
-                Node::Leaf(leaf) => return leaf.keys.search(key).ok().map(|i| (leaf, i)),
-                Node::Inner(inner) => node = &inner.children[inner.bounds.count_at_or_below(key)].node,
+                Node::Leaf(leaf) => {
+                    let i = leaf.keys.search(key).ok()?;
+                    return Some((leaf, i));
+                }
+                Node::Inner(inner) => node = &inner.children[inner.child_position(key)].node,
             }
         }
     }
 
     pub(crate) fn count(&self, span: KeySpan<'_>, revision: i64) -> usize {
+        // The totals describe the newest state of all keys. They also hold at `revision` if nothing has changed since.
         if span.is_unbounded() && self.sum.newest_revision <= revision {
             return self.sum.live_keys;
         }
         match &*self.node {
             Node::Leaf(leaf) => {
-                leaf.histories[leaf.positions(span)].iter().filter(|history| existed_at(history, revision)).count()
+                let histories = &leaf.histories[leaf.positions(span)];
+                histories.iter().filter(|history| history.put_at(revision).is_some()).count()
             }
             Node::Inner(inner) => inner.children_in(span).map(|(child, span)| child.count(span, revision)).sum(),
         }
@@ -236,9 +266,15 @@ impl SubTree {
         let mut sum = Summary::default();
         match &*self.node {
             Node::Leaf(leaf) => {
-                leaf.positions(span).for_each(|i| sum.add(&leaf.summary_at(i)));
+                for i in leaf.positions(span) {
+                    sum.add(&leaf.summary_at(i));
+                }
             }
-            Node::Inner(inner) => inner.children_in(span).for_each(|(child, span)| sum.add(&child.summary(span))),
+            Node::Inner(inner) => {
+                for (child, span) in inner.children_in(span) {
+                    sum.add(&child.summary(span));
+                }
+            }
         }
         sum
     }
@@ -257,21 +293,29 @@ impl SubTree {
         }
     }
 
+    /// See [`super::Index::key_at_byte`]. `position` counts from the first byte of this sub-tree.
     pub(crate) fn key_at_byte(&self, mut position: u64) -> Option<Vec<u8>> {
-        let mut contains_position = |sum: Summary| {
-            let is_inside = position < sum.stored_bytes();
-            position -= if is_inside { 0 } else { sum.stored_bytes() };
-            is_inside
-        };
         match &*self.node {
             Node::Leaf(leaf) => {
-                (0..leaf.keys.len()).find(|i| contains_position(leaf.summary_at(*i))).map(|i| leaf.keys.get(i))
+                for i in 0..leaf.keys.len() {
+                    let bytes = leaf.summary_at(i).stored_bytes();
+                    if position < bytes {
+                        return Some(leaf.keys.get(i));
+                    }
+                    position -= bytes;
+                }
             }
             Node::Inner(inner) => {
-                let child = inner.children.iter().find(|child| contains_position(child.sum));
-                child.and_then(|child| child.key_at_byte(position))
+                for child in &inner.children {
+                    let bytes = child.sum.stored_bytes();
+                    if position < bytes {
+                        return child.key_at_byte(position);
+                    }
+                    position -= bytes;
+                }
             }
         }
+        None
     }
 
     /// See [`super::Index::walk`]. Returns false if `visit` has stopped the search. `buffer` holds the current key.
@@ -282,24 +326,33 @@ impl SubTree {
         buffer: &mut Vec<u8>,
         visit: &mut dyn FnMut(&[u8], KeyMeta) -> bool,
     ) -> bool {
-        let Summary { live_keys, newest_revision, .. } = self.sum;
-        if (live_keys == 0 && newest_revision <= walk.revision) || newest_revision < walk.modified_min.get() {
+        let are_all_keys_deleted = self.sum.live_keys == 0 && self.sum.newest_revision <= walk.revision;
+        let are_all_keys_too_old = self.sum.newest_revision < walk.modified_min.get();
+        if are_all_keys_deleted || are_all_keys_too_old {
             return true;
         }
         match &*self.node {
             Node::Leaf(leaf) => {
-                let visit = |i, key: &[u8]| leaf.meta_at(i, walk.revision).is_none_or(|meta| visit(key, meta));
-                match walk.is_backwards {
-                    true => leaf.keys.all(leaf.positions(span).rev(), buffer, visit),
-                    false => leaf.keys.all(leaf.positions(span), buffer, visit),
+                let positions = leaf.positions(span);
+                let visit_if_exists = |i, key: &[u8]| match leaf.meta_at(i, walk.revision) {
+                    Some(meta) => visit(key, meta),
+                    None => true,
+                };
+                if walk.is_backwards {
+                    leaf.keys.visit(positions.rev(), buffer, visit_if_exists)
+                } else {
+                    leaf.keys.visit(positions, buffer, visit_if_exists)
                 }
             }
             Node::Inner(inner) => {
-                let visit = |(child, span): (&SubTree, _)| child.walk(span, walk, buffer, visit);
-                if walk.is_backwards {
-                    inner.children_in(span).rev().all(visit)
-                } else {
-                    inner.children_in(span).all(visit)
+                let mut children = inner.children_in(span);
+                loop {
+                    let next = if walk.is_backwards { children.next_back() } else { children.next() };
+                    let Some((child, span)) = next else { return true };
+                    let wants_more = child.walk(span, walk, buffer, visit);
+                    if !wants_more {
+                        return false;
+                    }
                 }
             }
         }
@@ -319,9 +372,9 @@ impl SubTree {
         match &*self.node {
             Node::Leaf(leaf) => {
                 sim::count_branch("a leaf of the key index was searched for changes");
-                let changed =
-                    leaf.positions(span).filter(|i| leaf.histories[*i].newest().revision.main >= first_revision);
-                leaf.keys.all(changed, buffer, |i, key| {
+                let has_changed = |&i: &usize| leaf.histories[i].newest().revision.main >= first_revision;
+                let changed_positions = leaf.positions(span).filter(has_changed);
+                leaf.keys.visit(changed_positions, buffer, |i, key| {
                     leaf.histories[i].visit_from(first_revision, |row| visit(key, row));
                     true
                 });
@@ -336,20 +389,31 @@ impl SubTree {
 
     pub(crate) fn set_lease(&mut self, key: &[u8], lease: i64) {
         match Arc::make_mut(&mut self.node) {
-            Node::Leaf(leaf) => leaf.keys.search(key).into_iter().for_each(|i| leaf.leases.set(i, lease)),
-            Node::Inner(inner) => inner.children[inner.bounds.count_at_or_below(key)].set_lease(key, lease),
+            Node::Leaf(leaf) => {
+                if let Ok(i) = leaf.keys.search(key) {
+                    leaf.leases.set(i, lease);
+                }
+            }
+            Node::Inner(inner) => {
+                let i = inner.child_position(key);
+                inner.children[i].set_lease(key, lease);
+            }
         }
     }
 
     pub(crate) fn for_each(&self, buffer: &mut Vec<u8>, visit: &mut dyn FnMut(&[u8], &History)) {
         match &*self.node {
             Node::Leaf(leaf) => {
-                leaf.keys.all(0..leaf.keys.len(), buffer, |i, key| {
+                leaf.keys.visit(0..leaf.keys.len(), buffer, |i, key| {
                     visit(key, &leaf.histories[i]);
                     true
                 });
             }
-            Node::Inner(inner) => inner.children.iter().for_each(|child| child.for_each(buffer, visit)),
+            Node::Inner(inner) => {
+                for child in &inner.children {
+                    child.for_each(buffer, visit);
+                }
+            }
         }
     }
 
@@ -366,20 +430,10 @@ impl SubTree {
             Node::Inner(inner) => inner.add_row(key, lease, new_row),
         };
         if split.is_some() {
+            // Some keys have moved to the right half, so the totals must be computed again.
             self.sum = node.summary();
         } else {
-            let RowChange { before, after } = &row_change;
-            if before.is_none() {
-                self.sum.keys += 1;
-                self.sum.key_bytes += key.len();
-            }
-            self.sum.rows += 1;
-            self.sum.row_bytes += u64::from(after.bytes);
-            self.sum.live_row_bytes += after.live_bytes();
-            self.sum.live_row_bytes -= before.map_or(0, |row| row.live_bytes());
-            self.sum.live_keys += usize::from(!after.tombstone);
-            self.sum.live_keys -= usize::from(before.is_some_and(|row| !row.tombstone));
-            self.sum.newest_revision = self.sum.newest_revision.max(after.revision.main);
+            self.sum.add_row(key.len(), &row_change);
         }
         (row_change, split)
     }
@@ -467,9 +521,12 @@ impl SubTree {
         let next = match node {
             Node::Leaf(leaf) => leaf.compact(key, slice),
             Node::Inner(inner) => {
-                let i = inner.bounds.count_at_or_below(key);
-                let next = inner.children[i].compact_leaf(key, slice);
-                let next = next.or_else(|| (i < inner.bounds.len()).then(|| inner.bounds.get(i)));
+                let i = inner.child_position(key);
+                let mut next = inner.children[i].compact_leaf(key, slice);
+                // If the child is done, go on at the next one. Read its bound now, because a merge may remove it.
+                if next.is_none() && i < inner.bounds.len() {
+                    next = Some(inner.bounds.get(i));
+                }
                 inner.merge_after_removal(i);
                 next
             }
@@ -483,8 +540,16 @@ impl Node {
     pub(crate) fn summary(&self) -> Summary {
         let mut sum = Summary::default();
         match self {
-            Node::Leaf(leaf) => (0..leaf.keys.len()).for_each(|i| sum.add(&leaf.summary_at(i))),
-            Node::Inner(inner) => inner.children.iter().for_each(|child| sum.add(&child.sum)),
+            Node::Leaf(leaf) => {
+                for i in 0..leaf.keys.len() {
+                    sum.add(&leaf.summary_at(i));
+                }
+            }
+            Node::Inner(inner) => {
+                for child in &inner.children {
+                    sum.add(&child.sum);
+                }
+            }
         }
         sum
     }
@@ -495,10 +560,14 @@ impl Leaf {
     pub(super) fn meta_at(&self, i: usize, revision: i64) -> Option<KeyMeta> {
         let newest = self.histories[i].newest();
         if newest.revision.main > revision {
-            return self.histories[i].row_at(revision).filter(|row| !row.tombstone).map(meta);
+            // The leaf has only the lease of the newest row, so the lease of this one stays unknown.
+            return self.histories[i].put_at(revision).map(meta);
+        }
+        if newest.tombstone {
+            return None;
         }
         let lease = if newest.lease_bytes > 0 { self.leases.get(i) } else { 0 };
-        (!newest.tombstone).then(|| KeyMeta { lease, ..meta(newest) })
+        Some(KeyMeta { lease, ..meta(newest) })
     }
 
     fn summary_at(&self, i: usize) -> Summary {
@@ -507,8 +576,14 @@ impl Leaf {
 
     /// Positions of the keys in `span`.
     fn positions(&self, span: KeySpan<'_>) -> std::ops::Range<usize> {
-        let start = span.start.map_or(0, |key| self.keys.count_below(key));
-        let end = span.end.map_or(self.keys.len(), |key| self.keys.count_below(key));
+        let start = match span.start {
+            Some(key) => self.keys.count_below(key),
+            None => 0,
+        };
+        let end = match span.end {
+            Some(key) => self.keys.count_below(key),
+            None => self.keys.len(),
+        };
         start..end.max(start)
     }
 
@@ -531,7 +606,9 @@ impl Leaf {
                 self.keys.insert(i, key);
                 self.leases.insert(i, lease);
                 super::insert_with_small_growth(&mut self.histories, i, History::new(after));
-                (RowChange { before: None, after }, self.split_if_full(i))
+                debug_assert_eq!(self.histories.len(), self.keys.len(), "each key must have a history");
+                let split = self.split_if_full(i);
+                (RowChange { before: None, after }, split)
             }
         }
     }
@@ -545,7 +622,9 @@ impl Leaf {
         if len <= leaf_keys_max() && !has_too_many_bytes {
             return None;
         }
-        let weight = |i| size_of::<History>() + 2 * size_of::<u32>() + self.keys.key_len(i);
+
+        // Divide the memory, not the number of keys, because the leaf may be too large because of a few long keys.
+        let weight = |i| size_of::<History>() + SLOT_BYTES + self.keys.key_len(i);
         let total: usize = (0..len).map(weight).sum();
         let left_weight_min = if new_key_position == len - 1 { total / 8 * 7 } else { total / 2 };
         let mut left_len = 0;
@@ -554,12 +633,18 @@ impl Leaf {
             left_weight += weight(left_len);
             left_len += 1;
         }
+        // Neither half may be empty.
         let left_len = left_len.clamp(1, len - 1);
-        let bound = shortest_separator(&self.keys.get(left_len - 1), &self.keys.get(left_len)).to_vec();
+
+        let last_left_key = self.keys.get(left_len - 1);
+        let first_right_key = self.keys.get(left_len);
+        let bound = shortest_separator(&last_left_key, &first_right_key).to_vec();
         let histories = self.histories.split_off(left_len);
         self.histories.shrink_to_fit();
-        let right = Leaf { keys: self.keys.split_off(left_len), histories, leases: self.leases.select(left_len..len) };
+        let keys = self.keys.split_off(left_len);
+        let leases = self.leases.select(left_len..len);
         self.leases = self.leases.select(0..left_len);
+        let right = Leaf { keys, histories, leases };
         Some(Split { bound, right: SubTree::new(Node::Leaf(right)) })
     }
 
@@ -569,21 +654,26 @@ impl Leaf {
         let mut next = None;
         let mut keys_without_rows = Vec::new();
         for i in first..self.keys.len() {
+            // `SubTree::find_obsolete_key` has already counted the first key. This key is compacted even if no visits
+            // are left, so that each call makes progress.
             if i > first {
-                // The first key was already counted by `SubTree::find_obsolete_key`.
                 if slice.visits_left == 0 {
                     next = Some(self.keys.get(i));
                     break;
                 }
                 slice.visits_left -= 1;
             }
-            if self.histories[i].has_obsolete_rows(slice.compact_revision) {
-                let removed_before = slice.removed.len();
-                if !self.histories[i].compact(slice.compact_revision, slice.removed) {
-                    keys_without_rows.push(i);
-                }
-                slice.visits_left = slice.visits_left.saturating_sub(slice.removed.len() - removed_before);
+            let history = &mut self.histories[i];
+            if !history.has_obsolete_rows(slice.compact_revision) {
+                continue;
             }
+            let removed_before = slice.removed.len();
+            let has_rows_left = history.compact(slice.compact_revision, slice.removed);
+            if !has_rows_left {
+                keys_without_rows.push(i);
+            }
+            let removed_count = slice.removed.len() - removed_before;
+            slice.visits_left = slice.visits_left.saturating_sub(removed_count);
         }
         self.remove_keys(&keys_without_rows);
         next
@@ -602,13 +692,26 @@ impl Leaf {
 }
 
 impl Inner {
+    /// Returns the position of the child that has `key`, or that would get it.
+    fn child_position(&self, key: &[u8]) -> usize {
+        self.bounds.count_at_or_below(key)
+    }
+
     /// Returns the children that overlap with `span`, each with its part of the span.
     fn children_in<'a>(&'a self, span: KeySpan<'a>) -> impl DoubleEndedIterator<Item = (&'a SubTree, KeySpan<'a>)> {
-        let first = span.start.map_or(0, |key| self.bounds.count_at_or_below(key));
-        let last = span.end.map_or(self.bounds.len(), |key| self.bounds.count_below(key));
-        (first..=last).map(move |i| {
-            let start = span.start.filter(|_| i == first);
-            let end = span.end.filter(|_| i == last);
+        let first = match span.start {
+            Some(key) => self.child_position(key),
+            None => 0,
+        };
+        let last = match span.end {
+            // The span does not contain its end, so it does not overlap with a child that starts exactly there.
+            Some(key) => self.bounds.count_below(key),
+            None => self.bounds.len(),
+        };
+        (first..last + 1).map(move |i| {
+            // The children in between lie completely inside the span. They get no limits, so their totals can be used.
+            let start = if i == first { span.start } else { None };
+            let end = if i == last { span.end } else { None };
             (&self.children[i], KeySpan { start, end })
         })
     }
@@ -619,12 +722,14 @@ impl Inner {
         lease: i64,
         new_row: impl FnOnce(Option<Row>) -> Row,
     ) -> (RowChange, Option<Split>) {
-        let i = self.bounds.count_at_or_below(key);
+        let i = self.child_position(key);
         let (row_change, split) = self.children[i].add_row(key, lease, new_row);
         let Some(Split { bound, right }) = split else { return (row_change, None) };
         self.bounds.insert(i, &bound);
         super::insert_with_small_growth(&mut self.children, i + 1, right);
-        (row_change, self.split_if_full(i + 1))
+        debug_assert_eq!(self.bounds.len() + 1, self.children.len(), "a bound must separate each two children");
+        let split = self.split_if_full(i + 1);
+        (row_change, split)
     }
 
     /// Splits the node if it has too many children. `new_child_position` is the position of the child that was just
@@ -639,6 +744,7 @@ impl Inner {
         let children = self.children.split_off(left_len);
         self.children.shrink_to_fit();
         let bounds = self.bounds.split_off(left_len);
+        // The bound between the two halves moves up into the parent.
         let bound = self.bounds.get(left_len - 1);
         self.bounds.remove(left_len - 1);
         Some(Split { bound, right: SubTree::new(Node::Inner(Inner { bounds, children })) })
@@ -649,6 +755,7 @@ impl Inner {
     fn merge_after_removal(&mut self, i: usize) {
         if self.children[i].sum.keys == 0 {
             self.children.remove(i);
+            // The left neighbour takes over its range of keys, or the right one if it was the first child.
             if self.bounds.len() > 0 {
                 self.bounds.remove(i.saturating_sub(1));
             }
@@ -682,11 +789,16 @@ impl Inner {
         match (Arc::make_mut(&mut left.node), &*right.node) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 left.keys = KeyBuffer::new(left.keys.iter().chain(right.keys.iter()));
-                (0..right.keys.len()).for_each(|i| left.leases.set(left.histories.len() + i, right.leases.get(i)));
+                let left_len = left.histories.len();
+                for position in 0..right.keys.len() {
+                    left.leases.set(left_len + position, right.leases.get(position));
+                }
                 left.histories.extend_from_slice(&right.histories);
             }
             (Node::Inner(left), Node::Inner(right)) => {
-                left.bounds = KeyBuffer::new(left.bounds.iter().chain([whole_key(&bound)]).chain(right.bounds.iter()));
+                // The bound between the two nodes moves down, between their children.
+                let bounds = left.bounds.iter().chain([whole_key(&bound)]).chain(right.bounds.iter());
+                left.bounds = KeyBuffer::new(bounds);
                 left.children.extend_from_slice(&right.children);
             }
             _ => unreachable!("all leaves have the same depth"),
@@ -699,10 +811,6 @@ impl KeySpan<'_> {
     fn is_unbounded(&self) -> bool {
         self.start.is_none() && self.end.is_none()
     }
-}
-
-fn existed_at(history: &History, revision: i64) -> bool {
-    history.row_at(revision).is_some_and(|row| !row.tombstone)
 }
 
 /// Returns the shortest prefix of `right` that is greater than `left`.
