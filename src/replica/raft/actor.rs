@@ -25,7 +25,7 @@ use actd_store::{
 };
 
 use super::{
-    Append, ClockSettings, CommittedEntry, Control, Core, CurrentState, Input, MailboxRoom, Output, RaftMailbox,
+    Append, ClockSettings, CommittedEntry, Control, CurrentState, Input, MailboxRoom, Output, Raft, RaftMailbox,
     Status, backlogs::Backlogs, clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
 };
 use crate::wal;
@@ -61,12 +61,12 @@ const COMMIT_DELAY: Duration = Duration::from_millis(1);
 const CLIENT_READ_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Starts the raft actor with an existing mailbox. The other actors need the sender of this mailbox before raft starts.
-pub fn start(actor_threads: &mut ActorThreads, mailbox: RaftMailbox, core: Core, wiring: Wiring) {
+pub fn start(actor_threads: &mut ActorThreads, mailbox: RaftMailbox, core: Raft, wiring: Wiring) {
     actor_threads.start(mailbox, (), move || RaftActor::new(core, wiring));
 }
 
 pub struct RaftActor {
-    core: Core,
+    core: Raft,
     wiring: Wiring,
     output: Output,
     write_times: WriteTimes,
@@ -96,7 +96,7 @@ pub struct RaftActor {
 }
 
 impl RaftActor {
-    pub fn new(core: Core, wiring: Wiring) -> Self {
+    pub fn new(core: Raft, wiring: Wiring) -> Self {
         Self {
             core,
             clock: Clock::new(wiring.clock),
@@ -119,7 +119,7 @@ impl RaftActor {
         }
     }
 
-    pub fn core(&self) -> &Core {
+    pub fn core(&self) -> &Raft {
         &self.core
     }
 

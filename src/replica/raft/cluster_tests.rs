@@ -31,7 +31,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::sync::oneshot;
 
 use super::{
-    Core, CurrentState, MailboxRoom, Options, Output, Proposal, ReadRequest, Recovered, SnapshotRequest, tests::options,
+    CurrentState, MailboxRoom, Options, Output, Proposal, Raft, ReadRequest, Recovered, SnapshotRequest, tests::options,
 };
 
 /// The response to each proposal in these tests.
@@ -39,7 +39,7 @@ const DONE: Response = Response::ClusterVersionSet(());
 
 /// One member: its core, its log on disk and its applied entries.
 struct Node {
-    core: Core,
+    core: Raft,
     output: Output,
     /// While this is true, the disk does not complete any writes.
     is_disk_stuck: bool,
@@ -78,7 +78,7 @@ fn new_node(id: u64, voters: &[u64]) -> Node {
 }
 
 fn new_node_with(id: u64, conf_state: raftpb::ConfState) -> Node {
-    let core = Core::new(options(id), Recovered { conf_state, ..Recovered::default() }).unwrap();
+    let core = Raft::new(options(id), Recovered { conf_state, ..Recovered::default() }).unwrap();
     Node {
         core,
         output: Output::default(),
@@ -843,7 +843,7 @@ fn entry_of_a_membership_change_is_kept_until_it_takes_effect() {
         let mut options = options(*id);
         options.catch_up_entries = 0;
         let conf_state = raftpb::ConfState { voters: vec![1, 2, 3], ..Default::default() };
-        node.core = Core::new(options, Recovered { conf_state, ..Recovered::default() }).unwrap();
+        node.core = Raft::new(options, Recovered { conf_state, ..Recovered::default() }).unwrap();
     }
     let leader = cluster.wait_for_leader();
     let learner = Member { id: 4, peer_urls: vec!["http://h:4".to_owned()], is_learner: true, ..Member::default() };

@@ -68,7 +68,7 @@ impl MailboxRoom {
     pub const UNLIMITED: MailboxRoom = MailboxRoom { log: true, apply: usize::MAX };
 }
 
-pub struct Core {
+pub struct Raft {
     node: RawNode<MemLog>,
     options: Options,
     proposals: Proposals,
@@ -112,7 +112,7 @@ const COMMITTED_BYTES_MAX: u64 = 4 << 20;
 /// Approximate maximum size of a message that forwards proposals to the leader.
 const FORWARD_BYTES_MAX: usize = 1 << 20;
 
-impl Core {
+impl Raft {
     pub fn new(options: Options, recovered: Recovered) -> Result<Self, String> {
         let mut hard_state = convert::hard_state_from_pb(&recovered.hard_state);
         // The commit index in the log may be below the index that the store has applied, because a change of the commit
@@ -337,7 +337,7 @@ impl Core {
         is_response && message.reject && progress.is_some_and(|p| message.reject_hint < p.matched)
     }
 
-    /// Whether raft-rs has accepted a snapshot message. Must be called directly after [`Core::step`] has processed that
+    /// Whether raft-rs has accepted a snapshot message. Must be called directly after [`Raft::step`] has processed that
     /// message.
     pub(crate) fn has_accepted_snapshot(&self) -> bool {
         self.node.raft.snap().is_some()
@@ -382,8 +382,8 @@ impl Core {
         self.read_answers.extend(expired.into_iter().map(|read| (read.reply, Err(Error::Timeout))));
     }
 
-    /// Starts an early election if the leader seems to be gone. Must be called before each [`Core::poll`], and at
-    /// [`Core::check_leader_at`].
+    /// Starts an early election if the leader seems to be gone. Must be called before each [`Raft::poll`], and at
+    /// [`Raft::check_leader_at`].
     pub(crate) fn check_leader(&mut self, now: Instant) {
         if !self.election.update(now, &mut self.node.raft) {
             return;
@@ -641,7 +641,7 @@ impl Core {
             && !self.group_commit.is_collecting()
     }
 
-    /// Decides whether the next [`Core::poll`] delays proposals for a group commit. When a delay begins, returns its
+    /// Decides whether the next [`Raft::poll`] delays proposals for a group commit. When a delay begins, returns its
     /// length. The caller must then call this function and `poll` again after that time.
     pub(crate) fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
         let raft = &self.node.raft;
@@ -706,7 +706,7 @@ impl Core {
 
     /// Whether this leader has followers to which it has not sent its newest commit index yet. Usually it sends the
     /// index with the next entries. If there are no new entries for a short time, the caller must call
-    /// [`Core::send_commit`].
+    /// [`Raft::send_commit`].
     pub(crate) fn has_unsent_commit(&self) -> bool {
         let raft = &self.node.raft;
         let has_followers = || raft.prs().iter().nth(1).is_some();

@@ -85,7 +85,7 @@
 //! | `slow_disk::send_without_sync` | takes messages ahead of their `Ready` | `heartbeats_continue_despite_stuck_disks_and_full_mailboxes` |
 //! | `slow_disk::check_disk_of_leader` | makes the leader a follower | `a_leader_with_a_stuck_disk_steps_down_if_its_successor_does_not_take_over` |
 //!
-//! Messages also go straight to `Raft::step`. `convert` refuses the kinds that must not come from the network.
+//! Messages also go straight to `Raft::step` of raft-rs. `convert` refuses the kinds that must not come from the network.
 //!
 //! # Failures
 //!
@@ -132,7 +132,7 @@ mod windows;
 mod write_times;
 mod writes;
 
-pub use core::{Core, MailboxRoom, Output};
+pub use core::{MailboxRoom, Output, Raft};
 pub use leader_changes::{ChangeCause, LeaderChange};
 pub use log::EntryId;
 pub use options::{Options, Recovered};

@@ -21,14 +21,14 @@ use actd_store::{
 use bytes::Bytes;
 
 use super::{
-    Append, ClockSettings, Control, Core, Input, MailboxRoom, Options, Output, Proposal, RaftActor, RaftSender,
+    Append, ClockSettings, Control, Input, MailboxRoom, Options, Output, Proposal, Raft, RaftActor, RaftSender,
     Recovered, Wiring,
 };
 use crate::wal;
 
 /// A core whose log writes and committed entries are handled by the test.
 struct TestMember {
-    core: Core,
+    core: Raft,
     output: Output,
     applied: u64,
     gate: Gate,
@@ -63,16 +63,16 @@ fn new_cluster_state() -> (u64, Vec<raftpb::Entry>, raftpb::HardState) {
 
 /// Returns the core of a restarted member. It is the only voter, besides these learners, and has applied its first
 /// entry.
-fn restarted_core(learners: Vec<u64>) -> Core {
+fn restarted_core(learners: Vec<u64>) -> Raft {
     let (id, entries, hard_state) = new_cluster_state();
     let conf_state = raftpb::ConfState { voters: vec![id], learners, ..Default::default() };
-    Core::new(options(id), Recovered { entries, hard_state, conf_state, applied: 1, ..Recovered::default() }).unwrap()
+    Raft::new(options(id), Recovered { entries, hard_state, conf_state, applied: 1, ..Recovered::default() }).unwrap()
 }
 
 impl TestMember {
     fn new() -> Self {
         let (id, entries, hard_state) = new_cluster_state();
-        Self::with_core(Core::new(options(id), Recovered { entries, hard_state, ..Recovered::default() }).unwrap(), 0)
+        Self::with_core(Raft::new(options(id), Recovered { entries, hard_state, ..Recovered::default() }).unwrap(), 0)
     }
 
     /// A restarted member that leads.
@@ -83,7 +83,7 @@ impl TestMember {
         member
     }
 
-    fn with_core(core: Core, applied: u64) -> Self {
+    fn with_core(core: Raft, applied: u64) -> Self {
         Self {
             core,
             output: Output::default(),
@@ -356,7 +356,7 @@ fn restart_takes_the_commit_index_from_the_store() {
     let hard_state = raftpb::HardState { term: Some(2), vote: Some(id), commit: Some(3) };
     let conf_state = raftpb::ConfState { voters: vec![id], ..Default::default() };
     let recovered = Recovered { entries, hard_state, conf_state, applied: 5, ..Recovered::default() };
-    let mut member = TestMember::with_core(Core::new(options(id), recovered).unwrap(), 5);
+    let mut member = TestMember::with_core(Raft::new(options(id), recovered).unwrap(), 5);
     member.core.campaign_if_sole_voter();
     member.poll();
     let numbers: Vec<u64> = member.output.appends.drain(..).map(|a| a.number).collect();

@@ -8,7 +8,7 @@ fn warm_cluster(size: u64, change_options: impl Fn(&mut Options)) -> (Cluster, u
     for (id, node) in &mut cluster.nodes {
         let mut options = options(*id);
         change_options(&mut options);
-        node.core = Core::new(options, Recovered { conf_state: node.core.conf_state(), ..Default::default() }).unwrap();
+        node.core = Raft::new(options, Recovered { conf_state: node.core.conf_state(), ..Default::default() }).unwrap();
     }
     let leader = cluster.wait_for_leader();
     cluster.run_ticks(25);
@@ -367,7 +367,7 @@ fn a_write_of_a_restarted_member_is_no_duplicate_even_with_the_same_request_id()
         let hard_state = raftpb::HardState { term: Some(state.term), vote: None, commit: Some(state.commit) };
         let (conf_state, applied) = (node.core.conf_state(), node.applied_index);
         let recovered = Recovered { entries, hard_state, conf_state, applied, ..Default::default() };
-        node.core = Core::new(Options { seed, ..options(followers[0]) }, recovered).unwrap();
+        node.core = Raft::new(Options { seed, ..options(followers[0]) }, recovered).unwrap();
         cluster.last_request_id = 0;
         cluster.propose(followers[0], "a");
         cluster.run_ticks(2);

@@ -37,7 +37,7 @@ fn leader_with_a_slow_applier_keeps_leading() {
 fn follower_with_a_slow_disk_or_applier_limits_its_backlog() {
     for room in [MailboxRoom { log: false, apply: 1 }, MailboxRoom { log: true, apply: 0 }] {
         let Node { mut core, mut output, .. } = new_node(1, &[1, 2, 3]);
-        let mut poll = |core: &mut Core| {
+        let mut poll = |core: &mut Raft| {
             core.poll(0, room, &mut output);
             let written: Vec<u64> = output.appends.drain(..).map(|append| append.number).collect();
             written.into_iter().for_each(|number| core.on_persisted(number, &mut output));

@@ -25,7 +25,7 @@
 //! every later leader has that entry.
 //!
 //! *This member can always start again.* A start applies its own log to its own store. So nothing else on its disk may refer
-//! to an entry that the log lacks, or has in another version. [`Core::durable_commit`] is the bound for all of these files:
+//! to an entry that the log lacks, or has in another version. [`Raft::durable_commit`] is the bound for all of these files:
 //!
 //! - An entry is durable if its write is synced, and no write in flight starts at or below its index (`writes`). The index
 //!   alone is no proof: the disk may hold an old leader's entry there. A committed entry is never written again, so the bound
@@ -43,7 +43,7 @@ use std::time::{Duration, Instant};
 use actd_kit::sim::{self, Bug};
 use raft::eraftpb::{self as rs, MessageType};
 
-use super::{Core, Output};
+use super::{Output, Raft};
 use crate::raft::CommittedEntry;
 
 /// The default of the knob `unsynced_bytes`. It also limits the queue of the log writer if the knob is 0.
@@ -58,7 +58,7 @@ const HAND_OVER_PAUSE: Duration = Duration::from_secs(60);
 pub(super) struct SlowDisk {
     /// The last committed entry that was queued for the applier, or replaced by a snapshot.
     queued_index: u64,
-    /// See [`Core::durable_commit`].
+    /// See [`Raft::durable_commit`].
     durable_commit: u64,
     /// The index up to which raft-rs may treat entries as applied, as soon as they are durable.
     applied_index: u64,
@@ -100,7 +100,7 @@ impl SlowDisk {
     }
 }
 
-impl Core {
+impl Raft {
     /// The entries up to this index are committed, and a start would find exactly these entries in the log.
     pub fn durable_commit(&self) -> u64 {
         self.slow_disk.durable_commit

@@ -164,7 +164,7 @@ pub(crate) fn logins(config: &Config) -> anyhow::Result<Logins> {
     Ok(Logins::new(tokens, config.bcrypt_cost(), &digest_key))
 }
 
-pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Result<raft::Core> {
+pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyhow::Result<raft::Raft> {
     let options = raft::Options {
         id: ids.member,
         election_ticks: config.election_ticks() as usize,
@@ -183,7 +183,7 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
         // Read rounds count up from here.
         seed: actd_replica::peer::identity::random() / 2,
     };
-    raft::Core::new(options, recovered).map_err(|e| anyhow!(e))
+    raft::Raft::new(options, recovered).map_err(|e| anyhow!(e))
 }
 
 pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
