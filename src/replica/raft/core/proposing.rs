@@ -1,0 +1,127 @@
+//! Passes proposals to raft-rs, which appends them on a leader and forwards them on a follower. Also decides when a
+//! leader tells its followers what is committed.
+
+use std::time::{Duration, Instant};
+
+use actd_kit::sim::{self, Bug};
+use actd_store::request::{Error, log_format};
+use raft::eraftpb as rs;
+
+use super::Raft;
+use crate::raft::{
+    Options, Proposal, membership,
+    proposals::{Attempt, ProposalBatch},
+};
+
+/// Approximate maximum size of a message that forwards proposals to the leader.
+const FORWARD_BYTES_MAX: usize = 1 << 20;
+
+impl Raft {
+    pub fn propose(&mut self, proposal: Proposal) {
+        if self.is_stopping {
+            self.answers.push((proposal.ticket.reply, Err(Error::Stopped)));
+        } else {
+            self.proposals.queue(proposal);
+        }
+    }
+
+    /// Whether there are queued proposals that raft can propose now.
+    pub(crate) fn can_propose(&self) -> bool {
+        self.proposals.has_queued()
+            && self.has_leader()
+            && self.can_start_requests(self.has_log_room())
+            && !self.has_backlog()
+            && !self.group_commit.is_collecting()
+    }
+
+    /// Decides whether the next [`Raft::poll`] delays proposals for a group commit. When a delay begins, returns its
+    /// length. The caller must then call this function and `poll` again after that time.
+    pub(crate) fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
+        let raft = &self.node.raft;
+        // Without other voters, the log writer combines the entries by itself. Waiting would raise the p99 on slow disks.
+        let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
+        let uncommitted = if may_wait { raft.raft_log.last_index() - raft.raft_log.committed } else { 0 };
+        self.group_commit.update(now, self.proposals.waiting_count() as u64, uncommitted)
+    }
+
+    pub(super) fn propose_queued(&mut self, applied: u64) {
+        if !self.proposals.has_queued() || !self.has_leader() {
+            return;
+        }
+        let leader_term = self.is_leader().then_some(self.node.raft.term);
+        self.proposals.reject_canceled(&mut self.answers);
+        self.proposals.reject_if_leadership_changed(leader_term, &mut self.answers);
+        let lag = self.node.raft.raft_log.committed.saturating_sub(applied);
+        let Options { apply_lag_max, revoke_lag_max, .. } = self.options;
+        self.proposals.reject_if_applier_lags(lag, apply_lag_max, revoke_lag_max, &mut self.answers);
+        let bytes_max = if self.is_leader() { usize::MAX } else { FORWARD_BYTES_MAX };
+        let term = self.node.raft.term;
+        let attempt = Attempt { term, is_loss_detectable: self.is_leader() || self.election.has_announced(term) };
+        while let Some(ProposalBatch { message, request_ids }) = self.proposals.next_batch(bytes_max, attempt) {
+            // An error means that raft-rs accepted none of the entries.
+            let dropped = self.step_proposal(message).unwrap_or_else(|_| (0..request_ids.len()).collect());
+            let dropped = dropped.into_iter().map(|position| request_ids[position]);
+            self.proposals.reject_dropped(dropped, &mut self.answers);
+        }
+    }
+
+    pub(super) fn propose_forwarded(&mut self) {
+        if self.has_leader() {
+            let leader_term = self.is_leader().then_some(self.node.raft.term);
+            for message in self.proposals.take_forwarded(leader_term) {
+                // The result is ignored, because the client that waits for it is connected to another member.
+                let _ = self.step_proposal(message);
+                self.index_awaited_by_others = self.node.raft.raft_log.last_index();
+            }
+        }
+    }
+
+    pub(super) fn repeat_lost_proposals(&mut self) {
+        if self.has_leader() && !self.is_leader() {
+            for message in self.proposals.take_repeats(self.node.raft.term, self.ticks) {
+                sim::count_branch("a proposal is repeated to the same leader");
+                let _ = self.node.raft.step(message);
+            }
+        }
+    }
+
+    /// Puts proposals into the log, or forwards them to the leader. Returns the positions of the proposals that raft-rs
+    /// refused.
+    fn step_proposal(&mut self, message: rs::Message) -> raft::Result<Vec<usize>> {
+        if self.is_leader() {
+            let has_compaction = message.entries.iter().any(|entry| log_format::is_compaction(&entry.data));
+            let refused = membership::propose_as_leader(&mut self.node.raft, message)?;
+            // Right after the answer, clients expect that watches of older revisions fail on the other members, too.
+            if has_compaction {
+                self.index_awaited_by_others = self.node.raft.raft_log.last_index();
+            }
+            // raft-rs sends the new entries and the commit index to all followers.
+            self.sent_commit = self.node.raft.raft_log.committed;
+            Ok(refused)
+        } else {
+            self.node.raft.step(message).map(|()| Vec::new())
+        }
+    }
+
+    pub(super) fn on_committed_term(&mut self, term: u64) {
+        let term = if sim::has(Bug::ProposalRepeatedTooEarly) { self.node.raft.term } else { term };
+        self.proposals.on_committed_term(term, self.ticks + self.options.election_ticks as u64, &mut self.answers);
+    }
+
+    /// Whether this leader has followers to which it has not sent its newest commit index yet. Usually it sends the
+    /// index with the next entries. If there are no new entries for a short time, the caller must call
+    /// [`Raft::send_commit`].
+    pub(crate) fn has_unsent_commit(&self) -> bool {
+        let raft = &self.node.raft;
+        let has_followers = || raft.prs().iter().nth(1).is_some();
+        self.is_leader() && raft.raft_log.committed > self.sent_commit && has_followers()
+    }
+
+    /// Sends the commit index to all followers if it has not been sent yet.
+    pub(crate) fn send_commit(&mut self) {
+        if self.has_unsent_commit() {
+            self.sent_commit = self.node.raft.raft_log.committed;
+            self.node.raft.bcast_append();
+        }
+    }
+}
