@@ -25,12 +25,12 @@ use actd_store::{
 };
 
 use super::{
-    Append, ClockSettings, CommittedEntry, Control, CurrentState, Input, MailboxRoom, Output, Raft, RaftMailbox,
-    Status, backlogs::Backlogs, clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
+    Append, ClockSettings, Control, CurrentState, Input, MailboxRoom, Output, Raft, RaftMailbox, Status,
+    backlogs::Backlogs, clock::Clock, leader_changes::LeaderChanges, write_times::WriteTimes,
 };
 use crate::wal;
 
-/// Raft's way to the other members. No function blocks.
+/// Raft's connections to the other members. No function blocks.
 pub trait Network: Send {
     fn send(&self, messages: Vec<raftpb::Message>);
 
@@ -65,25 +65,27 @@ pub fn start(actor_threads: &mut ActorThreads, mailbox: RaftMailbox, core: Raft,
     actor_threads.start(mailbox, (), move || RaftActor::new(core, wiring));
 }
 
+/// The shell around [`Raft`].
 pub struct RaftActor {
     core: Raft,
     wiring: Wiring,
     output: Output,
     write_times: WriteTimes,
-    /// The members whose messages have last advanced the commit index, and last answered a heartbeat or a read.
+    /// The member whose message has last advanced the commit index.
     committed_by: u64,
+    /// The member that has last answered a heartbeat or a read.
     confirmed_by: u64,
-    /// The sender and the time of the last request for a read round.
-    last_read: Option<(u64, Instant)>,
-    /// As of the last turn.
+    last_read: Option<ForwardedRead>,
+    /// Whether the cluster had no other members at the end of the last turn.
     is_only_member: bool,
     dropped_message_log_limiter: LogRateLimiter,
     /// Whether this member was a candidate at the end of the last turn.
     was_candidate: bool,
+    /// Set from [`Input::Removed`] until the end of that turn.
     is_removed: bool,
     leader_changes: LeaderChanges,
     /// This channel closes when the actor is dropped. The sender of [`Control::Stop`] then knows that raft sends no
-    /// more messages to the log writer and the applier, and can stop them, too.
+    /// more messages to the WAL writer and the applier, and can stop them, too.
     stopped_tx: Option<StopSignal>,
     /// The time at which this leader sends its commit index to the followers, unless it has sent the index with new
     /// entries by then.
@@ -93,6 +95,12 @@ pub struct RaftActor {
     clock: Clock,
     unsynced_bytes: Knob,
     backlogs: Backlogs,
+}
+
+/// Another member's request for a read round.
+struct ForwardedRead {
+    from: u64,
+    received_at: Instant,
 }
 
 impl RaftActor {
@@ -124,8 +132,14 @@ impl RaftActor {
     }
 
     fn step(&mut self, message: raftpb::Message, now: Instant) {
-        let (kind, from) = (message.r#type(), message.from.unwrap_or(0));
-        if self.is_for_clients(&message, now) {
+        let kind = message.r#type();
+        let from = message.from();
+        let is_for_clients = match kind {
+            MessageType::MsgProp | MessageType::MsgApp => !message.entries.is_empty(),
+            MessageType::MsgReadIndex => self.record_forwarded_read(from, now),
+            _ => false,
+        };
+        if is_for_clients {
             freezes::note_work();
         }
         if matches!(kind, MessageType::MsgHeartbeatResp | MessageType::MsgReadIndexResp) {
@@ -144,104 +158,175 @@ impl RaftActor {
         }
     }
 
-    /// Returns whether the clients of another member wait for this message.
-    fn is_for_clients(&mut self, message: &raftpb::Message, now: Instant) -> bool {
-        match message.r#type() {
-            MessageType::MsgProp | MessageType::MsgApp => !message.entries.is_empty(),
-            MessageType::MsgReadIndex => {
-                let last = self.last_read.replace((message.from(), now));
-                last.is_some_and(|(from, at)| from == message.from() && now - at < CLIENT_READ_INTERVAL_MAX)
-            }
-            _ => false,
-        }
+    /// Returns whether the member `from` asks for read rounds so often that they must be for its clients.
+    fn record_forwarded_read(&mut self, from: u64, now: Instant) -> bool {
+        let previous = self.last_read.replace(ForwardedRead { from, received_at: now });
+        let Some(previous) = previous else { return false };
+        previous.from == from && now - previous.received_at < CLIENT_READ_INTERVAL_MAX
     }
 
     /// Logs in plain words what has happened in elections since the last turn. `state` is the new state.
     fn log_elections(&mut self, state: &CurrentState) {
         let old_leader = self.wiring.status.read().leader;
         let term = state.term;
-        let is_new_leader = state.leader != old_leader;
-        if is_new_leader && state.leader == 0 {
+        let has_leader_changed = state.leader != old_leader;
+        if has_leader_changed && state.leader == 0 {
             let last_leader = format!("{old_leader:x}");
             tracing::info!(last_leader, "the cluster has no leader, so writes wait for an election");
         }
-        let was_candidate = std::mem::replace(&mut self.was_candidate, self.core.is_candidate());
-        if self.was_candidate && !was_candidate {
+        let is_candidate = self.core.is_candidate();
+        if is_candidate && !self.was_candidate {
             tracing::info!(term, "this member starts an election");
         }
-        if is_new_leader && state.is_leader {
+        self.was_candidate = is_candidate;
+        if has_leader_changed && state.is_leader {
             tracing::info!(term, "this member is the new leader");
-        } else if is_new_leader && state.leader != 0 {
+        } else if has_leader_changed && state.leader != 0 {
             tracing::info!(leader = format!("{:x}", state.leader), term, "another member is the new leader");
         }
     }
 
+    /// Empties `output`, in the order that [`Output`] requires.
     fn carry_out_effects(&mut self, now: Instant) {
-        let is_leader = self.core.is_leader();
-        let Output { appends, urgent_append, committed, messages, answers, read_answers, install } = &mut self.output;
-        if let Some(number) = urgent_append.take() {
-            self.wiring.wal.control(wal::Control::Hurry(number));
+        self.send_appends(now);
+        if !self.output.messages.is_empty() {
+            let messages = std::mem::take(&mut self.output.messages);
+            self.wiring.network.send(messages);
         }
-        for append in appends.drain(..) {
-            if let (Some(first), Some(last)) = (append.entries.first(), append.entries.last()) {
-                self.write_times.on_appended(append.number, first.index(), last.index(), now);
-            }
-            // The log writer and the applier stop only after raft has stopped. So if the mailbox of one of them is closed
-            // now, that actor has failed.
-            if self.wiring.wal.send_unlimited(append).is_err() {
-                panic!("the log writer has failed");
-            }
-        }
-        if !messages.is_empty() {
-            self.wiring.network.send(std::mem::take(messages));
-        }
-        if let Some(install) = install.take() {
+        if let Some(install) = self.output.install.take() {
             self.wiring.apply.control(apply::Control::Install(install));
         }
-        if !committed.is_empty() {
-            let entries: Vec<CommittedEntry> = std::mem::take(committed);
-            for entry in &entries {
-                if let Some(ticket) = &entry.ticket {
-                    ticket.reply.set_waited_for(self.committed_by);
-                    self.write_times.on_committed(entry.index, &ticket.reply, is_leader, now);
-                }
-            }
-            self.write_times.forget_below(entries.last().map_or(0, |entry| entry.index));
-            self.wiring.status.proposals_committed.fetch_add(entries.len() as u64, Ordering::Relaxed);
-            if self.wiring.apply.send_unlimited(apply::CommittedEntries { entries, sent_at: now }).is_err() {
-                panic!("the applier has failed");
-            }
+        self.send_committed_entries(now);
+        self.send_answers();
+    }
+
+    fn send_appends(&mut self, now: Instant) {
+        if let Some(number) = self.output.urgent_append.take() {
+            self.wiring.wal.control(wal::Control::Hurry(number));
         }
-        if !answers.is_empty() || !read_answers.is_empty() {
-            let mut batch = self.wiring.answer_queues.new_batch();
-            for (reply, outcome) in answers.drain(..) {
-                if outcome.is_err() {
-                    self.wiring.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
-                }
-                batch.add(reply, outcome);
+        for append in self.output.appends.drain(..) {
+            if let Some(first) = append.entries.first()
+                && let Some(last) = append.entries.last()
+            {
+                self.write_times.on_appended(append.number, first.index(), last.index(), now);
             }
-            for (reply, index) in read_answers.drain(..) {
-                reply.set_waited_for(self.confirmed_by);
-                batch.add_read_index(reply, index);
-            }
-            batch.send();
+            let sent = self.wiring.wal.send_unlimited(append);
+            // The WAL writer stops only after raft has stopped. So a closed mailbox means that it has failed.
+            assert!(sent.is_ok(), "the WAL writer has failed");
         }
     }
-}
 
-impl RaftActor {
+    fn send_committed_entries(&mut self, now: Instant) {
+        let Some(last) = self.output.committed.last() else { return };
+        let last_index = last.index;
+        let entries = std::mem::take(&mut self.output.committed);
+        let is_leader = self.core.is_leader();
+        for entry in &entries {
+            // Only the entries that this member has proposed have a ticket.
+            if let Some(ticket) = &entry.ticket {
+                ticket.reply.set_waited_for(self.committed_by);
+                self.write_times.on_committed(entry.index, &ticket.reply, is_leader, now);
+            }
+        }
+        self.write_times.forget_below(last_index);
+        self.wiring.status.proposals_committed.fetch_add(entries.len() as u64, Ordering::Relaxed);
+        let sent = self.wiring.apply.send_unlimited(apply::CommittedEntries { entries, sent_at: now });
+        // The applier stops only after raft has stopped. So a closed mailbox means that it has failed.
+        assert!(sent.is_ok(), "the applier has failed");
+    }
+
+    fn send_answers(&mut self) {
+        if self.output.answers.is_empty() && self.output.read_answers.is_empty() {
+            return;
+        }
+        let mut batch = self.wiring.answer_queues.new_batch();
+        for (reply, outcome) in self.output.answers.drain(..) {
+            if outcome.is_err() {
+                self.wiring.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
+            }
+            batch.add(reply, outcome);
+        }
+        for (reply, index) in self.output.read_answers.drain(..) {
+            reply.set_waited_for(self.confirmed_by);
+            batch.add_read_index(reply, index);
+        }
+        batch.send();
+    }
+
     /// Returns whether a regular tick was due.
     fn tick_if_due(&mut self, now: Instant) -> bool {
+        let is_stopping = self.stopped_tx.is_some();
+        if is_stopping {
+            return false;
+        }
         let is_due = self.clock.take_tick(now);
         if is_due {
             self.core.tick(now);
         }
-        let extra_ticks =
-            self.clock.take_advance(now, self.core.has_leader(), || self.wiring.network.count_connected());
+        // Additional ticks shorten the first election after a start.
+        let count_connected = || self.wiring.network.count_connected();
+        let extra_ticks = self.clock.take_advance(now, self.core.has_leader(), count_connected);
         for _ in 0..extra_ticks {
             self.core.tick(now);
         }
         is_due
+    }
+
+    /// Sends the commit index alone if no entries have carried it within [`COMMIT_DELAY`].
+    fn send_commit_if_due(&mut self, now: Instant) {
+        let Some(send_at) = self.send_commit_at else { return };
+        if now < send_at {
+            return;
+        }
+        self.send_commit_at = None;
+        if self.core.has_unsent_commit() {
+            sim::count_branch("a leader sends its commit index without entries");
+            self.core.send_commit();
+        }
+    }
+
+    /// Lets the core decide whether proposals wait for a group commit, and sets the timer that ends the wait.
+    fn collect_proposals(&mut self, now: Instant) {
+        if let Some(until) = self.collect_until
+            && now >= until
+        {
+            self.collect_until = None;
+        }
+        if let Some(delay) = self.core.collect_proposals(now) {
+            sim::count_branch("a leader collects proposals");
+            self.collect_until = Some(now + delay);
+        }
+    }
+
+    /// Lets the core do the work that is due. Its effects are then in `output`.
+    fn poll_core(&mut self, now: Instant) {
+        let room = MailboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
+        let applied = self.wiring.applied.load(Ordering::Relaxed);
+        self.send_commit_if_due(now);
+        self.collect_proposals(now);
+        self.core.poll(applied, room, &mut self.output);
+        // A removed member stops only after the poll, because the last messages may have committed proposals, such as
+        // the removal itself. The second poll returns the rejections of all other requests.
+        if self.is_removed {
+            self.is_removed = false;
+            self.core.stop();
+            self.core.poll(applied, room, &mut self.output);
+        }
+        if self.send_commit_at.is_none() && self.core.has_unsent_commit() {
+            self.send_commit_at = Some(now + COMMIT_DELAY);
+        }
+    }
+
+    /// Makes the new `state` visible to other threads.
+    fn publish_state(&mut self, state: &CurrentState, now: Instant) {
+        // This comes before the update of the status, from which it reads the old leader.
+        self.log_elections(state);
+        let leader_change = self.leader_changes.update(state, || self.core.is_disk_stalled(), now);
+        if let Some(change) = leader_change {
+            self.wiring.status.add_leader_change(change);
+        }
+        self.wiring.status.update(state, now);
+        self.wiring.status.set_leads_until(self.core.leads_until());
     }
 
     fn report_unsynced_bytes(&mut self, now: Instant) {
@@ -252,7 +337,8 @@ impl RaftActor {
     /// Reads the knobs of the peers, and reports their backlogs.
     fn update_peers(&mut self, last_index: u64, now: Instant) {
         let peers = self.wiring.network.peers();
-        self.core.windows.set_limits(peers.iter().map(|(id, stats)| (*id, stats.knob("unacknowledged_bytes").value())));
+        let window_limits = peers.iter().map(|(id, stats)| (*id, stats.knob("unacknowledged_bytes").value()));
+        self.core.windows.set_limits(window_limits);
         self.backlogs.update(&peers, |id| self.core.flow_of(id), last_index, now);
         self.wiring.status.backlogs.store(Arc::new(self.backlogs.by_member.clone()));
     }
@@ -273,7 +359,8 @@ impl Actor for RaftActor {
     fn on_message(&mut self, input: Input, turn: &mut Turn<Self>) {
         match input {
             Input::Propose(proposal) => {
-                // `write_times` splits this time after the commit. A request that ends before has waited for its quorum.
+                // After the commit, `write_times` splits this stage into its parts. If the request ends earlier, all of
+                // its time counts as waiting for the quorum. The quorum of a single member is its own disk.
                 let until_commit = if self.is_only_member { Stage::Wal } else { Stage::Replicate };
                 proposal.ticket.reply.enter_stage(until_commit, turn.now);
                 self.core.propose(proposal);
@@ -320,7 +407,7 @@ impl Actor for RaftActor {
             Control::Inspect(answer) => {
                 let _ = answer.send(self.core.inspect());
             }
-            Control::LogFailed => panic!("the log writer has failed"),
+            Control::LogFailed => panic!("the WAL writer has failed"),
             Control::Stop(stopped_tx) => {
                 self.core.stop();
                 self.stopped_tx = Some(stopped_tx);
@@ -332,51 +419,28 @@ impl Actor for RaftActor {
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         self.core.unsynced_bytes_max = self.unsynced_bytes.value() as usize;
-        let has_ticked = self.stopped_tx.is_none() && self.tick_if_due(turn.now);
+        let has_ticked = self.tick_if_due(turn.now);
         self.core.check_leader(turn.now);
-        let room = MailboxRoom { log: self.wiring.wal.stats.room() > 0, apply: self.wiring.apply.stats.room() };
-        let applied = self.wiring.applied.load(Ordering::Relaxed);
-        if self.send_commit_at.is_some_and(|at| turn.now >= at) {
-            self.send_commit_at = None;
-            if self.core.has_unsent_commit() {
-                sim::count_branch("a leader sends its commit index without entries");
-                self.core.send_commit();
-            }
-        }
-        self.collect_until.take_if(|until| turn.now >= *until);
-        if let Some(delay) = self.core.collect_proposals(turn.now) {
-            sim::count_branch("a leader collects proposals");
-            self.collect_until = Some(turn.now + delay);
-        }
-        self.core.poll(applied, room, &mut self.output);
-        // A removed member stops only after the poll, because the last messages may have committed proposals, such as the
-        // removal itself.
-        if std::mem::take(&mut self.is_removed) {
-            self.core.stop();
-            self.core.poll(applied, room, &mut self.output);
-        }
-        if self.send_commit_at.is_none() && self.core.has_unsent_commit() {
-            self.send_commit_at = Some(turn.now + COMMIT_DELAY);
-        }
-        // Update the status before any message or answer is sent. Otherwise a client could learn of a new leader or
-        // term from another member, and then get an older status from this member (H-41).
+        self.poll_core(turn.now);
+
         let state = self.core.current_state();
         self.is_only_member = state.is_only_member;
-        self.log_elections(&state);
-        if let Some(change) = self.leader_changes.update(&state, || self.core.is_disk_stalled(), turn.now) {
-            self.wiring.status.add_leader_change(change);
-        }
-        self.wiring.status.update(&state, turn.now);
-        self.wiring.status.set_leads_until(self.core.leads_until());
+        // IMPORTANT: publish the state before any message or answer is sent. Otherwise a client could learn of a new
+        // leader or term from another member, and then get an older status from this member (H-41).
+        self.publish_state(&state, turn.now);
         self.carry_out_effects(turn.now);
+
         self.report_unsynced_bytes(turn.now);
         if has_ticked {
             self.update_peers(state.last_index, turn.now);
         }
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
         self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);
-        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several seconds.
-        if has_ticked && state.is_leader && state.is_only_member && !self.wiring.status.has_pending_requests() {
+
+        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several
+        // seconds.
+        let leads_alone = state.is_leader && state.is_only_member;
+        if has_ticked && leads_alone && !self.wiring.status.has_pending_requests() {
             self.clock.be_quiet_until(turn.next_tick(QUIET_INTERVAL));
         }
         self.clock.update(&state, turn.now);
@@ -391,9 +455,13 @@ impl Actor for RaftActor {
     }
 
     /// Whether raft needs another turn although no message is waiting: entries or proposals are left, and the mailboxes
-    /// of the log writer and the applier have room for them. If a mailbox is full, its actor wakes raft later.
+    /// of the WAL writer and the applier have room for them. If a mailbox is full, its actor wakes raft later.
     fn has_work(&self) -> bool {
         let can_append = || self.core.can_propose() && self.wiring.wal.stats.room() > 0;
-        (self.core.can_dispatch() || can_append()) && self.wiring.apply.stats.room() > 0
+        if !self.core.can_dispatch() && !can_append() {
+            return false;
+        }
+        // Proposals need this room, too. It is checked last, because `room` records that raft waits for a full mailbox.
+        self.wiring.apply.stats.room() > 0
     }
 }

@@ -43,7 +43,7 @@ struct Node {
     output: Output,
     /// While this is true, the disk does not complete any writes.
     is_disk_stuck: bool,
-    /// Whether the mailboxes of the log writer and of the applier are full.
+    /// Whether the mailboxes of the WAL writer and of the applier are full.
     are_mailboxes_full: bool,
     /// Whether the applier accepts entries but does not process them.
     is_applier_stuck: bool,

@@ -1,5 +1,7 @@
 //! The logic of the raft actor, without I/O. It receives messages, ticks and completed log writes, and returns log
 //! writes, committed entries, messages and answers to requests.
+//!
+//! Begin with [`Raft::poll`] and [`Raft::tick`]. The other methods of [`Raft`] are in the files of `core/`, by subject.
 
 mod incoming;
 mod leadership;
@@ -22,7 +24,7 @@ use super::{
     backlogs::Flow,
     convert,
     dispatch::{DispatchQueue, UNSENT_MESSAGES_MAX},
-    election::{self, Election, Suspicion},
+    election::{Election, Suspicion},
     group_commit::GroupCommit,
     log::MemLog,
     logger::TracingDrain,
@@ -56,10 +58,10 @@ pub struct Output {
     pub read_answers: Vec<ReadAnswer>,
 }
 
-/// Free space in the mailboxes of the log writer and of the applier.
+/// Free space in the mailboxes of the WAL writer and of the applier.
 #[derive(Clone, Copy, Debug)]
 pub struct MailboxRoom {
-    /// Whether the mailbox of the log writer has room for another write.
+    /// Whether the mailbox of the WAL writer has room for another write.
     pub log: bool,
     /// Free bytes in the mailbox of the applier. While at least one byte is free, one entry of any size may be sent.
     pub apply: usize,
@@ -69,6 +71,7 @@ impl MailboxRoom {
     pub const UNLIMITED: MailboxRoom = MailboxRoom { log: true, apply: usize::MAX };
 }
 
+/// The core of the raft actor. Not to be confused with `Raft<MemLog>`, the state machine of raft-rs in `node.raft`.
 pub struct Raft {
     node: RawNode<MemLog>,
     options: Options,
@@ -102,7 +105,7 @@ pub struct Raft {
     lost_by_cluster: Option<u64>,
     /// If set, this member accepts only so many more bytes of log entries from the leader. It still votes.
     pub entry_bytes_left: Option<usize>,
-    /// The knob `unsynced_bytes` of the log writer.
+    /// The knob `unsynced_bytes` of the WAL writer.
     pub unsynced_bytes_max: usize,
 }
 
@@ -117,11 +120,13 @@ impl Raft {
         // The commit index in the log may be below the index that the store has applied, because a change of the commit
         // index alone is not synced.
         hard_state.commit = hard_state.commit.max(recovered.applied);
-        let entries = recovered
-            .entries
-            .iter()
-            .map(|e| convert::entry_from_pb(e).ok_or_else(|| format!("unknown type of log entry {e:?}")))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut entries = Vec::with_capacity(recovered.entries.len());
+        for stored in &recovered.entries {
+            let Some(entry) = convert::entry_from_pb(stored) else {
+                return Err(format!("unknown type of log entry {stored:?}"));
+            };
+            entries.push(entry);
+        }
         let conf_state = convert::conf_state_from_pb(&recovered.conf_state);
         let mut log = MemLog::new(recovered.last_compacted, entries, hard_state, conf_state);
         log.applied = recovered.applied;
@@ -172,71 +177,49 @@ impl Raft {
         })
     }
 
-    /// Proposes queued requests and, if the log writer has room, processes the work that raft-rs returns. Then, if the
-    /// applier has room, dispatches committed entries to it. While the applier is slow, proposals wait, but heartbeats,
-    /// votes and commits continue. `applied` is the index of the last entry whose effects are visible to readers. If
-    /// `applied` is too far behind the commit index, proposals are rejected.
+    /// Starts waiting requests, and collects the work that is due in `output`.
+    ///
+    /// While the applier is slow, proposals wait, but heartbeats, votes and commits continue. `applied` is the index of
+    /// the last entry whose effects are visible to readers. If it is too far behind the commit index, proposals are
+    /// rejected.
     pub fn poll(&mut self, applied: u64, room: MailboxRoom, output: &mut Output) {
         if self.can_campaign() {
             self.transfer.campaign_if_due(&mut self.node.raft, self.ticks);
         }
         self.dispatch.record_applied(applied, self.ticks);
+
         let has_log_room = room.log && self.has_log_room();
         self.slow_disk.is_queue_full = !has_log_room;
         if self.can_start_requests(has_log_room) {
             self.start_requests(applied, room);
         }
+
+        // This comes before the `Ready`, which would make all messages of a follower wait for its disk.
         self.send_without_sync(output);
         if has_log_room {
-            let term = self.node.raft.term;
-            let is_responsive = |id| self.silence.ticks_of(id, term).silent < self.options.election_ticks as u64;
-            self.windows.adjust(&mut self.node.raft, self.unsynced_bytes_max, self.ticks, is_responsive);
-            if self.index_awaited_by_others > self.sent_commit {
-                self.send_commit();
-            }
-            while self.node.has_ready() {
-                self.take_ready(output);
-            }
-            self.queue_committed();
-            if let Some(number) = self.writes.take_requested_commit_write() {
-                let hard_state = Some(self.hard_state_for_log());
-                output.appends.push(Append {
-                    number,
-                    snapshot: None,
-                    entries: Vec::new(),
-                    hard_state,
-                    must_sync: false,
-                });
-            }
+            self.take_work_of_node(output);
         } else if self.node.has_ready() {
-            sim::count_branch("raft waited for the log writer");
+            // The other messages stay in raft-rs until the WAL writer has room. They must not pile up there.
+            sim::count_branch("raft waited for the WAL writer");
             snapshots::truncate_messages(&mut self.node.raft.msgs, UNSENT_MESSAGES_MAX);
         }
-        // After a transfer, the successor revokes leases without a delay. So this member must not renew leases on the basis
-        // of an earlier read round.
-        if !self.is_leader() || self.node.raft.lead_transferee.is_some() {
+
+        // After a transfer, the successor revokes leases without a delay. So this member must not renew leases on the
+        // basis of an earlier read round.
+        if !self.is_leader() || self.is_handing_over() {
             self.reads.confirmed_at = None;
         }
-        if room.apply == 0 && self.can_dispatch() {
-            sim::count_branch("raft waited for the applier");
-        }
-        if let Some(index) = self.dispatch.dispatch(room.apply, &mut output.committed) {
-            // Tells raft-rs that the dispatched entries are applied, although the applier may not have processed them
-            // yet. This is safe, because the applier processes them in order and raft-rs never reads the store.
-            // Membership changes are reported later, when they have taken effect.
-            self.mark_applied(index);
-        }
-        // Drop forwarded proposals of earlier terms, because they may already have been retried. The old leader would
-        // drop them, too, unless it has restarted as etcd.
-        let is_current = |term| term == self.node.raft.term;
-        output.messages.retain(|m| m.r#type() != raftpb::MessageType::MsgProp || m.log_term.is_none_or(is_current));
+
+        self.dispatch_committed(room.apply, output);
+        self.drop_proposals_of_earlier_terms(&mut output.messages);
         output.answers.append(&mut self.answers);
         output.read_answers.append(&mut self.read_answers);
     }
 
     /// Passes waiting proposals and reads to raft-rs.
     fn start_requests(&mut self, applied: u64, room: MailboxRoom) {
-        if !self.has_backlog() && !self.group_commit.is_collecting() {
+        let must_proposals_wait = self.has_backlog() || self.group_commit.is_collecting();
+        if !must_proposals_wait {
             self.repeat_lost_proposals();
             if room.apply > 0 {
                 self.propose_queued(applied);
@@ -246,6 +229,7 @@ impl Raft {
                 self.group_commit.end_batch();
             }
         }
+        // Reads add nothing to the log, so they wait neither for a backlog nor for a group commit.
         self.step_forwarded_reads();
         self.start_read_round();
     }
@@ -255,12 +239,31 @@ impl Raft {
         if self.is_leader() { has_log_room } else { self.is_vote_durable() }
     }
 
-    /// Whether too many bytes of entries wait for the log writer or for the applier. If so, this member accepts no
+    /// Whether too many bytes of entries wait for the WAL writer or for the applier. If so, this member accepts no
     /// further entries.
     fn has_backlog(&self) -> bool {
+        // These entries are still in raft-rs. The WAL writer gets them with the next `Ready`.
         let unwritten_bytes = self.node.raft.raft_log.unstable.entries_size;
-        let is_log_far_behind = || !self.has_log_room() && unwritten_bytes >= self.queued_bytes_max();
-        unwritten_bytes + self.dispatch.queue_bytes() >= self.options.backlog_bytes_max || is_log_far_behind()
+        let waiting_bytes = unwritten_bytes + self.dispatch.queue_bytes();
+        if waiting_bytes >= self.options.backlog_bytes_max {
+            return true;
+        }
+        // The queue of the WAL writer is full, and the entries that wait would fill it again.
+        !self.has_log_room() && unwritten_bytes >= self.queued_bytes_max()
+    }
+
+    /// Moves about `room` bytes of committed entries to `output`, for the applier.
+    fn dispatch_committed(&mut self, room: usize, output: &mut Output) {
+        if room == 0 && self.can_dispatch() {
+            sim::count_branch("raft waited for the applier");
+        }
+        let last_normal_entry = self.dispatch.dispatch(room, &mut output.committed);
+        if let Some(index) = last_normal_entry {
+            // The applier may not have processed these entries yet. raft-rs can still treat them as applied, because
+            // the applier processes them in order and raft-rs never reads the store. Membership changes are reported
+            // later, when they have taken effect.
+            self.mark_applied(index);
+        }
     }
 
     /// Whether committed entries can be sent to the applier as soon as its mailbox has room.
@@ -272,61 +275,65 @@ impl Raft {
     pub fn tick(&mut self, now: Instant) {
         self.ticks += 1;
         self.silence.tick(&self.node.raft);
-        // Pause the election timeout while the vote is synced. Otherwise elections with slow disks would always time out.
-        let waits_for_own_vote = self.writes.is_vote_in_flight() && !self.is_leader();
-        if !waits_for_own_vote {
-            self.election.tick();
-        }
-        let was_leader = self.is_leader();
-        self.check_disk_of_leader(now);
-        // A member whose disk is stuck starts no election, so that a member with a working disk can lead.
-        let must_not_lead = !self.is_leader() && self.is_disk_stuck() && !membership::is_sole_voter(&self.node.raft);
-        if self.can_campaign() && !waits_for_own_vote && !must_not_lead {
-            // The tick starts an election if the election timeout has passed, so set the timeout first.
-            election::set_random_timeout(&mut self.node.raft, self.options.seed);
-            self.node.tick();
-        }
-        if was_leader && !self.is_leader() {
-            self.election.begin(&self.node.raft);
-        }
-        // Write the commit index at each tick: after a kill, `--force-new-cluster` keeps only the entries up to the commit
-        // index in the log. A sole voter needs no extra write: see `hard_state_for_log`.
+        self.tick_leadership(now);
+        // After a kill, `--force-new-cluster` keeps only the entries up to the commit index in the log. So that index
+        // is written at each tick. A sole voter needs no extra write: see `hard_state_for_log`.
         if !membership::is_sole_voter(&self.node.raft) {
             self.writes.request_commit_write();
         }
         self.campaign_if_sole_voter();
         self.membership.send_commit_if_removed(&mut self.node.raft);
-        // Drop forwarded proposals that have waited for two election timeouts.
-        let election_ticks = self.options.election_ticks as u64;
-        self.proposals.expire_forwarded((self.ticks + 1).saturating_sub(2 * election_ticks));
+        self.expire(now);
+    }
+
+    /// Ends the requests that have waited too long, and forgets the snapshots that no longer hold back the log.
+    fn expire(&mut self, now: Instant) {
+        let forwarded_wait_ticks = 2 * self.election_ticks();
+        let oldest_kept_tick = (self.ticks + 1).saturating_sub(forwarded_wait_ticks);
+        self.proposals.expire_forwarded(oldest_kept_tick);
+
         let members = self.node.raft.prs();
         self.snapshots.expire(self.ticks, |id| members.get(id).is_some());
 
         self.proposals.expire(now, self.ticks, &mut self.answers);
-        let expired = self.reads.take_expired(now);
-        self.read_answers.extend(expired.into_iter().map(|read| (read.reply, Err(Error::Timeout))));
+        for read in self.reads.take_expired(now) {
+            self.read_answers.push((read.reply, Err(Error::Timeout)));
+        }
+    }
+
+    /// The election timeout in ticks.
+    fn election_ticks(&self) -> u64 {
+        self.options.election_ticks as u64
     }
 
     /// Called when the applier has recorded or rejected the membership change at `report.index`. Tells raft-rs to use
     /// the new membership, and answers the caller.
     pub fn on_conf_changed(&mut self, report: ConfChanged, output: &mut Output) {
         self.dispatch.finish_conf_change(report.index);
-        // If the leader has sent a snapshot that is newer than this change, raft-rs already uses the snapshot's
-        // membership, and the change is ignored. `dispatch` learns of the snapshot later than raft-rs, so use the
-        // higher of their two snapshot indexes.
-        let accepted_snapshot_index =
-            self.node.snap().and_then(|snapshot| snapshot.metadata.as_ref()).map_or(0, |meta| meta.index);
-        if report.index > self.dispatch.snapshot_index().max(accepted_snapshot_index) {
+        // If a snapshot of the leader contains this change, raft-rs already uses the snapshot's membership.
+        let is_in_snapshot = report.index <= self.newest_snapshot_index();
+        if !is_in_snapshot {
             self.membership.apply_change(&mut self.node, report.change);
             self.mark_applied(report.index);
             self.membership.step_down_if_removed(&mut self.node.raft);
             if let Some((raftpb::ConfChangeType::ConfChangeRemoveNode, id)) = report.change {
+                // If the leader was removed, the others need not wait for the election timeout.
                 self.election.suspect(id, Suspicion::Removed, &mut self.node.raft);
             }
         }
         self.answers.extend(report.answer);
         self.dispatch.send_delayed(&mut output.messages);
         self.campaign_if_sole_voter();
+    }
+
+    /// Returns the index of the newest snapshot that this member has accepted from a leader, or 0.
+    fn newest_snapshot_index(&self) -> u64 {
+        let known_index = self.dispatch.snapshot_index();
+        // `dispatch` learns of a snapshot only with the next `Ready`. Until then, raft-rs holds it.
+        match self.node.snap() {
+            Some(accepted) => known_index.max(accepted.get_metadata().index),
+            None => known_index,
+        }
     }
 
     /// Called when the applier has installed the snapshot at `index`.
@@ -339,11 +346,12 @@ impl Raft {
     pub fn on_unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
         self.probes.end_pause(id);
-        if id == self.node.raft.leader_id {
+        let leader = self.node.raft.leader_id;
+        if id == leader {
             self.unreachable_leader = Some(id);
         }
         // The message may also have been for the leader if none is known, because a suspected leader may return.
-        if [id, raft::INVALID_ID].contains(&self.node.raft.leader_id) {
+        if id == leader || leader == raft::INVALID_ID {
             self.proposals.on_message_lost();
         }
     }
@@ -351,6 +359,7 @@ impl Raft {
     /// Called when the transfer of a snapshot has ended.
     pub fn on_snapshot_sent(&mut self, request: SnapshotRequest, delivered: bool) {
         self.snapshots.finish(request, self.ticks);
+        // raft-rs would mistake the result of an older request for that of its newest one.
         if request.is_awaited(&self.node.raft) {
             let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.node.report_snapshot(request.to, status);
@@ -362,7 +371,9 @@ impl Raft {
         self.is_stopping = true;
         self.send_commit();
         self.proposals.stop(&mut self.answers);
-        self.read_answers.extend(self.reads.take_all().into_iter().map(|read| (read.reply, Err(Error::Stopped))));
+        for read in self.reads.take_all() {
+            self.read_answers.push((read.reply, Err(Error::Stopped)));
+        }
     }
 
     pub(crate) fn commit_index(&self) -> u64 {
@@ -406,8 +417,10 @@ impl Raft {
         self.reads.count()
     }
 
+    /// Returns how entries flow to the member `id`. Returns `None` unless this member is its leader.
     pub(super) fn flow_of(&self, id: u64) -> Option<Flow> {
-        let is_responsive = self.silence.ticks_of(id, self.node.raft.term).silent < self.options.election_ticks as u64;
+        let silent_ticks = self.silence.ticks_of(id, self.node.raft.term).silent;
+        let is_responsive = silent_ticks < self.election_ticks();
         self.windows.flow_of(id, &self.node.raft, is_responsive)
     }
 

@@ -60,6 +60,7 @@ impl DispatchQueue {
         self.is_installing
     }
 
+    /// Notes the progress of the applier, for [`Self::is_applier_stuck`].
     pub(crate) fn record_applied(&mut self, applied: u64, tick: u64) {
         let is_applier_idle = applied >= self.dispatched_index && self.queue.is_empty();
         if applied > self.applied_index || is_applier_idle {
@@ -101,17 +102,21 @@ impl DispatchQueue {
             && self.is_ready()
             && let Some(entry) = self.queue.pop_front()
         {
-            // `apply::core` checks for gaps, too.
+            // The applier checks for gaps, too.
             assert_eq!(entry.index, self.dispatched_index + 1, "gap in the committed log");
             self.dispatched_index = entry.index;
             bytes += entry.bytes();
             self.queue_bytes -= entry.bytes();
             if entry.is_conf_change {
+                // This ends the loop. The change counts as applied only when it has taken effect.
                 self.pending_conf_change = Some(entry.index);
             } else {
                 applied = Some(entry.index);
             }
             output.push(entry);
+        }
+        if self.queue.is_empty() {
+            debug_assert_eq!(self.queue_bytes, 0, "only queued entries are counted");
         }
         applied
     }
@@ -122,6 +127,7 @@ impl DispatchQueue {
         if self.pending_conf_change == Some(index) {
             self.pending_conf_change = None;
         } else {
+            // A snapshot has arrived while the applier was recording the change.
             assert!(index <= self.snapshot_index, "the applier recorded an unknown membership change at {index}");
         }
     }
@@ -149,8 +155,11 @@ impl DispatchQueue {
         if !sim::has(Bug::EntriesAppliedTwice) {
             // The snapshot contains the effects of the queued entries, but not the results for the callers that
             // proposed them. So these callers get a timeout error.
-            let tickets = self.queue.drain(..).filter_map(|entry| entry.ticket);
-            answers.extend(tickets.map(|ticket| (ticket.reply, Err(Error::Timeout))));
+            for entry in self.queue.drain(..) {
+                if let Some(ticket) = entry.ticket {
+                    answers.push((ticket.reply, Err(Error::Timeout)));
+                }
+            }
             self.queue_bytes = 0;
         }
         self.pending_conf_change = None;

@@ -3,8 +3,8 @@
 //! While a leader is busy, new proposals wait for two things, but at most for `DELAY_MAX`:
 //!
 //! 1. The earlier entries are committed. Until then, the disks are working on those anyway.
-//! 2. Half of the recently active clients have sent a proposal. A client that got a response usually sends its next request
-//!    soon. The other half is not waited for, so that one batch is written while the other one is applied.
+//! 2. Half of the recently active clients have sent a proposal. A client that got a response usually sends its next
+//!    request soon. The other half is not waited for, so that one batch is written while the other one is applied.
 //!
 //! With few clients a leader is not busy, and nothing waits. Only the first batch after a burst may still wait.
 
@@ -30,25 +30,37 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Decides whether the `waiting` proposals wait longer. `uncommitted` is the number of entries that this leader has not
-    /// committed yet. If the proposals begin to wait, returns the time after which this function must be called again.
+    /// Decides whether the `waiting` proposals wait longer. `uncommitted` is the number of entries that this leader has
+    /// not committed yet. If the proposals begin to wait, returns the time after which this function must be called
+    /// again.
     pub(crate) fn update(&mut self, now: Instant, waiting: u64, uncommitted: u64) -> Option<Duration> {
+        let in_progress = waiting + uncommitted;
         let is_overdue = self.deadline.is_some_and(|deadline| now >= deadline);
         if uncommitted >= BUSY_ENTRIES {
             self.busy_until = Some(now + BUSY_TIME);
-        } else if is_overdue && waiting + uncommitted < BUSY_ENTRIES {
-            // Most clients are gone.
+        } else if is_overdue && in_progress < BUSY_ENTRIES {
+            // A whole wait has brought few proposals, so the burst is over. The remaining clients must not wait again.
             self.busy_until = None;
         }
+
         let is_busy = self.busy_until.is_some_and(|until| now < until);
-        self.peak = if is_busy { self.peak.max(waiting + uncommitted) } else { 0 };
-        let has_reason_to_wait = uncommitted > 0 || waiting < self.peak / 2;
-        self.is_collecting = is_busy && waiting > 0 && !is_overdue && has_reason_to_wait;
-        if self.is_collecting && self.deadline.is_none() {
-            self.deadline = Some(now + DELAY_MAX);
-            return Some(DELAY_MAX);
+        if !is_busy {
+            self.peak = 0;
+            self.is_collecting = false;
+            return None;
         }
-        None
+        self.peak = self.peak.max(in_progress);
+
+        // The peak stands for the number of active clients.
+        let expects_more_clients = waiting < self.peak / 2;
+        let has_reason_to_wait = uncommitted > 0 || expects_more_clients;
+        self.is_collecting = waiting > 0 && !is_overdue && has_reason_to_wait;
+        // Later proposals join the batch, and do not extend its wait.
+        if !self.is_collecting || self.deadline.is_some() {
+            return None;
+        }
+        self.deadline = Some(now + DELAY_MAX);
+        Some(DELAY_MAX)
     }
 
     pub(crate) fn is_collecting(&self) -> bool {
@@ -57,7 +69,9 @@ impl GroupCommit {
 
     /// Called when all queued proposals are in the log.
     pub(crate) fn end_batch(&mut self) {
-        if self.deadline.take().is_some() {
+        let has_waited = self.deadline.is_some();
+        self.deadline = None;
+        if has_waited {
             self.peak -= self.peak / PEAK_BATCHES;
         }
     }
@@ -118,7 +132,7 @@ mod tests {
         assert_eq!(group.update(start, 0, 100), None);
         assert_eq!(group.update(start, 1, 100), Some(DELAY_MAX));
         assert_eq!((group.update(start + DELAY_MAX / 2, 1, 100), group.is_collecting()), (None, true));
-        // The log writer has no room, so the proposals stay queued.
+        // The WAL writer has no room, so the proposals stay queued.
         for time in [DELAY_MAX, 2 * DELAY_MAX] {
             assert_eq!((group.update(start + time, 1, 100), group.is_collecting()), (None, false));
         }

@@ -31,6 +31,12 @@ pub(crate) struct MemLog {
 
 /// Approximate memory use of an entry without its data.
 const ENTRY_OVERHEAD: usize = 128;
+/// Approximate size of an encoded entry without its data.
+const ENCODED_OVERHEAD: u64 = 24;
+
+fn memory_bytes(entry: &Entry) -> usize {
+    entry.data.len() + ENTRY_OVERHEAD
+}
 
 impl MemLog {
     pub(crate) fn new(
@@ -51,7 +57,7 @@ impl MemLog {
         log
     }
 
-    fn first(&self) -> u64 {
+    pub(crate) fn first(&self) -> u64 {
         self.last_compacted.index + 1
     }
 
@@ -59,9 +65,14 @@ impl MemLog {
         self.last_compacted.index + self.entries.len() as u64
     }
 
+    /// Returns the position in `entries` for an index that is not compacted.
+    fn position(&self, index: u64) -> usize {
+        (index - self.first()) as usize
+    }
+
     /// Panics if the log does not have this entry.
     pub(crate) fn entry(&self, index: u64) -> &Entry {
-        &self.entries[(index - self.first()) as usize]
+        &self.entries[self.position(index)]
     }
 
     /// Appends entries. If the log already has an entry at the first new index, that entry and all later ones are
@@ -75,11 +86,11 @@ impl MemLog {
         assert!(first.index <= self.last() + 1, "gap in the log before index {}", first.index);
         while self.last() >= first.index {
             if let Some(replaced) = self.entries.pop_back() {
-                self.bytes -= replaced.data.len() + ENTRY_OVERHEAD;
+                self.bytes -= memory_bytes(&replaced);
             }
         }
         for entry in entries {
-            self.bytes += entry.data.len() + ENTRY_OVERHEAD;
+            self.bytes += memory_bytes(&entry);
             self.entries.push_back(entry);
         }
     }
@@ -89,7 +100,7 @@ impl MemLog {
         while self.last_compacted.index < index
             && let Some(entry) = self.entries.pop_front()
         {
-            self.bytes -= entry.data.len() + ENTRY_OVERHEAD;
+            self.bytes -= memory_bytes(&entry);
             self.last_compacted = EntryId { index: entry.index, term: entry.term };
         }
     }
@@ -106,13 +117,18 @@ impl MemLog {
     /// dropped. Of the entries up to `synced_index`, the last `keep_count` stay in memory for slow followers, or fewer
     /// if the whole log would exceed `keep_bytes`.
     pub(crate) fn compactable_index(&self, synced_index: u64, keep_count: u64, keep_bytes: usize) -> u64 {
-        let mut index = synced_index.saturating_sub(keep_count).max(self.last_compacted.index);
-        let mut bytes = self.bytes;
-        for entry in self.entries.iter().take_while(|e| e.index <= synced_index) {
-            if bytes <= keep_bytes && entry.index > index {
+        let index_by_count = synced_index.saturating_sub(keep_count);
+        let mut index = index_by_count.max(self.last_compacted.index);
+        let mut remaining_bytes = self.bytes;
+        for entry in &self.entries {
+            if entry.index > synced_index {
                 break;
             }
-            bytes -= entry.data.len() + ENTRY_OVERHEAD;
+            let is_within_count = entry.index > index;
+            if is_within_count && remaining_bytes <= keep_bytes {
+                break;
+            }
+            remaining_bytes -= memory_bytes(entry);
             index = index.max(entry.index);
         }
         index
@@ -139,15 +155,13 @@ impl Storage for MemLog {
             return Err(Error::Store(StorageError::Compacted));
         }
         assert!(high <= self.last() + 1, "raft reads entries up to {high}, but the log ends at {}", self.last());
-        let max = max_size.into().unwrap_or(u64::MAX);
-        let mut size = 0;
-        let from = (low - self.first()) as usize;
+        let bytes_max = max_size.into().unwrap_or(u64::MAX);
+        let mut bytes = 0;
         let mut found = Vec::new();
-        for entry in self.entries.range(from..(high - self.first()) as usize) {
-            // 24 bytes is an estimate for the encoded fields other than the data. At least one entry is returned, even
-            // if it exceeds the limit.
-            size += entry.data.len() as u64 + 24;
-            if size > max && !found.is_empty() {
+        for entry in self.entries.range(self.position(low)..self.position(high)) {
+            bytes += entry.data.len() as u64 + ENCODED_OVERHEAD;
+            // The first entry is always returned. Otherwise an entry above the limit could never be sent.
+            if bytes > bytes_max && !found.is_empty() {
                 break;
             }
             found.push(entry.clone());
@@ -162,7 +176,7 @@ impl Storage for MemLog {
         if index < self.last_compacted.index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        match self.entries.get((index - self.first()) as usize) {
+        match self.entries.get(self.position(index)) {
             Some(entry) => Ok(entry.term),
             None => Err(Error::Store(StorageError::Unavailable)),
         }
@@ -179,18 +193,20 @@ impl Storage for MemLog {
     /// Returns only the metadata of a snapshot: the membership, and the lowest index that the snapshot may have. The
     /// snapshotter adds the data when the snapshot is sent.
     fn snapshot(&self, request_index: u64, _: u64) -> Result<Snapshot> {
-        match self.term(self.applied) {
-            Ok(term) if self.applied >= request_index.max(1) => {
-                let metadata = SnapshotMetadata {
-                    conf_state: Some(self.conf_state.clone()).into(),
-                    index: self.applied,
-                    term,
-                    ..Default::default()
-                };
-                Ok(Snapshot { metadata: Some(metadata).into(), ..Default::default() })
-            }
-            _ => Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable)),
+        // raft-rs asks again after this error, and panics at any other.
+        let unavailable = Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        // raft-rs also panics at a snapshot with the index 0.
+        if self.applied == 0 || self.applied < request_index {
+            return unavailable;
         }
+        let Ok(term) = self.term(self.applied) else { return unavailable };
+        let metadata = SnapshotMetadata {
+            conf_state: Some(self.conf_state.clone()).into(),
+            index: self.applied,
+            term,
+            ..Default::default()
+        };
+        Ok(Snapshot { metadata: Some(metadata).into(), ..Default::default() })
     }
 }
 

@@ -1,4 +1,5 @@
-//! Notices in the messages of a leader that entries were lost, for example because a disk was replaced by an older copy.
+//! Notices in the messages of a leader that entries were lost, for example because a disk was replaced by an older
+//! copy.
 
 use raft::{RaftLog, eraftpb as rs};
 
@@ -22,13 +23,29 @@ pub(crate) fn assert_none_here(log: &RaftLog<MemLog>, heartbeat: &rs::Message) {
 /// Returns the index of an entry that is committed here, but that the sender of `append` has replaced by another one. A
 /// leader has all committed entries unless a quorum has lost them.
 pub(crate) fn replaced_by_leader(log: &RaftLog<MemLog>, append: &rs::Message) -> Option<u64> {
-    // raft-rs returns the term 0 for entries that are no longer in the log. Their term is at most that of later entries.
-    let differs = |sent: &EntryId| match log.term(sent.index).unwrap_or(0) {
-        0 => log.term(log.committed).is_ok_and(|newest_term| sent.term > newest_term),
-        own_term => sent.term != own_term,
-    };
+    // An append also names the entry before its first one.
     let previous = EntryId { index: append.index, term: append.log_term };
     let entries = append.entries.iter().map(|entry| EntryId { index: entry.index, term: entry.term });
-    let mut committed = [previous].into_iter().chain(entries).take_while(|sent| sent.index <= log.committed);
-    committed.find(differs).map(|sent| sent.index)
+    for sent in std::iter::once(previous).chain(entries) {
+        // A leader may replace entries that are not committed.
+        if sent.index > log.committed {
+            break;
+        }
+        if differs_from_committed(log, sent) {
+            return Some(sent.index);
+        }
+    }
+    None
+}
+
+/// Whether `sent` is certainly not the entry that is committed here at the same index.
+fn differs_from_committed(log: &RaftLog<MemLog>, sent: EntryId) -> bool {
+    // raft-rs returns the term 0 for entries that are no longer in the log.
+    let own_term = log.term(sent.index).unwrap_or(0);
+    if own_term != 0 {
+        return sent.term != own_term;
+    }
+    // Terms in the log never decrease, so the term of the dropped entry is at most that of the last committed one.
+    let Ok(commit_term) = log.term(log.committed) else { return false };
+    sent.term > commit_term
 }

@@ -42,7 +42,9 @@ impl Membership {
     /// applier rejected the change.
     pub(crate) fn apply_change(&mut self, node: &mut RawNode<MemLog>, change: Option<(ConfChangeType, u64)>) {
         let was_only_member = is_only_member(&node.raft);
-        if let Some(change) = change.and_then(|(kind, member)| convert::conf_change_from_pb(kind, member)) {
+        if let Some((kind, member)) = change
+            && let Some(change) = convert::conf_change_from_pb(kind, member)
+        {
             match node.apply_conf_change(&change) {
                 Ok(state) => node.mut_store().conf_state = state,
                 Err(e) => panic!("raft refuses a recorded membership change: {e}"),
@@ -56,31 +58,42 @@ impl Membership {
     /// Makes this member step down if it is a leader that has removed itself. raft-rs would let this member continue as
     /// leader.
     pub(crate) fn step_down_if_removed(&mut self, raft: &mut Raft<MemLog>) {
-        if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
-            let followers =
-                raft.prs().iter().map(|(id, progress)| Follower { id: *id, matched: progress.matched }).collect();
-            self.removed_leader = Some(RemovedLeader { term: raft.term, followers });
-            raft.become_follower(raft.term, raft::INVALID_ID);
-            self.send_commit_if_removed(raft);
+        let is_member = raft.prs().get(raft.id).is_some();
+        if raft.state != StateRole::Leader || is_member {
+            return;
         }
+        // This comes first, because `become_follower` resets the progress of all followers.
+        let followers =
+            raft.prs().iter().map(|(id, progress)| Follower { id: *id, matched: progress.matched }).collect();
+        self.removed_leader = Some(RemovedLeader { term: raft.term, followers });
+        raft.become_follower(raft.term, raft::INVALID_ID);
+        self.send_commit_if_removed(raft);
     }
 
     /// If this member was the leader until it was removed, sends the commit index to the other members.
     pub(crate) fn send_commit_if_removed(&self, raft: &mut Raft<MemLog>) {
-        let Some(removed) = self.removed_leader.as_ref().filter(|removed| removed.term == raft.term) else { return };
-        let from = raft.id;
-        let commit = raft.raft_log.committed;
-        raft.msgs.extend(removed.followers.iter().map(|follower| rs::Message {
-            msg_type: MessageType::MsgHeartbeat,
-            from,
-            to: follower.id,
-            term: removed.term,
-            commit: commit.min(follower.matched),
-            ..Default::default()
-        }));
+        let Some(removed) = &self.removed_leader else { return };
+        // Another member may lead in a later term.
+        if removed.term != raft.term {
+            return;
+        }
+        for follower in &removed.followers {
+            // A follower trusts the commit index of a heartbeat, so it must be known to have these entries.
+            let commit = raft.raft_log.committed.min(follower.matched);
+            let heartbeat = rs::Message {
+                msg_type: MessageType::MsgHeartbeat,
+                from: raft.id,
+                to: follower.id,
+                term: removed.term,
+                commit,
+                ..Default::default()
+            };
+            raft.msgs.push(heartbeat);
+        }
     }
 }
 
+/// Whether this member is the only voter. The cluster may also have learners.
 pub(crate) fn is_sole_voter(raft: &Raft<MemLog>) -> bool {
     raft.prs().conf().voters().ids().iter().eq([raft.id])
 }
@@ -97,9 +110,15 @@ pub(crate) fn is_sole_voter_with_unsynced_log(raft: &Raft<MemLog>) -> bool {
     raft.state != StateRole::Leader && is_sole_voter(raft) && log.persisted < log.last_index()
 }
 
-/// Whether this is a new leader that has not applied all entries of earlier terms. Until then, raft-rs refuses membership changes.
+/// Whether this is a new leader that has not applied all entries of earlier terms. Until then, raft-rs refuses
+/// membership changes.
 pub(crate) fn awaits_old_entries(raft: &Raft<MemLog>) -> bool {
-    raft.has_pending_conf() && raft.raft_log.term(raft.pending_conf_index).is_ok_and(|term| term < raft.term)
+    if !raft.has_pending_conf() {
+        return false;
+    }
+    // A new leader sets `pending_conf_index` to the end of its log, because any old entry may be a membership change.
+    let Ok(pending_term) = raft.raft_log.term(raft.pending_conf_index) else { return false };
+    pending_term < raft.term
 }
 
 /// Passes proposals to raft-rs on the leader. While a membership change is in progress, raft-rs refuses further
@@ -114,13 +133,15 @@ pub(crate) fn propose_as_leader(raft: &mut Raft<MemLog>, mut message: rs::Messag
     let mut changes: Vec<(usize, Bytes)> = Vec::new();
     for (position, entry) in message.entries.iter_mut().enumerate() {
         if entry.entry_type != rs::EntryType::EntryNormal {
-            changes.push((position, std::mem::take(&mut entry.data)));
+            let data = std::mem::take(&mut entry.data);
+            changes.push((position, data));
         }
     }
     raft.step(message)?;
     let mut refused = Vec::new();
     for (position, data) in changes {
-        if !insert_change_data(raft, first_index + position as u64, &data) {
+        let is_accepted = insert_change_data(raft, first_index + position as u64, &data);
+        if !is_accepted {
             refused.push(position);
         }
     }
@@ -132,14 +153,23 @@ pub(crate) fn propose_as_leader(raft: &mut Raft<MemLog>, mut message: rs::Messag
 fn insert_change_data(raft: &mut Raft<MemLog>, index: u64, data: &Bytes) -> bool {
     let mut is_accepted = false;
     let mut insert_data = |entry: &mut rs::Entry| {
+        // raft-rs has turned a refused change into an empty normal entry.
         if entry.index == index && entry.entry_type != rs::EntryType::EntryNormal {
             entry.data = data.clone();
             is_accepted = true;
         }
     };
-    raft.raft_log.unstable.entries.iter_mut().for_each(&mut insert_data);
-    let appends = raft.msgs.iter_mut().filter(|message| message.msg_type == MessageType::MsgAppend);
-    appends.flat_map(|message| message.entries.iter_mut()).for_each(insert_data);
+    for entry in &mut raft.raft_log.unstable.entries {
+        insert_data(entry);
+    }
+    // raft-rs has already copied the entry into its appends for the followers.
+    for message in &mut raft.msgs {
+        if message.msg_type == MessageType::MsgAppend {
+            for entry in message.entries.iter_mut() {
+                insert_data(entry);
+            }
+        }
+    }
     is_accepted
 }
 

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use super::{ChangeCause, ConfChanged, Inspection, ReadRequest, SnapshotRequest};
 use crate::wal;
 
-/// As [`Proposal::required_leader_term`], makes a proposal valid only while another member leads. No leader has this term.
+/// As [`Proposal::required_leader_term`], makes a proposal valid only while another member leads. No leader has this
+/// term.
 pub const NOT_LEADER: u64 = 0;
 
 /// A request to put into the log.
@@ -32,11 +33,11 @@ pub enum Input {
     Read(ReadRequest),
     /// A raft message with log entries, from another member.
     Step(Box<raftpb::Message>, Permit),
-    /// The streams of the member with this id have closed, and its port refuses new ones. This uses the data lane, so that it
-    /// comes after the last messages of those streams.
+    /// The streams of the member with this id have closed, and its port refuses new ones. This uses the data lane, so
+    /// that it comes after the last messages of those streams.
     ConnectionRefused(u64),
-    /// This member was removed, so its pending and later requests fail. This uses the data lane, because messages that are
-    /// still queued there may commit some of these requests.
+    /// This member was removed, so its pending and later requests fail. This uses the data lane, because messages that
+    /// are still queued there may commit some of these requests.
     Removed,
 }
 
@@ -63,8 +64,11 @@ impl Message for Input {
 
 /// Approximate memory use of a raft message.
 pub fn message_bytes(message: &raftpb::Message) -> usize {
-    let entry = |e: &raftpb::Entry| e.data.as_ref().map_or(0, Bytes::len) + size_of::<raftpb::Entry>();
-    size_of::<raftpb::Message>() + message.entries.iter().map(entry).sum::<usize>()
+    let mut bytes = size_of::<raftpb::Message>();
+    for entry in &message.entries {
+        bytes += size_of::<raftpb::Entry>() + entry.data().len();
+    }
+    bytes
 }
 
 /// Messages in the control lane of raft's mailbox, which is read before the data lane.
@@ -100,8 +104,8 @@ pub enum Control {
     TransferLeadership { to: u64, cause: ChangeCause },
     /// The other voters, the best leader first. Raft uses this order when it chooses a successor itself.
     RankSuccessors(Vec<u64>),
-    /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost full.
-    /// `None` ends the limit.
+    /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost
+    /// full. `None` ends the limit.
     LimitEntries(Option<usize>),
     /// Requests a copy of raft's state.
     Inspect(tokio::sync::oneshot::Sender<Inspection>),
@@ -141,8 +145,8 @@ impl From<StoreNotice> for Control {
     }
 }
 
-/// Returns a callback with which the log writer, the applier or the store writer reports to raft. With this callback, their
-/// modules need not depend on the module `raft`.
+/// Returns a callback with which the WAL writer, the applier or the store writer reports to raft. With this callback,
+/// their modules need not depend on the module `raft`.
 pub fn notifier<N: Into<Control>>(raft: &RaftSender) -> Box<dyn Fn(N) + Send> {
     let raft = raft.clone();
     Box::new(move |notice| _ = raft.control(notice.into()))

@@ -1,8 +1,8 @@
 //! Keeps track of snapshots that are being sent to other members. The log must keep the entries after such a snapshot,
 //! because the receiver needs them next.
 //!
-//! raft-rs sends a member no entries until it has the result of the transfer, and takes any result for that of its newest
-//! request. So no request may be dropped, and the results of older requests must not reach it.
+//! raft-rs sends a member no entries until it has the result of the transfer. So no request may be dropped. raft-rs
+//! also assumes that each result belongs to its newest request. So the results of older requests must not reach it.
 
 use std::collections::HashMap;
 
@@ -16,8 +16,8 @@ use super::log::MemLog;
 /// 30 s with the default tick.
 const KEEP_ENTRIES_TICKS: u64 = 300;
 
-/// Identifies a request of raft to send a snapshot. Raft asks again without a result only in a later term, or for a higher
-/// index.
+/// Identifies a request of raft to send a snapshot. Raft asks again without a result only in a later term, or for a
+/// higher index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotRequest {
     pub to: u64,
@@ -26,30 +26,46 @@ pub struct SnapshotRequest {
 }
 
 impl SnapshotRequest {
-    /// Returns `None` unless `message` is a `MsgSnap`. It must still have raft's index, not that of the store that is sent.
+    /// Returns `None` unless `message` is a `MsgSnap`. It must still have raft's index, not that of the store that is
+    /// sent.
     pub fn of(message: &raftpb::Message) -> Option<Self> {
-        (message.r#type() == raftpb::MessageType::MsgSnap).then(|| {
-            let metadata = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
-            Self { to: message.to(), term: message.term(), index: metadata.map_or(0, |metadata| metadata.index()) }
-        })
+        if message.r#type() != raftpb::MessageType::MsgSnap {
+            return None;
+        }
+        let index = match &message.snapshot {
+            Some(raftpb::Snapshot { metadata: Some(metadata), .. }) => metadata.index(),
+            _ => 0,
+        };
+        Some(Self { to: message.to(), term: message.term(), index })
     }
 
     /// Whether raft-rs waits for the result of this request.
     pub(super) fn is_awaited(self, raft: &Raft<MemLog>) -> bool {
-        let awaited_index = raft.prs().get(self.to).map(|progress| progress.pending_snapshot);
-        raft.term == self.term && awaited_index == Some(self.index) || sim::has(Bug::TransfersCancelEachOther)
+        if sim::has(Bug::TransfersCancelEachOther) {
+            return true;
+        }
+        let Some(progress) = raft.prs().get(self.to) else { return false };
+        raft.term == self.term && progress.pending_snapshot == self.index
     }
 }
 
 /// Drops the messages after the first `count`, except requests for snapshots.
 pub(super) fn truncate_messages(messages: &mut Vec<rs::Message>, count: usize) {
-    let excess = messages.split_off(count.min(messages.len()));
-    messages.extend(excess.into_iter().filter(|message| message.msg_type == rs::MessageType::MsgSnapshot));
+    if messages.len() <= count {
+        return;
+    }
+    for message in messages.split_off(count) {
+        if message.msg_type == rs::MessageType::MsgSnapshot {
+            messages.push(message);
+        }
+    }
 }
 
-/// The snapshots that are being sent or were sent recently, by the id of the receiving member.
+/// The snapshots that are being sent or were sent recently.
 #[derive(Default)]
-pub(crate) struct OutgoingSnapshots(HashMap<u64, OutgoingSnapshot>);
+pub(crate) struct OutgoingSnapshots {
+    by_receiver: HashMap<u64, OutgoingSnapshot>,
+}
 
 struct OutgoingSnapshot {
     request: SnapshotRequest,
@@ -59,26 +75,33 @@ struct OutgoingSnapshot {
 
 impl OutgoingSnapshots {
     pub(crate) fn start(&mut self, request: SnapshotRequest) {
-        self.0.insert(request.to, OutgoingSnapshot { request, expiry_tick: None });
+        self.by_receiver.insert(request.to, OutgoingSnapshot { request, expiry_tick: None });
     }
 
     /// Called when the transfer for `request` has ended, whether it succeeded or failed.
     pub(crate) fn finish(&mut self, request: SnapshotRequest, tick: u64) {
-        if let Some(snapshot) = self.0.get_mut(&request.to).filter(|newest| newest.request == request) {
-            snapshot.expiry_tick = Some(tick + sim::constant("keep_entries_ticks", KEEP_ENTRIES_TICKS));
+        let Some(newest) = self.by_receiver.get_mut(&request.to) else { return };
+        // The end of an older transfer says nothing about the newest one.
+        if newest.request != request {
+            return;
         }
+        let keep_ticks = sim::constant("keep_entries_ticks", KEEP_ENTRIES_TICKS);
+        newest.expiry_tick = Some(tick + keep_ticks);
     }
 
     /// Forgets snapshots whose entries need not be kept any longer: expired ones, and those for members that were
     /// removed from the cluster.
     pub(crate) fn expire(&mut self, tick: u64, is_member: impl Fn(u64) -> bool) {
-        self.0.retain(|id, snapshot| is_member(*id) && snapshot.expiry_tick.is_none_or(|expiry| tick < expiry));
+        self.by_receiver.retain(|id, snapshot| {
+            let is_expired = snapshot.expiry_tick.is_some_and(|expiry_tick| tick >= expiry_tick);
+            is_member(*id) && !is_expired
+        });
     }
 
     /// Returns the lowest index of the registered snapshots. The log must keep all entries after this index. Returns
     /// `None` if no snapshot is registered.
     pub(crate) fn lowest_index(&self) -> Option<u64> {
-        self.0.values().map(|snapshot| snapshot.request.index).min()
+        self.by_receiver.values().map(|snapshot| snapshot.request.index).min()
     }
 }
 

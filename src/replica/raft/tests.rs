@@ -239,7 +239,7 @@ fn proposals_of_one_turn_share_one_append() {
 }
 
 #[test]
-fn proposals_are_not_appended_while_the_mailbox_of_the_log_writer_is_full() {
+fn proposals_are_not_appended_while_the_mailbox_of_the_wal_writer_is_full() {
     let mut member = TestMember::new_leader();
     member.propose(b"x");
     member.core.poll(member.applied, MailboxRoom { log: false, apply: 1 }, &mut member.output);
@@ -394,7 +394,7 @@ fn checkpoint_keeps_entries_only_for_other_members() {
     }
 }
 
-/// The raft actor of a cluster with one member. The test handles the mailboxes of the log writer and the applier.
+/// The raft actor of a cluster with one member. The test handles the mailboxes of the WAL writer and the applier.
 struct SingleMember {
     raft: SteppedActor<RaftActor>,
     raft_tx: RaftSender,
@@ -416,8 +416,8 @@ impl super::Network for NoOtherMembers {
     }
 }
 
-/// Creates the raft actor of a cluster with one member. `messages_max` and `bytes_max` are the limits of the mailboxes of
-/// the log writer and the applier.
+/// Creates the raft actor of a cluster with one member. `messages_max` and `bytes_max` are the limits of the mailboxes
+/// of the WAL writer and the applier.
 fn single_member(messages_max: usize, bytes_max: usize) -> SingleMember {
     let (raft_tx, mailbox) = Mailbox::new("raft", 1_000, 1 << 20);
     let (wal_tx, mut wal) = Mailbox::new("wal", messages_max, bytes_max);
@@ -442,8 +442,8 @@ fn raft_continues_when_full_mailboxes_have_room_again() {
     const ENTRIES: u64 = 50;
     let SingleMember { mut raft, raft_tx, wal, apply } = single_member(3, 300);
     let (gate, now) = (Gate::new("test", 1_000, 1 << 20), Instant::now());
-    // The time stands still, so raft ticks only once. Later turns of the raft actor must be caused by other messages or by free space
-    // in a mailbox.
+    // The time stands still, so raft ticks only once. Later turns of the raft actor must be caused by other messages
+    // or by free space in a mailbox.
     raft_tx.wake();
     let (mut proposed, mut applied) = (0, Vec::new());
     while applied.last() != Some(&(ENTRIES + 2)) {
@@ -467,7 +467,7 @@ fn raft_continues_when_full_mailboxes_have_room_again() {
         while raft.is_due() {
             raft.turn(now);
         }
-        // The log writer and the applier are slow: while the test proposes entries, the log writer takes a message only
+        // The WAL writer and the applier are slow: while the test proposes entries, the WAL writer takes a message only
         // in every fifth iteration, and the applier in every tenth.
         let append = if proposed.is_multiple_of(5) { wal.try_recv() } else { None };
         if let Some(append) = &append {

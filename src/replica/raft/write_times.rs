@@ -6,7 +6,10 @@ use actd_store::request::{ReplySender, stages::Stage};
 
 /// The times of log writes whose entries are not committed yet.
 #[derive(Debug, Default)]
-pub(crate) struct WriteTimes(VecDeque<WriteTime>);
+pub(crate) struct WriteTimes {
+    /// The oldest write first.
+    writes: VecDeque<WriteTime>,
+}
 
 #[derive(Debug)]
 struct WriteTime {
@@ -19,22 +22,28 @@ struct WriteTime {
 }
 
 impl WriteTimes {
-    /// Called just before raft passes a write with the entries from `first_index` to `last_index` to the log writer.
+    /// Called just before raft passes a write with the entries from `first_index` to `last_index` to the WAL writer.
     pub(crate) fn on_appended(&mut self, number: u64, first_index: u64, last_index: u64, now: Instant) {
         // A write of a new leader replaces older entries with the same or higher indexes, so their times are removed.
-        while self.0.back().is_some_and(|write| write.first_index >= first_index) {
-            self.0.pop_back();
+        while let Some(newest) = self.writes.back()
+            && newest.first_index >= first_index
+        {
+            self.writes.pop_back();
         }
-        if let Some(write) = self.0.back_mut() {
+        if let Some(write) = self.writes.back_mut() {
             write.last_index = write.last_index.min(first_index - 1);
         }
-        self.0.push_back(WriteTime { number, first_index, last_index, appended_at: now, persisted_at: None });
+        self.writes.push_back(WriteTime { number, first_index, last_index, appended_at: now, persisted_at: None });
     }
 
     /// Called when all writes up to `number` are durable.
     pub(crate) fn on_persisted(&mut self, number: u64, now: Instant) {
-        let durable_count = self.0.partition_point(|write| write.number <= number);
-        for write in self.0.range_mut(..durable_count).rev().take_while(|write| write.persisted_at.is_none()) {
+        let durable_count = self.writes.partition_point(|write| write.number <= number);
+        for write in self.writes.range_mut(..durable_count).rev() {
+            // Writes become durable in order, so all older ones have their time, too.
+            if write.persisted_at.is_some() {
+                break;
+            }
             write.persisted_at = Some(now);
         }
     }
@@ -44,10 +53,11 @@ impl WriteTimes {
     pub(crate) fn on_committed(&mut self, index: u64, reply: &ReplySender, is_leader: bool, now: Instant) {
         self.forget_below(index);
         let Some(stages) = &reply.stages else { return };
-        if let Some(write) = self.0.front() {
+        if let Some(write) = self.writes.front() {
             // On a follower, the time before the log write also contains the proposal's way to the leader and back, so
             // it counts as replication.
-            stages.count_as(if is_leader { Stage::Raft } else { Stage::Replicate }, write.appended_at);
+            let stage_before_write = if is_leader { Stage::Raft } else { Stage::Replicate };
+            stages.count_as(stage_before_write, write.appended_at);
             // An entry that the others have committed first has not waited for this disk.
             if let Some(persisted_at) = write.persisted_at {
                 stages.count_as(Stage::Wal, persisted_at);
@@ -58,8 +68,10 @@ impl WriteTimes {
 
     /// Removes writes whose last entry is below `index`.
     pub(crate) fn forget_below(&mut self, index: u64) {
-        while self.0.front().is_some_and(|write| write.last_index < index) {
-            self.0.pop_front();
+        while let Some(oldest) = self.writes.front()
+            && oldest.last_index < index
+        {
+            self.writes.pop_front();
         }
     }
 }
@@ -92,7 +104,7 @@ mod tests {
         assert_eq!(committed(7, false, 14), [0, 8, 6], "the entry came from the leader");
         assert_eq!(committed(9, true, 20), [3, 0, 17], "a quorum stored the entry before this member did");
         times.forget_below(10);
-        assert!(times.0.is_empty());
+        assert!(times.writes.is_empty());
     }
 
     #[test]
@@ -101,7 +113,7 @@ mod tests {
         let mut times = WriteTimes::default();
         (1..=4).for_each(|number| times.on_appended(number, 10 * number, 10 * number + 9, now));
         times.on_appended(5, 25, 60, now);
-        let writes: Vec<_> = times.0.iter().map(|write| (write.number, write.last_index)).collect();
+        let writes: Vec<_> = times.writes.iter().map(|write| (write.number, write.last_index)).collect();
         assert_eq!(writes, [(1, 19), (2, 24), (5, 60)]);
     }
 }

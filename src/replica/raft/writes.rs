@@ -14,23 +14,36 @@ pub(super) fn write_bytes(entry_sizes: impl Iterator<Item = usize>) -> usize {
     WRITE_OVERHEAD_BYTES + entry_sizes.map(|bytes| bytes + ENTRY_OVERHEAD_BYTES).sum::<usize>()
 }
 
-/// Adds `new` messages to those that wait for the same sync. Of the acknowledgements for one leader, only the highest is kept,
-/// and of the rejections the newest.
+/// Adds `new` messages to those that wait for the same sync. Of the acknowledgements for one leader, only the highest
+/// is kept, and of the rejections the newest.
 pub(super) fn add_messages(waiting: &mut Vec<raftpb::Message>, new: Vec<raftpb::Message>) {
+    // There is nothing to combine, so this saves an allocation.
     if waiting.is_empty() && new.len() <= 1 {
         *waiting = new;
         return;
     }
-    let kind = |message: &raftpb::Message| (message.r#type(), message.to(), message.term(), message.reject());
     for message in new {
-        let is_response = message.r#type() == MessageType::MsgAppResp;
-        match waiting.iter().rposition(|old| is_response && kind(old) == kind(&message)) {
-            Some(old) if !message.reject() && waiting[old].index() > message.index() => continue,
-            Some(old) => drop(waiting.remove(old)),
-            None => {}
+        if let Some(position) = find_similar_response(waiting, &message) {
+            // An acknowledgement also covers all lower indexes.
+            let is_covered = !message.reject() && waiting[position].index() > message.index();
+            if is_covered {
+                continue;
+            }
+            waiting.remove(position);
         }
         waiting.push(message);
     }
+}
+
+/// If `new` is a response to an append, returns the position of the last waiting response with the same receiver, term
+/// and outcome.
+fn find_similar_response(waiting: &[raftpb::Message], new: &raftpb::Message) -> Option<usize> {
+    if new.r#type() != MessageType::MsgAppResp {
+        return None;
+    }
+    waiting.iter().rposition(|old| {
+        old.r#type() == new.r#type() && old.to() == new.to() && old.term() == new.term() && old.reject() == new.reject()
+    })
 }
 
 /// A log write that is not durable yet.
@@ -42,7 +55,8 @@ pub(crate) struct LogWrite {
     /// A snapshot that the applier must install. This write contains the snapshot's record, so the applier gets the
     /// snapshot only when the write is durable.
     pub install: Option<InstallSnapshot>,
-    /// The last entry of this write that no later write replaces. `None` if the write contains neither entries nor a snapshot.
+    /// The last entry of this write that no later write replaces. `None` if the write contains neither entries nor a
+    /// snapshot.
     last_index: Option<u64>,
     bytes: usize,
     /// Tick at which the disk could start this write. This is the later of two ticks: when the write was queued, and
@@ -51,6 +65,7 @@ pub(crate) struct LogWrite {
 }
 
 pub(crate) struct LogWrites {
+    /// The oldest write first.
     in_flight: VecDeque<LogWrite>,
     /// The sum of [`write_bytes`] over `in_flight`.
     bytes: usize,
@@ -95,7 +110,16 @@ impl LogWrites {
 
     /// Returns the bytes of the writes in flight that end at or below `index`.
     pub(crate) fn bytes_up_to(&self, index: u64) -> usize {
-        self.in_flight.iter().take_while(|write| write.last_index <= Some(index)).map(|write| write.bytes).sum()
+        let mut bytes = 0;
+        for write in &self.in_flight {
+            if let Some(last_index) = write.last_index
+                && last_index > index
+            {
+                break;
+            }
+            bytes += write.bytes;
+        }
+        bytes
     }
 
     /// Called for each new batch (`Ready`) of raft-rs. `changes_vote` is true if the batch changes the term or vote.
@@ -108,7 +132,9 @@ impl LogWrites {
 
     /// Whether the newest term and vote are not durable yet.
     pub(crate) fn is_vote_in_flight(&self) -> bool {
-        self.in_flight.front().is_some_and(|write| write.number <= self.vote_change_number)
+        // Writes complete in order. So the write of the vote is done when only later writes are left.
+        let Some(oldest) = self.in_flight.front() else { return false };
+        oldest.number <= self.vote_change_number
     }
 
     pub(crate) fn mark_commit_unwritten(&mut self) {
@@ -129,7 +155,11 @@ impl LogWrites {
     /// requested, or if the commit index has not changed since the last log write.
     pub(crate) fn take_requested_commit_write(&mut self) -> Option<u64> {
         let is_requested = std::mem::take(&mut self.is_commit_requested);
-        (is_requested && self.take_unwritten_commit()).then_some(self.ready_number)
+        if !is_requested || !self.is_commit_unwritten {
+            return None;
+        }
+        self.is_commit_unwritten = false;
+        Some(self.ready_number)
     }
 
     /// Registers a write that the caller now sends to the WAL.
@@ -141,14 +171,21 @@ impl LogWrites {
         tick: u64,
     ) {
         self.assert_no_gap(append);
-        // A snapshot replaces all entries.
-        let first_index = if install.is_some() { Some(1) } else { append.entries.first().map(raftpb::Entry::index) };
-        if let Some(first_index) = first_index.filter(|first_index| *first_index <= self.last_index) {
-            self.forget_entries_from(first_index);
+        if install.is_some() {
+            // A snapshot replaces all entries.
+            self.forget_entries_from(1);
+        } else if let Some(first) = append.entries.first() {
+            self.forget_entries_from(first.index());
         }
-        let last_entry = append.entries.last().map(raftpb::Entry::index);
-        let last_index = last_entry.or(install.map(|install| install.index));
-        self.last_index = last_index.unwrap_or(self.last_index);
+
+        let last_index = match append.entries.last() {
+            Some(last) => Some(last.index()),
+            None => install.map(|snapshot| snapshot.index),
+        };
+        if let Some(last_index) = last_index {
+            self.last_index = last_index;
+        }
+
         let bytes = write_bytes(append.entries.iter().map(|entry| entry.data().len()));
         self.bytes += bytes;
         let mut write =
@@ -157,19 +194,23 @@ impl LogWrites {
         self.in_flight.push_back(write);
     }
 
-    /// Called when a new write replaces the entries from `index` on. The old ones then no longer count as durable, whether
-    /// they are on the disk or on their way there.
+    /// Called when a new write begins at `index`. If the log has entries from there on, they no longer count as
+    /// durable, whether they are on the disk or on their way there.
     fn forget_entries_from(&mut self, index: u64) {
-        if sim::has(Bug::DurableByIndexAlone) {
+        let replaces_entries = index <= self.last_index;
+        if !replaces_entries || sim::has(Bug::DurableByIndexAlone) {
             return;
         }
-        self.durable_index = self.durable_index.min(index - 1);
+        let last_kept = index - 1;
+        self.durable_index = self.durable_index.min(last_kept);
         for write in &mut self.in_flight {
-            write.last_index = write.last_index.map(|last_index| last_index.min(index - 1));
+            if let Some(last_index) = &mut write.last_index {
+                *last_index = last_kept.min(*last_index);
+            }
         }
     }
 
-    /// Panics if there is a gap between the log and the new write. The log writer checks for gaps, too.
+    /// Panics if there is a gap between the log and the new write. The WAL writer checks for gaps, too.
     fn assert_no_gap(&self, append: &Append) {
         if let Some(newest) = self.in_flight.back() {
             assert!(
@@ -180,7 +221,10 @@ impl LogWrites {
             );
         }
         if let Some(first) = append.entries.first() {
-            let previous = append.snapshot.as_ref().map_or(self.last_index, |snapshot| snapshot.index());
+            let previous = match &append.snapshot {
+                Some(snapshot) => snapshot.index(),
+                None => self.last_index,
+            };
             assert!(first.index() <= previous + 1, "gap in the log between {previous} and {}", first.index());
         }
         let follows =
@@ -196,12 +240,18 @@ impl LogWrites {
     /// Removes and returns the oldest write whose number is at most `number`. The caller repeats this until it gets
     /// `None`, because all writes up to `number` are durable.
     pub(crate) fn finish_next(&mut self, number: u64) -> Option<LogWrite> {
-        if self.in_flight.front()?.number > number {
+        let oldest = self.in_flight.front()?;
+        if oldest.number > number {
             return None;
         }
         let write = self.in_flight.pop_front()?;
         self.bytes -= write.bytes;
-        self.durable_index = write.last_index.unwrap_or(self.durable_index);
+        if self.in_flight.is_empty() {
+            debug_assert_eq!(self.bytes, 0, "only writes in flight are counted");
+        }
+        if let Some(last_index) = write.last_index {
+            self.durable_index = last_index;
+        }
         Some(write)
     }
 
@@ -214,7 +264,8 @@ impl LogWrites {
 
     /// Whether the oldest write in flight has taken at least `timeout_ticks`.
     pub(crate) fn is_disk_stuck(&self, tick: u64, timeout_ticks: u64) -> bool {
-        self.in_flight.front().is_some_and(|write| tick - write.start_tick >= timeout_ticks)
+        let Some(oldest) = self.in_flight.front() else { return false };
+        tick - oldest.start_tick >= timeout_ticks
     }
 }
 

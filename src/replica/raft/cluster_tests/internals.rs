@@ -95,7 +95,7 @@ fn a_limited_window_bounds_the_bytes_and_survives_a_loss() {
 }
 
 #[test]
-fn messages_do_not_pile_up_while_the_log_writer_is_full() {
+fn messages_do_not_pile_up_while_the_wal_writer_is_full() {
     const REQUESTS: usize = 20_000;
     let (mut cluster, leader) = Cluster::with_leader(3);
     let follower = find_other_member(&cluster, leader);

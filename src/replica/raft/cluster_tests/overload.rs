@@ -73,8 +73,8 @@ fn follower_with_a_slow_disk_or_applier_limits_its_backlog() {
         core.step(message(raftpb::MessageType::MsgHeartbeat)).unwrap();
         let responses = poll(&mut core);
         let has_responded = responses.iter().any(|message| message.r#type() == raftpb::MessageType::MsgHeartbeatResp);
-        // The member may respond only after its new term is durable. This needs room in the mailbox of the log writer,
+        // The member may respond only after its new term is durable. This needs room in the mailbox of the WAL writer,
         // but not in the mailbox of the applier.
-        assert_eq!(has_responded, room.log, "only a full mailbox of the log writer may delay the response");
+        assert_eq!(has_responded, room.log, "only a full mailbox of the WAL writer may delay the response");
     }
 }

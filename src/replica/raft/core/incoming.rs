@@ -13,93 +13,140 @@ impl Raft {
     pub fn step(&mut self, message: raftpb::Message) -> Result<(), &'static str> {
         let bytes = message_bytes(&message);
         let message = convert::message_from_pb(message, self.options.id)?;
-        if message.msg_type == MessageType::MsgAppend
-            && self.is_from_leader(&message)
-            && let Some(index) = lost_entries::replaced_by_leader(&self.node.raft.raft_log, &message)
-        {
-            self.lost_by_cluster.get_or_insert(index);
-            self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
-        }
+
+        self.detect_entries_lost_by_cluster(&message);
         if self.lost_by_cluster.is_some() {
             // Drop all messages: raft-rs would acknowledge conflicting entries, and a snapshot would overwrite the only
             // copy of the lost ones.
             return Err("the cluster has lost entries that are committed on this member");
         }
-        if matches!(message.msg_type, MessageType::MsgHeartbeat | MessageType::MsgAppend) {
-            self.unreachable_leader.take_if(|leader| *leader == message.from);
+
+        let is_sent_by_a_leader = matches!(message.msg_type, MessageType::MsgHeartbeat | MessageType::MsgAppend);
+        if is_sent_by_a_leader && self.unreachable_leader == Some(message.from) {
+            self.unreachable_leader = None;
         }
         self.transfer.on_message(&message);
         self.silence.on_message(&message, self.node.raft.term);
+
         match message.msg_type {
-            // A member with a backlog drops only messages with entries. It must still respond to heartbeats and vote
-            // requests.
-            MessageType::MsgAppend if !message.entries.is_empty() && self.has_backlog() => {
-                sim::count_branch("a follower drops entries that it has no room for");
-                return Err("too many entries wait for the log's disk or for the applier; the leader sends them again");
-            }
-            MessageType::MsgAppend if !self.take_disk_space(&message) => {
-                return Err("the disk is almost full; the leader sends the entries again");
-            }
-            MessageType::MsgAppendResponse if self.acknowledges_unknown_entries(&message) => {
-                return Err("response acknowledges entries that this leader does not have");
-            }
-            MessageType::MsgAppendResponse if self.contradicts_acknowledgement(&message) => {}
-            // `MsgTimeoutNow` asks this member to start an election. It is ignored, because the member cannot start one
-            // now.
-            MessageType::MsgTimeoutNow if !self.can_campaign() => {}
-            MessageType::MsgTimeoutNow => self.transfer.queue_request(message, &self.node.raft, self.ticks),
-            MessageType::MsgPropose => return self.queue_forwarded_proposal(message, bytes),
-            // A new leader must commit an entry of its term before it can answer reads. Until then raft-rs would
-            // silently drop a read request, so the request is queued.
-            MessageType::MsgReadIndex if self.is_leader() && !self.node.raft.commit_to_current_term() => {
-                self.reads.queue_forwarded(message, bytes, self.ticks);
-            }
-            MessageType::MsgReadIndex => self.step_read(message),
-            _ => {
-                if message.msg_type == MessageType::MsgHeartbeat && self.is_from_leader(&message) {
-                    lost_entries::assert_none_here(&self.node.raft.raft_log, &message);
-                }
-                self.probes.step(message, &mut self.node.raft, self.ticks, |m, raft| self.election.step(m, raft));
-            }
+            MessageType::MsgAppend => self.on_append(message)?,
+            MessageType::MsgAppendResponse => self.on_append_response(message)?,
+            MessageType::MsgHeartbeat => self.on_heartbeat(message),
+            MessageType::MsgTimeoutNow => self.on_request_to_take_over(message),
+            MessageType::MsgPropose => self.queue_forwarded_proposal(message, bytes)?,
+            MessageType::MsgReadIndex => self.on_forwarded_read(message, bytes),
+            _ => self.pass_to_node(message),
         }
         Ok(())
     }
 
-    /// Counts the entries of an append message against [`Self::entry_bytes_left`]. Returns false if they do not fit.
-    fn take_disk_space(&mut self, message: &rs::Message) -> bool {
-        let Some(left) = &mut self.entry_bytes_left else { return true };
-        let bytes = message.entries.iter().map(|entry| entry.data.len()).sum();
-        let Some(rest) = left.checked_sub(bytes) else { return false };
-        *left = rest;
-        true
+    /// Passes a message to raft-rs, by way of `probes` and `election`. The latter may ignore it.
+    fn pass_to_node(&mut self, message: rs::Message) {
+        self.probes.step(message, &mut self.node.raft, self.ticks, |message, raft| self.election.step(message, raft));
+    }
+
+    /// Stops following a leader that has other entries in the place of those that are committed here.
+    fn detect_entries_lost_by_cluster(&mut self, message: &rs::Message) {
+        if message.msg_type != MessageType::MsgAppend || !self.is_from_leader(message) {
+            return;
+        }
+        if let Some(index) = lost_entries::replaced_by_leader(&self.node.raft.raft_log, message) {
+            self.lost_by_cluster.get_or_insert(index);
+            self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
+        }
+    }
+
+    fn on_append(&mut self, append: rs::Message) -> Result<(), &'static str> {
+        // An append without entries adds nothing to the backlog, and may bring a new commit index.
+        if !append.entries.is_empty() && self.has_backlog() {
+            sim::count_branch("a follower drops entries that it has no room for");
+            return Err("too many entries wait for the log's disk or for the applier; the leader sends them again");
+        }
+        self.take_disk_space(&append)?;
+        self.pass_to_node(append);
+        Ok(())
+    }
+
+    fn on_append_response(&mut self, response: rs::Message) -> Result<(), &'static str> {
+        if self.acknowledges_unknown_entries(&response) {
+            return Err("response acknowledges entries that this leader does not have");
+        }
+        // This is no error, because the response may only be late.
+        if self.contradicts_acknowledgement(&response) {
+            return Ok(());
+        }
+        self.pass_to_node(response);
+        Ok(())
+    }
+
+    fn on_heartbeat(&mut self, heartbeat: rs::Message) {
+        if self.is_from_leader(&heartbeat) {
+            lost_entries::assert_none_here(&self.node.raft.raft_log, &heartbeat);
+        }
+        self.pass_to_node(heartbeat);
+    }
+
+    /// Handles `MsgTimeoutNow`, with which the leader asks this member to start an election.
+    fn on_request_to_take_over(&mut self, request: rs::Message) {
+        // If the request is ignored, the leader ends the transfer after an election timeout.
+        if self.can_campaign() {
+            self.transfer.queue_request(request, &self.node.raft, self.ticks);
+        }
+    }
+
+    fn on_forwarded_read(&mut self, request: rs::Message, bytes: usize) {
+        if self.is_leader_without_commit() {
+            // raft-rs would silently drop the request.
+            self.reads.queue_forwarded(request, bytes, self.ticks);
+        } else {
+            self.step_read(request);
+        }
+    }
+
+    /// Counts the entries of an append against [`Self::entry_bytes_left`]. Fails if they do not fit.
+    fn take_disk_space(&mut self, append: &rs::Message) -> Result<(), &'static str> {
+        let Some(bytes_left) = &mut self.entry_bytes_left else { return Ok(()) };
+        let bytes: usize = append.entries.iter().map(|entry| entry.data.len()).sum();
+        if bytes > *bytes_left {
+            return Err("the disk is almost full; the leader sends the entries again");
+        }
+        *bytes_left -= bytes;
+        Ok(())
     }
 
     /// Queues proposals from another member until a leader is known. Without the queue the proposals would be lost, and
     /// their callers would wait until the timeout. Drops proposals that the applier could not process.
     fn queue_forwarded_proposal(&mut self, mut message: rs::Message, bytes: usize) -> Result<(), &'static str> {
-        let (accepted, refused): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut message.entries).into_iter().partition(convert::can_apply);
-        // Reject this member's own removal if it comes back because an etcd leader has handed over to this member. A
-        // leader that removes itself would lose the writes that etcd members forward to it.
-        let is_returned = |entry: &rs::Entry| message.from == self.options.id && convert::removes(entry, message.from);
-        let (returned, accepted): (Vec<_>, Vec<_>) = accepted.into_iter().partition(is_returned);
-        self.proposals.reject_dropped(returned.iter().map(convert::request_id), &mut self.answers);
+        let own_id = self.options.id;
+        let mut accepted = Vec::new();
+        let mut has_unknown_request = false;
+        for entry in std::mem::take(&mut message.entries) {
+            if !convert::can_apply(&entry) {
+                has_unknown_request = true;
+            } else if message.from == own_id && convert::removes(&entry, own_id) {
+                // This member's own removal comes back if an etcd leader has handed over to this member. A leader that
+                // removes itself would lose the writes that etcd members forward to it.
+                let request_id = convert::request_id(&entry);
+                self.proposals.reject_dropped(std::iter::once(request_id), &mut self.answers);
+            } else {
+                accepted.push(entry);
+            }
+        }
         if !accepted.is_empty() {
             message.entries = accepted.into();
             self.proposals.queue_forwarded(message, bytes, self.ticks);
         }
-        if refused.is_empty() {
-            Ok(())
-        } else {
-            Err("proposal contains a request that this version cannot read or does not know")
+        if has_unknown_request {
+            return Err("proposal contains a request that this version cannot read or does not know");
         }
+        Ok(())
     }
 
     /// Whether a message comes from the leader of the current term or a later term. False if this member itself leads
     /// in the term of the message.
     fn is_from_leader(&self, message: &rs::Message) -> bool {
         let term = self.node.raft.term;
-        message.term > term || message.term == term && !self.is_leader()
+        if self.is_leader() { message.term > term } else { message.term >= term }
     }
 
     fn is_response_to_this_leader(&self, message: &rs::Message) -> bool {
@@ -114,15 +161,17 @@ impl Raft {
         self.is_response_to_this_leader(message) && !message.reject && message.index > last
     }
 
-    /// Whether a follower rejects new entries because its log lacks earlier entries that it has already acknowledged to
-    /// this leader. Either the response was sent before the acknowledgement and is late, or the follower has lost the
-    /// end of its log. In the second case, the follower's vote can no longer be trusted. The leader must ignore such a
-    /// response, because raft-rs would send the lost entries again and so hide the loss. Without these entries, the
+    /// Whether a follower rejects new entries because its log lacks entries that it has acknowledged to this leader.
+    ///
+    /// Either the response is late, or the follower has lost the end of its log, so that its vote can no longer be
+    /// trusted. raft-rs would send the lost entries again and so hide the loss. If the leader ignores the response, the
     /// follower detects the loss at the next heartbeat and stops.
-    fn contradicts_acknowledgement(&self, message: &rs::Message) -> bool {
-        let progress = self.node.raft.prs().get(message.from);
-        let is_response = self.is_response_to_this_leader(message);
-        is_response && message.reject && progress.is_some_and(|p| message.reject_hint < p.matched)
+    fn contradicts_acknowledgement(&self, response: &rs::Message) -> bool {
+        if !self.is_response_to_this_leader(response) || !response.reject {
+            return false;
+        }
+        let Some(progress) = self.node.raft.prs().get(response.from) else { return false };
+        response.reject_hint < progress.matched
     }
 
     /// Whether raft-rs has accepted a snapshot message. Must be called directly after [`Raft::step`] has processed that

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use actd_client::pb::raftpb;
 use actd_kit::sim::{self, Bug};
 use actd_store::request::{Error, log_format};
 use raft::eraftpb as rs;
@@ -17,6 +18,7 @@ use crate::raft::{
 const FORWARD_BYTES_MAX: usize = 1 << 20;
 
 impl Raft {
+    /// Queues a proposal of this member for the next [`Raft::poll`].
     pub fn propose(&mut self, proposal: Proposal) {
         if self.is_stopping {
             self.answers.push((proposal.ticket.reply, Err(Error::Stopped)));
@@ -38,74 +40,111 @@ impl Raft {
     /// length. The caller must then call this function and `poll` again after that time.
     pub(crate) fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
         let raft = &self.node.raft;
-        // Without other voters, the log writer combines the entries by itself. Waiting would raise the p99 on slow disks.
+        // Without other voters, the WAL writer combines the entries by itself. Waiting would raise the p99 on slow
+        // disks.
         let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
         let uncommitted = if may_wait { raft.raft_log.last_index() - raft.raft_log.committed } else { 0 };
-        self.group_commit.update(now, self.proposals.waiting_count() as u64, uncommitted)
+        let waiting = self.proposals.waiting_count() as u64;
+        self.group_commit.update(now, waiting, uncommitted)
     }
 
+    /// Passes the queued proposals of this member to raft-rs, except those that must be rejected.
     pub(super) fn propose_queued(&mut self, applied: u64) {
         if !self.proposals.has_queued() || !self.has_leader() {
             return;
         }
-        let leader_term = self.is_leader().then_some(self.node.raft.term);
+        // These checks come first, because a proposal cannot be withdrawn once raft-rs has accepted it.
         self.proposals.reject_canceled(&mut self.answers);
-        self.proposals.reject_if_leadership_changed(leader_term, &mut self.answers);
+        self.proposals.reject_if_leadership_changed(self.leader_term(), &mut self.answers);
         let lag = self.node.raft.raft_log.committed.saturating_sub(applied);
         let Options { apply_lag_max, revoke_lag_max, .. } = self.options;
         self.proposals.reject_if_applier_lags(lag, apply_lag_max, revoke_lag_max, &mut self.answers);
+
         let bytes_max = if self.is_leader() { usize::MAX } else { FORWARD_BYTES_MAX };
         let term = self.node.raft.term;
-        let attempt = Attempt { term, is_loss_detectable: self.is_leader() || self.election.has_announced(term) };
-        while let Some(ProposalBatch { message, request_ids }) = self.proposals.next_batch(bytes_max, attempt) {
-            // An error means that raft-rs accepted none of the entries.
-            let dropped = self.step_proposal(message).unwrap_or_else(|_| (0..request_ids.len()).collect());
-            let dropped = dropped.into_iter().map(|position| request_ids[position]);
-            self.proposals.reject_dropped(dropped, &mut self.answers);
+        let is_loss_detectable = self.is_leader() || self.election.has_announced(term);
+        let attempt = Attempt { term, is_loss_detectable };
+        while let Some(batch) = self.proposals.next_batch(bytes_max, attempt) {
+            self.propose_batch(batch);
         }
     }
 
+    fn propose_batch(&mut self, batch: ProposalBatch) {
+        let ProposalBatch { message, request_ids } = batch;
+        match self.step_proposal(message) {
+            Ok(refused_positions) => {
+                let refused_ids = refused_positions.into_iter().map(|position| request_ids[position]);
+                self.proposals.reject_dropped(refused_ids, &mut self.answers);
+            }
+            // raft-rs has accepted none of the entries.
+            Err(_) => self.proposals.reject_dropped(request_ids.into_iter(), &mut self.answers),
+        }
+    }
+
+    /// Passes the queued proposals of other members to raft-rs.
     pub(super) fn propose_forwarded(&mut self) {
-        if self.has_leader() {
-            let leader_term = self.is_leader().then_some(self.node.raft.term);
-            for message in self.proposals.take_forwarded(leader_term) {
-                // The result is ignored, because the client that waits for it is connected to another member.
-                let _ = self.step_proposal(message);
-                self.index_awaited_by_others = self.node.raft.raft_log.last_index();
-            }
+        if !self.has_leader() {
+            return;
+        }
+        for message in self.proposals.take_forwarded(self.leader_term()) {
+            // The result is ignored, because the client that waits for it is connected to another member.
+            let _ = self.step_proposal(message);
+            // That member can answer its client only when it knows that the entry is committed.
+            self.index_awaited_by_others = self.node.raft.raft_log.last_index();
         }
     }
 
+    /// On a follower, sends the proposals again that may have been lost on their way to the leader.
     pub(super) fn repeat_lost_proposals(&mut self) {
-        if self.has_leader() && !self.is_leader() {
-            for message in self.proposals.take_repeats(self.node.raft.term, self.ticks) {
-                sim::count_branch("a proposal is repeated to the same leader");
-                let _ = self.node.raft.step(message);
-            }
+        if !self.has_leader() || self.is_leader() {
+            return;
         }
+        for message in self.proposals.take_repeats(self.node.raft.term, self.ticks) {
+            sim::count_branch("a proposal is repeated to the same leader");
+            // An error must not reject the proposals, because their first copy may have arrived.
+            let _ = self.node.raft.step(message);
+        }
+    }
+
+    /// Drops the messages that forward proposals to the leader of an earlier term, because the proposals may already
+    /// have been retried. The old leader would drop them, too, unless it has restarted as etcd.
+    pub(super) fn drop_proposals_of_earlier_terms(&self, messages: &mut Vec<raftpb::Message>) {
+        messages.retain(|message| {
+            if message.r#type() != raftpb::MessageType::MsgProp {
+                return true;
+            }
+            // A forwarded proposal names its term in `log_term`. One that names no term is valid for any leader.
+            match message.log_term {
+                Some(term) => term == self.node.raft.term,
+                None => true,
+            }
+        });
     }
 
     /// Puts proposals into the log, or forwards them to the leader. Returns the positions of the proposals that raft-rs
     /// refused.
     fn step_proposal(&mut self, message: rs::Message) -> raft::Result<Vec<usize>> {
-        if self.is_leader() {
-            let has_compaction = message.entries.iter().any(|entry| log_format::is_compaction(&entry.data));
-            let refused = membership::propose_as_leader(&mut self.node.raft, message)?;
-            // Right after the answer, clients expect that watches of older revisions fail on the other members, too.
-            if has_compaction {
-                self.index_awaited_by_others = self.node.raft.raft_log.last_index();
-            }
-            // raft-rs sends the new entries and the commit index to all followers.
-            self.sent_commit = self.node.raft.raft_log.committed;
-            Ok(refused)
-        } else {
-            self.node.raft.step(message).map(|()| Vec::new())
+        if !self.is_leader() {
+            self.node.raft.step(message)?;
+            return Ok(Vec::new());
         }
+        let has_compaction = message.entries.iter().any(|entry| log_format::is_compaction(&entry.data));
+        let refused = membership::propose_as_leader(&mut self.node.raft, message)?;
+        // Right after the answer, clients expect that watches of older revisions fail on the other members, too.
+        if has_compaction {
+            self.index_awaited_by_others = self.node.raft.raft_log.last_index();
+        }
+        // raft-rs sends the new entries and the commit index to all followers.
+        self.sent_commit = self.node.raft.raft_log.committed;
+        Ok(refused)
     }
 
+    /// Called with the term of each committed entry and snapshot. A new term repeats or ends the pending proposals of
+    /// earlier terms.
     pub(super) fn on_committed_term(&mut self, term: u64) {
         let term = if sim::has(Bug::ProposalRepeatedTooEarly) { self.node.raft.term } else { term };
-        self.proposals.on_committed_term(term, self.ticks + self.options.election_ticks as u64, &mut self.answers);
+        let timeout_tick = self.ticks + self.election_ticks();
+        self.proposals.on_committed_term(term, timeout_tick, &mut self.answers);
     }
 
     /// Whether this leader has followers to which it has not sent its newest commit index yet. Usually it sends the
@@ -113,8 +152,12 @@ impl Raft {
     /// [`Raft::send_commit`].
     pub(crate) fn has_unsent_commit(&self) -> bool {
         let raft = &self.node.raft;
-        let has_followers = || raft.prs().iter().nth(1).is_some();
-        self.is_leader() && raft.raft_log.committed > self.sent_commit && has_followers()
+        if !self.is_leader() || raft.raft_log.committed <= self.sent_commit {
+            return false;
+        }
+        // The members include the leader itself.
+        let member_count = raft.prs().iter().len();
+        member_count > 1
     }
 
     /// Sends the commit index to all followers if it has not been sent yet.

@@ -12,6 +12,7 @@ use super::Raft;
 use crate::raft::ReadRequest;
 
 impl Raft {
+    /// Queues a read of this member for the next read round.
     pub fn read(&mut self, request: ReadRequest) {
         if self.is_stopping {
             self.read_answers.push((request.reply, Err(Error::Stopped)));
@@ -20,36 +21,45 @@ impl Raft {
         }
     }
 
-    /// Until this time, a leader may assume that it still leads. See [`PendingReads::confirmed_at`].
+    /// Until this time, a leader may assume that it still leads. See `PendingReads::confirmed_at`.
     pub(crate) fn leads_until(&self) -> Option<Instant> {
         self.reads.confirmed_at.map(|at| at + self.options.election_timeout)
     }
 
-    pub(super) fn start_read_round(&mut self) {
-        let (leader, term) = (self.node.raft.leader_id, self.node.raft.term);
-        // A new leader must commit an entry of its term before it can answer reads.
-        let is_new_leader = || self.is_leader() && !self.node.raft.commit_to_current_term();
-        if leader == raft::INVALID_ID || is_new_leader() {
-            return;
-        }
-        if let Some(context) = self.reads.start_round(term, self.ticks, self.election.now) {
-            self.step_read(rs::Message {
-                msg_type: MessageType::MsgReadIndex,
-                from: self.options.id,
-                entries: vec![rs::Entry { data: context, ..Default::default() }].into(),
-                ..Default::default()
-            });
-        }
+    /// Whether this is a new leader that has not committed an entry of its term. Its commit index may then be below
+    /// that of the last leader, so it cannot answer reads.
+    pub(super) fn is_leader_without_commit(&self) -> bool {
+        self.is_leader() && !self.node.raft.commit_to_current_term()
     }
 
+    /// Starts a read round for the queued reads of this member, or repeats the round in flight.
+    pub(super) fn start_read_round(&mut self) {
+        if self.node.raft.leader_id == raft::INVALID_ID || self.is_leader_without_commit() {
+            return;
+        }
+        let Some(context) = self.reads.start_round(self.node.raft.term, self.ticks, self.election.now) else {
+            return;
+        };
+        self.step_read(rs::Message {
+            msg_type: MessageType::MsgReadIndex,
+            from: self.options.id,
+            entries: vec![rs::Entry { data: context, ..Default::default() }].into(),
+            ..Default::default()
+        });
+    }
+
+    /// Starts the reads of other members that have waited for this leader's first commit.
     pub(super) fn step_forwarded_reads(&mut self) {
+        if self.is_leader_without_commit() {
+            return;
+        }
+        let requests = self.reads.take_forwarded();
         if !self.is_leader() {
-            // The members that sent these requests repeat them later.
-            drop(self.reads.take_forwarded());
-        } else if self.node.raft.commit_to_current_term() {
-            for message in self.reads.take_forwarded() {
-                self.step_read(message);
-            }
+            // The requests are dropped. The members that sent them repeat them later.
+            return;
+        }
+        for request in requests {
+            self.step_read(request);
         }
     }
 
@@ -61,7 +71,8 @@ impl Raft {
         {
             // Replace the context that the requesting member has chosen. Each round needs a new context, but the
             // network may deliver the same request twice.
-            entry.data = self.reads.replace_context(std::mem::take(&mut entry.data));
+            let original_context = std::mem::take(&mut entry.data);
+            entry.data = self.reads.replace_context(original_context);
             if message.from != self.options.id {
                 // The other member answers the read when it has applied everything that is committed now.
                 self.index_awaited_by_others = self.index_awaited_by_others.max(self.node.raft.raft_log.committed);
@@ -71,11 +82,15 @@ impl Raft {
         let _ = self.node.raft.step(message);
     }
 
+    /// Answers the reads of this member whose rounds a quorum has confirmed.
     pub(super) fn answer_reads(&mut self, confirmed: Vec<ReadState>) {
         for ReadState { index, request_ctx } in confirmed {
-            let original = self.reads.take_original_context(&request_ctx);
-            let requests = self.reads.finish_round(original.as_deref().unwrap_or(&request_ctx), self.node.raft.term);
-            self.read_answers.extend(requests.into_iter().map(|read| (read.reply, Ok(index))));
+            // A leader has replaced the context of its own round, too. A follower gets its original context back.
+            let original_context = self.reads.take_original_context(&request_ctx);
+            let context = original_context.as_deref().unwrap_or(&request_ctx);
+            for read in self.reads.finish_round(context, self.node.raft.term) {
+                self.read_answers.push((read.reply, Ok(index)));
+            }
         }
         if !self.is_leader() {
             self.reads.clear_original_contexts();

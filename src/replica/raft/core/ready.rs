@@ -8,68 +8,106 @@ use super::{Output, Raft};
 use crate::raft::{Append, InstallSnapshot, SnapshotRequest, convert, election, membership, writes::add_messages};
 
 impl Raft {
+    /// Takes all work from raft-rs: log writes, messages and committed entries. The WAL writer must have room.
+    pub(super) fn take_work_of_node(&mut self, output: &mut Output) {
+        // These two steps may add messages, so they come before the `Ready`.
+        self.adjust_windows();
+        if self.index_awaited_by_others > self.sent_commit {
+            self.send_commit();
+        }
+        while self.node.has_ready() {
+            self.take_ready(output);
+        }
+        // Only now does the log in memory contain all entries, so that the committed ones can be read from it.
+        self.queue_committed();
+
+        if let Some(number) = self.writes.take_requested_commit_write() {
+            let hard_state = Some(self.hard_state_for_log());
+            output.appends.push(Append { number, snapshot: None, entries: Vec::new(), hard_state, must_sync: false });
+        }
+    }
+
+    /// Adjusts how many appends may be in flight to each follower.
+    fn adjust_windows(&mut self) {
+        let term = self.node.raft.term;
+        let election_ticks = self.election_ticks();
+        let is_responsive = |id| self.silence.ticks_of(id, term).silent < election_ticks;
+        self.windows.adjust(&mut self.node.raft, self.unsynced_bytes_max, self.ticks, is_responsive);
+    }
+
     /// Processes one `Ready`, a batch of work from raft-rs, in the order that raft-rs requires.
-    pub(super) fn take_ready(&mut self, output: &mut Output) {
+    fn take_ready(&mut self, output: &mut Output) {
         // IMPORTANT: do not call `step` or `tick` on the node before `advance_append_async`. raft-rs would lose
         // messages.
         let mut ready = self.node.ready();
         let number = ready.number();
-        let mut messages = ready.take_messages();
-        let mut persisted_messages = ready.take_persisted_messages();
+        let must_sync = ready.must_sync();
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
-        let must_sync = ready.must_sync();
+        let confirmed_reads = ready.take_read_states();
+        let mut immediate_messages = ready.take_messages();
+        let mut messages_after_sync = ready.take_persisted_messages();
+
         let stored = &self.node.store().hard_state;
-        let changes_vote = hard_state.as_ref().is_some_and(|hs| (hs.term, hs.vote) != (stored.term, stored.vote));
+        let changes_vote = match &hard_state {
+            Some(new) => new.term != stored.term || new.vote != stored.vote,
+            None => false,
+        };
         self.writes.record_ready(number, changes_vote);
         if changes_vote || self.writes.is_vote_in_flight() {
             // A sole voter becomes leader before its vote is durable. After a crash it could become leader of the same
-            // term again and send different entries. So other members must not learn of this term before the vote is
-            // durable.
-            persisted_messages.splice(0..0, messages.drain(..));
+            // term again and send different entries. So all messages wait until the vote is durable.
+            messages_after_sync.splice(0..0, immediate_messages.drain(..));
         }
-        if changes_vote || persisted_messages.iter().any(election::is_vote) {
+        // An election waits for this write, so the WAL writer must not delay it.
+        if changes_vote || messages_after_sync.iter().any(election::is_vote) {
             output.urgent_append = Some(number);
         }
-        let (snapshot, install) = self.start_install(ready.snapshot()).unzip();
 
-        let written_entries = entries.iter().map(convert::entry_to_pb).collect();
+        // The snapshot comes first, because it replaces the log in memory, and the entries follow it.
+        let snapshot = self.start_install(ready.snapshot());
+        let install = snapshot.as_ref().map(|record| InstallSnapshot { index: record.index(), term: record.term() });
+        let written_entries: Vec<_> = entries.iter().map(convert::entry_to_pb).collect();
         // `advance_append_async` drops the entries from raft-rs's memory, so they must be in the `MemLog` before that
         // call.
         self.node.mut_store().append(entries);
-        if let Some(hs) = &hard_state {
-            self.node.mut_store().hard_state = hs.clone();
-        }
-        let reads = ready.take_read_states();
-        self.node.advance_append_async(ready);
-
-        let messages = self.outgoing_messages(messages);
-        let persisted_messages = self.outgoing_messages(persisted_messages);
-        // A leader sends new entries to the followers while its own disk still writes them.
-        self.send(messages, output);
-        self.answer_reads(reads);
-
-        if hard_state.is_some() {
+        if let Some(hard_state) = hard_state {
+            self.node.mut_store().hard_state = hard_state;
             self.writes.mark_commit_unwritten();
         }
-        if must_sync {
-            // A snapshot record is valid only if the WAL also contains a commit index that is at least the record's
-            // index.
-            let needs_hard_state = self.writes.take_unwritten_commit() || snapshot.is_some() || self.commits_alone();
-            let hard_state = needs_hard_state.then(|| self.hard_state_for_log());
-            let append = Append { number, snapshot, entries: written_entries, hard_state, must_sync };
-            self.writes.start(&append, persisted_messages, install, self.ticks);
-            output.appends.push(append);
-            if sim::has(Bug::AckBeforeSync) {
-                self.on_persisted(number, output);
-            }
-        } else if let Some(newest) = self.writes.newest() {
-            // This batch of work (`Ready`) contains nothing to write, but its messages must wait until the newest write
-            // in flight is durable. When the next write is durable, its higher number tells raft-rs that this batch is
-            // complete, too.
-            add_messages(&mut newest.messages, persisted_messages);
+        self.node.advance_append_async(ready);
+
+        let immediate_messages = self.outgoing_messages(immediate_messages);
+        let messages_after_sync = self.outgoing_messages(messages_after_sync);
+        // A leader sends new entries to the followers while its own disk still writes them.
+        self.send(immediate_messages, output);
+        self.answer_reads(confirmed_reads);
+
+        if !must_sync {
+            debug_assert!(written_entries.is_empty(), "raft-rs asks for a sync of all new entries");
+            debug_assert!(snapshot.is_none(), "raft-rs asks for a sync of each snapshot");
+            self.finish_ready_without_write(number, messages_after_sync, output);
+            return;
+        }
+        let has_unwritten_commit = self.writes.take_unwritten_commit();
+        // A snapshot record is valid only if the WAL also contains a commit index that is at least the record's index.
+        let needs_hard_state = has_unwritten_commit || snapshot.is_some() || self.commits_alone();
+        let hard_state = if needs_hard_state { Some(self.hard_state_for_log()) } else { None };
+        let append = Append { number, snapshot, entries: written_entries, hard_state, must_sync };
+        self.writes.start(&append, messages_after_sync, install, self.ticks);
+        output.appends.push(append);
+        if sim::has(Bug::AckBeforeSync) {
+            self.on_persisted(number, output);
+        }
+    }
+
+    /// Handles a `Ready` that has nothing to write. Its `messages` may still acknowledge earlier writes.
+    fn finish_ready_without_write(&mut self, number: u64, messages: Vec<raftpb::Message>, output: &mut Output) {
+        if let Some(newest_write) = self.writes.newest() {
+            // raft-rs learns that this `Ready` is complete when it is told of a later one, which has a higher number.
+            add_messages(&mut newest_write.messages, messages);
         } else {
-            self.send(persisted_messages, output);
+            self.send(messages, output);
             self.node.on_persist_ready(number);
         }
     }
@@ -80,7 +118,9 @@ impl Raft {
         self.node.on_persist_ready(number);
         let mut messages = Vec::new();
         while let Some(write) = self.writes.finish_next(number) {
-            output.install = write.install.or(output.install.take());
+            if let Some(install) = write.install {
+                output.install = Some(install);
+            }
             add_messages(&mut messages, write.messages);
         }
         self.send(messages, output);
@@ -100,7 +140,7 @@ impl Raft {
     ///
     /// This is safe even if one of the entries adds a second voter. That voter cannot be elected without this member's
     /// vote, so it cannot replace any of the entries.
-    pub(super) fn hard_state_for_log(&self) -> raftpb::HardState {
+    fn hard_state_for_log(&self) -> raftpb::HardState {
         let log = self.node.store();
         let mut hard_state = convert::hard_state_to_pb(&log.hard_state);
         if self.commits_alone() {
@@ -110,9 +150,13 @@ impl Raft {
     }
 
     /// If the leader has sent a snapshot, makes the log in memory start after that snapshot. Returns the snapshot
-    /// record for the WAL and the installation request for the applier.
-    fn start_install(&mut self, snapshot: &rs::Snapshot) -> Option<(walpb::Snapshot, InstallSnapshot)> {
-        let meta = snapshot.metadata.as_ref().filter(|meta| meta.index > 0)?;
+    /// record for the WAL. The applier installs the snapshot when that record is durable.
+    fn start_install(&mut self, snapshot: &rs::Snapshot) -> Option<walpb::Snapshot> {
+        let meta = snapshot.metadata.as_ref()?;
+        // A `Ready` without a snapshot contains an empty one.
+        if meta.index == 0 {
+            return None;
+        }
         let conf_state = meta.conf_state.clone().unwrap_or_default();
         let record = walpb::Snapshot {
             index: Some(meta.index),
@@ -121,10 +165,12 @@ impl Raft {
         };
         self.dispatch.start_install(meta.index, &mut self.answers);
         self.slow_disk.on_snapshot(meta.index);
+        // IMPORTANT: this comes before `on_committed_term`, which would otherwise repeat proposals that the snapshot
+        // may contain.
         self.proposals.on_snapshot();
         self.on_committed_term(meta.term);
         self.node.mut_store().install(meta.index, meta.term, conf_state);
-        Some((record, InstallSnapshot { index: meta.index, term: meta.term }))
+        Some(record)
     }
 
     /// Converts messages for other members to etcd's type, and registers snapshots that are being sent. In responses to
@@ -135,19 +181,25 @@ impl Raft {
             if message.msg_type == MessageType::MsgReadIndexResp
                 && let Some(entry) = message.entries.first_mut()
             {
-                match self.reads.take_original_context(&entry.data) {
-                    Some(original) => entry.data = original,
-                    None => continue, // this read round was already answered
-                }
+                let Some(original_context) = self.reads.take_original_context(&entry.data) else {
+                    // This read round was already answered.
+                    continue;
+                };
+                entry.data = original_context;
             }
             self.windows.on_sent(&message);
             self.election.announce(&mut message);
             outgoing_messages.extend(convert::message_to_pb(message));
         }
-        outgoing_messages.iter().filter_map(SnapshotRequest::of).for_each(|request| self.snapshots.start(request));
+        for message in &outgoing_messages {
+            if let Some(request) = SnapshotRequest::of(message) {
+                self.snapshots.start(request);
+            }
+        }
         outgoing_messages
     }
 
+    /// Moves messages to `output`, unless they must wait for a membership change.
     fn send(&mut self, messages: Vec<raftpb::Message>, output: &mut Output) {
         self.dispatch.send(messages, self.is_leader(), &mut output.messages);
     }

@@ -2,41 +2,43 @@
 //!
 //! 1. **Requests leave a follower at once.** A proposal or a read request promises nothing about its sender's disk.
 //! 2. **Committed entries are applied at once**, even if this member's own sync of them is not done.
-//! 3. **A leader with a stalled disk keeps leading.** Handing over would stop its own clients, because it cannot store the new term.
+//! 3. **A leader with a stalled disk keeps leading.** Handing over would stop its own clients, because it cannot store
+//!    the new term.
 //!
 //! The knob `unsynced_bytes` limits how far the log may be ahead of the disk. With 0, only the first rule is left.
 //!
-//! # When a leader gives up
+//! # When a leader hands over
 //!
-//! Only if somebody is then better off. Both of these must hold:
+//! Only if another leader would serve clients better. Both of these must hold:
 //!
-//! - A quorum of the others has been ahead of this disk, and has gone on storing entries, for an election timeout. If all disks
-//!   stall, a new leader would not help, and none could be elected. A leader whose own queue is full sends no entries, so it
-//!   cannot get this evidence, and does without.
+//! - A quorum of the others has been ahead of this disk, and has gone on storing entries, for an election timeout. If
+//!   all disks stall, a new leader would not help, and none could be elected. A leader whose own queue is full sends no
+//!   entries, so it cannot get this evidence, and hands over without it.
 //! - Something waits for this disk, or half of `unsynced_bytes` is used.
 //!
 //! It then hands over, at most once a minute. If it still leads an election timeout later, it steps down.
 //!
 //! # Why this is safe
 //!
-//! *The cluster loses nothing.* An entry is committed only when a quorum has synced it. Acknowledgements and votes still wait
-//! for all earlier writes of their sender, a leader counts itself only for what it has synced, and heartbeats carry no commit
-//! index beyond what their receiver has acknowledged. So applying an entry early changes neither elections nor commits, and
-//! every later leader has that entry.
+//! *The cluster loses nothing.* An entry is committed only when a quorum has synced it. Acknowledgements and votes
+//! still wait for all earlier writes of their sender, a leader counts itself only for what it has synced, and
+//! heartbeats carry no commit index beyond what their receiver has acknowledged. So applying an entry early changes
+//! neither elections nor commits, and every later leader has that entry.
 //!
-//! *This member can always start again.* A start applies its own log to its own store. So nothing else on its disk may refer
-//! to an entry that the log lacks, or has in another version. [`Raft::durable_commit`] is the bound for all of these files:
+//! *This member can always start again.* A start applies its own log to its own store. So nothing else on its disk may
+//! refer to an entry that the log lacks, or has in another version. [`Raft::durable_commit`] is the bound for all of
+//! these files:
 //!
-//! - An entry is durable if its write is synced, and no write in flight starts at or below its index (`writes`). The index
-//!   alone is no proof: the disk may hold an old leader's entry there. A committed entry is never written again, so the bound
-//!   never goes down.
-//! - The store writer waits for the bound before it writes a checkpoint, and records no higher applied index. The saved index,
-//!   snapshot records and the deletion of segments follow checkpoints.
+//! - An entry is durable if its write is synced, and no write in flight starts at or below its index (`writes`). The
+//!   index alone is no proof: the disk may hold an old leader's entry there. A committed entry is never written again,
+//!   so the bound never goes down.
+//! - The store writer waits for the bound before it writes a checkpoint, and records no higher applied index. The saved
+//!   index, snapshot records and the deletion of segments follow checkpoints.
 //! - A membership change waits until it is durable here, and all later entries wait behind it. So a start never counts
 //!   quorums with members that the log does not know.
 //!
-//! After a crash, a member may have fewer entries than it had applied. It serves no client until it has applied an entry that
-//! it has proposed after its start, and so all earlier ones.
+//! After a crash, a member may have fewer entries than it had applied. It serves no client until it has applied an
+//! entry that it has proposed after its start, and so all earlier ones.
 
 use std::time::{Duration, Instant};
 
@@ -44,9 +46,9 @@ use actd_kit::sim::{self, Bug};
 use raft::eraftpb::{self as rs, MessageType};
 
 use super::{Output, Raft};
-use crate::raft::CommittedEntry;
+use crate::raft::{CommittedEntry, membership};
 
-/// The default of the knob `unsynced_bytes`. It also limits the queue of the log writer if the knob is 0.
+/// The default of the knob `unsynced_bytes`. It also limits the queue of the WAL writer if the knob is 0.
 pub(super) const UNSYNCED_BYTES_DEFAULT: usize = 64 << 20;
 /// With a shorter queue, a member could not catch up quickly.
 const QUEUED_BYTES_MIN: usize = 1 << 20;
@@ -64,7 +66,7 @@ pub(super) struct SlowDisk {
     applied_index: u64,
     /// The last tick at which `queued_index` had grown, or had reached the commit index.
     progress_tick: u64,
-    /// Whether the log writer had no room at the last poll.
+    /// Whether the WAL writer had no room at the last poll.
     pub is_queue_full: bool,
     others_ahead: Option<OthersAhead>,
     /// The tick since which this leader has wanted to hand over because of its stalled disk.
@@ -111,7 +113,7 @@ impl Raft {
         if sim::has(Bug::DurableByIndexAlone) {
             return self.writes.durable_index();
         }
-        // raft-rs also knows of entries that replace others, but were not passed to the log writer yet.
+        // raft-rs also knows of entries that replace others, but were not passed to the WAL writer yet.
         self.writes.durable_index().min(self.node.raft.raft_log.persisted)
     }
 
@@ -120,6 +122,7 @@ impl Raft {
         self.writes.bytes()
     }
 
+    /// The limit for the bytes of writes in flight.
     pub(super) fn queued_bytes_max(&self) -> usize {
         if self.unsynced_bytes_max == 0 {
             UNSYNCED_BYTES_DEFAULT
@@ -128,18 +131,21 @@ impl Raft {
         }
     }
 
-    /// Whether the log writer may get another write.
+    /// Whether the WAL writer may get another write.
     pub(crate) fn has_log_room(&self) -> bool {
         self.unsynced_bytes() < self.queued_bytes_max()
     }
 
+    /// Whether the current term and vote are on the disk.
     pub(super) fn is_vote_durable(&self) -> bool {
+        let raft = &self.node.raft;
         let stored = &self.node.store().hard_state;
-        (stored.term, stored.vote) == (self.node.raft.term, self.node.raft.vote) && !self.writes.is_vote_in_flight()
+        let is_passed_to_wal = stored.term == raft.term && stored.vote == raft.vote;
+        is_passed_to_wal && !self.writes.is_vote_in_flight()
     }
 
-    /// Sends the messages that acknowledge no entries. They wait neither for the log writer nor for a membership change, but
-    /// only for a new term or vote to become durable.
+    /// Sends the messages that acknowledge no entries. They wait neither for the WAL writer nor for a membership
+    /// change, but only for a new term or vote to become durable.
     pub(super) fn send_without_sync(&mut self, output: &mut Output) {
         if !self.is_vote_durable() {
             return;
@@ -153,20 +159,22 @@ impl Raft {
             _ => false,
         };
         let messages = self.node.raft.msgs.extract_if(.., needs_no_sync).collect();
-        output.messages.extend(self.outgoing_messages(messages));
+        let messages = self.outgoing_messages(messages);
+        output.messages.extend(messages);
     }
 
-    /// Queues committed entries for the applier, in order and once each. raft-rs returns only durable ones, so its copies are
-    /// ignored. All entries and snapshots must have been passed to the log writer.
+    /// Queues committed entries for the applier, in order and once each. raft-rs returns only durable ones, so its
+    /// copies are ignored. All entries and snapshots must have been passed to the WAL writer.
     pub(super) fn queue_committed(&mut self) {
         let durable_index = self.durable_index();
         let committed = self.node.raft.raft_log.committed;
-        let may_be_ahead = self.unsynced_bytes() < self.unsynced_bytes_max;
-        let last = if may_be_ahead { committed } else { committed.min(durable_index) };
+        let may_apply_before_sync = self.unsynced_bytes() < self.unsynced_bytes_max;
+        let last = if may_apply_before_sync { committed } else { committed.min(durable_index) };
         while self.slow_disk.queued_index < last {
             let entry = self.node.store().entry(self.slow_disk.queued_index + 1);
             let is_conf_change = entry.entry_type != rs::EntryType::EntryNormal;
             if entry.index > durable_index {
+                // After a crash, this member must not count quorums with members that its log does not know.
                 if is_conf_change {
                     sim::count_branch("a membership change waits for the disk");
                     break;
@@ -186,101 +194,142 @@ impl Raft {
 
     pub(super) fn update_durable_commit(&mut self) {
         let durable_commit = self.durable_index().min(self.slow_disk.queued_index);
+        // The durable index drops while a snapshot is being recorded, but this bound must never go down.
         self.slow_disk.durable_commit = self.slow_disk.durable_commit.max(durable_commit);
+        debug_assert!(self.durable_commit() <= self.commit_index(), "only committed entries are queued");
+        // Entries that were dispatched before their sync may count as applied now.
         self.mark_applied(self.slow_disk.applied_index);
     }
 
-    /// Tells raft-rs and the log in memory that all entries up to `index` are applied. Those that are not durable follow later,
-    /// because raft-rs would panic.
+    /// Tells raft-rs and the log in memory that all entries up to `index` are applied. Those that are not durable
+    /// follow later, because raft-rs would panic.
     pub(super) fn mark_applied(&mut self, index: u64) {
         self.slow_disk.applied_index = index;
         let log = &self.node.raft.raft_log;
-        let index = index.min(self.slow_disk.durable_commit).min(log.persisted);
-        if index > log.applied {
-            self.node.advance_apply_to(index);
-            self.node.mut_store().applied = index;
+        let durable_applied = index.min(self.slow_disk.durable_commit).min(log.persisted);
+        if durable_applied > log.applied {
+            self.node.advance_apply_to(durable_applied);
+            self.node.mut_store().applied = durable_applied;
         }
     }
 
     /// Whether a write of the log has taken an election timeout so far.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.writes.is_disk_stuck(self.ticks, self.options.election_ticks as u64)
+        self.writes.is_disk_stuck(self.ticks, self.election_ticks())
     }
 
     /// Whether the oldest write has taken so long that this member must not start an election.
     pub(super) fn is_disk_stuck(&self) -> bool {
-        self.writes.is_disk_stuck(self.ticks, STUCK_ELECTION_TIMEOUTS * self.options.election_ticks as u64)
+        self.writes.is_disk_stuck(self.ticks, STUCK_ELECTION_TIMEOUTS * self.election_ticks())
     }
 
-    /// Called at each tick. Lets a leader hand over if its disk is a problem for the cluster, and step down if that fails.
+    /// Called at each tick. Lets a leader hand over if its disk is a problem for the cluster, and step down if that
+    /// fails.
     pub(super) fn check_disk_of_leader(&mut self, now: Instant) {
         let log = &self.node.raft.raft_log;
         let awaited_index = if sim::has(Bug::StepDownWithoutEvidence) { log.last_index() } else { log.committed };
         if self.slow_disk.queued_index == awaited_index {
             self.slow_disk.progress_tick = self.ticks;
         }
-        let are_others_better = self.observe_others() || sim::has(Bug::StepDownWithoutEvidence);
-        let is_in_the_way = self.slow_disk.is_queue_full || are_others_better && !self.may_lead_without_disk();
-        let must_leave = self.is_leader() && self.is_disk_stalled() && is_in_the_way;
-        self.slow_disk.hand_over_tick = must_leave.then(|| self.slow_disk.hand_over_tick.unwrap_or(self.ticks));
-        if must_leave || are_others_better && self.is_far_behind_quorum() {
-            self.hand_over_from_slow_disk(now);
+        self.observe_others();
+        let are_others_better = self.have_others_stayed_ahead() || sim::has(Bug::StepDownWithoutEvidence);
+
+        if !self.must_leave_for_stalled_disk(are_others_better) {
+            self.slow_disk.hand_over_tick = None;
+            // A disk that is only slow can fall behind, too.
+            if are_others_better && self.is_far_behind_quorum() {
+                self.hand_over_from_slow_disk(now);
+            }
+            return;
         }
-        let election_ticks = self.options.election_ticks as u64;
-        let has_failed = self.slow_disk.hand_over_tick.is_some_and(|since| self.ticks - since >= election_ticks);
-        if has_failed && self.is_disk_stuck() && !super::membership::is_sole_voter(&self.node.raft) {
+        let first_attempt_tick = *self.slow_disk.hand_over_tick.get_or_insert(self.ticks);
+        self.hand_over_from_slow_disk(now);
+
+        let has_hand_over_failed = self.ticks - first_attempt_tick >= self.election_ticks();
+        if has_hand_over_failed && self.is_disk_stuck() && !membership::is_sole_voter(&self.node.raft) {
             tracing::error!("stepping down as leader: writes to the write-ahead log do not complete; check its disk");
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
     }
 
-    /// Returns whether a quorum of the others has been ahead of this leader's disk for an election timeout, and still works.
-    fn observe_others(&mut self) -> bool {
-        let log = &self.node.raft.raft_log;
-        if !self.is_leader() || log.committed <= self.durable_index() {
-            self.slow_disk.others_ahead = None;
+    /// Whether this member leads, and its stalled disk holds up the cluster.
+    fn must_leave_for_stalled_disk(&self, are_others_better: bool) -> bool {
+        if !self.is_leader() || !self.is_disk_stalled() {
             return false;
         }
+        // With a full queue, this leader sends no entries. So the others cannot show that their disks work.
+        if self.slow_disk.is_queue_full {
+            return true;
+        }
+        are_others_better && !self.may_lead_without_disk()
+    }
+
+    /// Records for how long a quorum of the others has been ahead of this leader's disk.
+    fn observe_others(&mut self) {
+        let log = &self.node.raft.raft_log;
+        // An entry that is committed but not durable here was synced by a quorum of the others.
+        let are_others_ahead = self.is_leader() && log.committed > self.durable_index();
+        if !are_others_ahead {
+            self.slow_disk.others_ahead = None;
+            return;
+        }
+        let election_ticks = self.election_ticks();
         let new = OthersAhead { first_tick: self.ticks, last_tick: self.ticks, commit: log.committed };
         let ahead = self.slow_disk.others_ahead.get_or_insert(new);
-        let election_ticks = self.options.election_ticks as u64;
-        if self.ticks - ahead.last_tick >= election_ticks {
+        // If the others have stalled, too, they must prove themselves anew.
+        let have_others_stalled = self.ticks - ahead.last_tick >= election_ticks;
+        if have_others_stalled {
             ahead.first_tick = self.ticks;
         }
-        if log.committed > ahead.commit || log.committed == log.last_index() {
+        let are_others_working = log.committed > ahead.commit || log.committed == log.last_index();
+        if are_others_working {
             ahead.last_tick = self.ticks;
             ahead.commit = log.committed;
         }
-        ahead.last_tick >= ahead.first_tick + election_ticks
     }
 
+    /// Whether a quorum of the others has been ahead of this leader's disk for an election timeout, and still works.
+    fn have_others_stayed_ahead(&self) -> bool {
+        let Some(ahead) = &self.slow_disk.others_ahead else { return false };
+        ahead.last_tick >= ahead.first_tick + self.election_ticks()
+    }
+
+    /// Whether this leader can go on serving clients while its disk stands still.
     fn may_lead_without_disk(&self) -> bool {
-        let election_ticks = self.options.election_ticks as u64;
+        // With this setting, no entry is applied before it is durable here.
+        if self.unsynced_bytes_max == 0 {
+            return false;
+        }
         // A committed entry waits for this disk if it is a membership change.
-        let has_waiting_entry = self.ticks - self.slow_disk.progress_tick >= election_ticks;
-        self.unsynced_bytes_max > 0
-            && !has_waiting_entry
-            && !self.dispatch.is_applier_stuck(self.ticks, election_ticks)
-            && !self.is_far_behind_quorum()
+        let has_waiting_entry = self.ticks - self.slow_disk.progress_tick >= self.election_ticks();
+        let is_applier_stuck = self.dispatch.is_applier_stuck(self.ticks, self.election_ticks());
+        !has_waiting_entry && !is_applier_stuck && !self.is_far_behind_quorum()
     }
 
     /// Whether entries that the others have committed use half of the limit. The rest is for the time of the hand-over.
     fn is_far_behind_quorum(&self) -> bool {
-        let half = self.queued_bytes_max() / 2;
-        self.unsynced_bytes_max > 0
-            && self.unsynced_bytes() >= half
-            && self.writes.bytes_up_to(self.node.raft.raft_log.committed) >= half
+        if self.unsynced_bytes_max == 0 {
+            return false;
+        }
+        let half_of_limit = self.queued_bytes_max() / 2;
+        // This check usually saves the pass over the writes in flight.
+        if self.unsynced_bytes() < half_of_limit {
+            return false;
+        }
+        self.writes.bytes_up_to(self.commit_index()) >= half_of_limit
     }
 
-    /// The successor must have stored all committed entries, and one that this member is still writing.
+    /// Starts a transfer of the leadership, unless there was one recently or no member can take over.
     fn hand_over_from_slow_disk(&mut self, now: Instant) {
-        let has_handed_over = self.slow_disk.handed_over_at.is_some_and(|time| now < time + HAND_OVER_PAUSE);
-        if has_handed_over {
+        if let Some(handed_over_at) = self.slow_disk.handed_over_at
+            && now < handed_over_at + HAND_OVER_PAUSE
+        {
             return;
         }
-        let index = self.node.raft.raft_log.committed.max(self.durable_index() + 1);
-        if let Some(to) = self.transfer.best_successor(&self.node.raft, index) {
+        // The successor must have stored all committed entries, and one that this member is still writing.
+        let required_index = self.commit_index().max(self.durable_index() + 1);
+        if let Some(to) = self.transfer.best_successor(&self.node.raft, required_index) {
             tracing::warn!(
                 to = format!("{to:x}"),
                 "handing over the leadership, because this member's disk stands still"
