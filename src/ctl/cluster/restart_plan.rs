@@ -49,23 +49,46 @@ struct State {
 
 impl State {
     fn parse(metrics: &str) -> Option<Self> {
-        let value = |name: &str| {
-            metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
-        };
+        let value = |name: &str| metric_value(metrics, name);
+        let applied = value("etcd_server_proposals_applied_total")?;
+        // etcd lacks this metric, and applies only what it has synced.
+        let synced = value("actd_log_synced_index").unwrap_or(f64::MAX);
         Some(Self {
             start_time: value("process_start_time_seconds")?,
             is_leader: value("etcd_server_is_leader")? > 0.0,
             committed: value("etcd_server_proposals_committed_total")?,
-            // etcd applies only what it has synced.
-            applied: value("etcd_server_proposals_applied_total")?
-                .min(value("actd_log_synced_index").unwrap_or(f64::MAX)),
+            applied: applied.min(synced),
         })
     }
+}
+
+/// Returns the value of a metric without labels.
+fn metric_value(metrics: &str, name: &str) -> Option<f64> {
+    for line in metrics.lines() {
+        if let Some((line_name, text)) = line.split_once(' ')
+            && line_name == name
+            && let Ok(value) = text.parse()
+        {
+            return Some(value);
+        }
+    }
+    None
 }
 
 /// Sorts the members that are not restarted yet: learners first, and the leader last. So the leader changes only once.
 fn sort(members: &mut [&Member], leader: u64) {
     members.sort_by_key(|member| (!member.is_learner, member.id == leader, &member.name));
+}
+
+fn name_with_role(member: &Member, leader: u64) -> String {
+    let name = printable(&member.name);
+    if member.is_learner {
+        format!("{name} (learner)")
+    } else if member.id == leader {
+        format!("{name} (leader)")
+    } else {
+        name
+    }
 }
 
 struct Cluster {
@@ -88,27 +111,39 @@ impl Cluster {
     }
 
     async fn state(&self, member: &Member) -> Result<State, String> {
-        State::parse(&self.get(member, "/metrics").await?)
-            .ok_or_else(|| format!("{}: metrics are missing", printable(&member.name)))
+        let metrics = self.get(member, "/metrics").await?;
+        State::parse(&metrics).ok_or_else(|| format!("{}: metrics are missing", printable(&member.name)))
     }
 
-    /// Returns the id of the leader if all members are healthy and have synced and applied what was committed before this call.
+    /// Returns the states in the order of `members`.
+    async fn states(&self) -> Result<Vec<State>, String> {
+        try_join_all(self.members.iter().map(|member| self.state(member))).await
+    }
+
+    /// Returns the id of the leader if all members are healthy and have synced and applied what was committed before
+    /// this call.
     async fn check_health(&self) -> Result<u64, String> {
-        let states = async || try_join_all(self.members.iter().map(|member| self.state(member))).await;
-        let before = states().await?;
-        let (leader, state) = self.members.iter().zip(before).find(|(_, s)| s.is_leader).ok_or("there is no leader")?;
+        let before = self.states().await?;
+        let leader_position = before.iter().position(|state| state.is_leader).ok_or("there is no leader")?;
+        let committed = before[leader_position].committed;
+
         // Some releases of etcd never call a learner healthy.
         let voters = self.members.iter().filter(|member| !member.is_learner);
-        join_all(voters.map(|member| self.get(member, "/health"))).await.into_iter().try_for_each(|r| r.map(drop))?;
+        let responses = join_all(voters.map(|member| self.get(member, "/health"))).await;
+        for response in responses {
+            response?;
+        }
+
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
-            match self.members.iter().zip(states().await?).find(|(_, now)| now.applied < state.committed) {
-                None => return Ok(leader.id),
-                Some((member, _)) if Instant::now() > deadline => {
-                    return Err(format!("{} is behind", printable(&member.name)));
-                }
-                Some(_) => sleep(POLL_INTERVAL).await,
+            let states = self.states().await?;
+            let Some(behind) = states.iter().position(|state| state.applied < committed) else {
+                return Ok(self.members[leader_position].id);
+            };
+            if Instant::now() > deadline {
+                return Err(format!("{} is behind", printable(&self.members[behind].name)));
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -116,33 +151,39 @@ impl Cluster {
     async fn wait_for_health(&self) -> Result<u64, Exit> {
         let began = Instant::now();
         loop {
-            match self.check_health().await {
+            let reason = match self.check_health().await {
                 Ok(leader) => return Ok(leader),
-                Err(reason) if began.elapsed() > self.health_timeout => {
-                    return Err(Exit::failed(format!(
-                        "the cluster is not healthy, so restart no further member: {reason}"
-                    )));
-                }
-                Err(_) => sleep(POLL_INTERVAL).await,
+                Err(reason) => reason,
+            };
+            if began.elapsed() > self.health_timeout {
+                return Err(Exit::failed(format!(
+                    "the cluster is not healthy, so restart no further member: {reason}"
+                )));
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until the member has another process than in `before`. `is_announced` is true if a program has reported the
-    /// restart. Otherwise an operator does it, who may take any time.
+    /// Waits until the member has another process than in `before`. `is_announced` is true if a program has reported
+    /// the restart. Otherwise an operator does it, who may take any time.
     async fn wait_for_restart(&self, member: &Member, before: State, is_announced: bool) -> Result<(), Exit> {
-        let (began, mut is_expected) = (Instant::now(), is_announced);
+        let began = Instant::now();
+        // A small change of the start time may be an adjustment of the clock. It counts as a restart only with a second
+        // sign: the program has reported one, or the member has failed to respond.
+        let mut tolerance_seconds = if is_announced { 0.0 } else { START_TIME_JITTER_SECONDS };
         loop {
-            match self.state(member).await.map(|now| (now.start_time - before.start_time).abs()) {
-                Ok(change) if change > if is_expected { 0.0 } else { START_TIME_JITTER_SECONDS } => return Ok(()),
-                Ok(_) => {}
-                Err(_) => is_expected = true,
+            match self.state(member).await {
+                Ok(state) => {
+                    let change_seconds = (state.start_time - before.start_time).abs();
+                    if change_seconds > tolerance_seconds {
+                        return Ok(());
+                    }
+                }
+                Err(_) => tolerance_seconds = 0.0,
             }
             if is_announced && began.elapsed() > self.health_timeout {
-                return Err(Exit::failed(format!(
-                    "{} has not started again; look at its log",
-                    printable(&member.name)
-                )));
+                let name = printable(&member.name);
+                return Err(Exit::failed(format!("{name} has not started again; look at its log")));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -150,7 +191,8 @@ impl Cluster {
 }
 
 async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
-    let (target, program) = (call.target().await?, call.given.program.clone().unwrap_or_default());
+    let target = call.target().await?;
+    let program = call.given.program.clone().unwrap_or_default();
     let client = call.client_of(target.clone()).await?.with_timeout(call.timeout());
     let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
     let cluster = Cluster { target, members, health_timeout: flags.health_timeout.to_std() };
@@ -160,13 +202,10 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
     }
     let leader = cluster.wait_for_health().await?;
     sort(&mut waiting, leader);
-    let describe = |member: &&Member| match member.is_learner {
-        true => format!("{} (learner)", printable(&member.name)),
-        false if member.id == leader => format!("{} (leader)", printable(&member.name)),
-        false => printable(&member.name),
-    };
-    write(format!("Order: {}\n", waiting.iter().map(describe).collect::<Vec<_>>().join(", ")))?;
-    if waiting.iter().filter(|member| !member.is_learner).count() < 3 {
+    let order: Vec<String> = waiting.iter().map(|member| name_with_role(member, leader)).collect();
+    write(format!("Order: {}\n", order.join(", ")))?;
+    let voter_count = waiting.iter().filter(|member| !member.is_learner).count();
+    if voter_count < 3 {
         write(b"With fewer than three voters, the cluster does not work while one of them restarts.\n")?;
     }
     if flags.dry_run {
@@ -183,7 +222,9 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
             run_program(&program, &[("MEMBER", OsStr::new(&member.name))]).await?;
         }
         cluster.wait_for_restart(member, before, !program.is_empty()).await?;
-        sort(&mut waiting, cluster.wait_for_health().await?);
+        // Another member may lead by now.
+        let leader = cluster.wait_for_health().await?;
+        sort(&mut waiting, leader);
         write(format!("{} is back, and all members are healthy.\n", printable(&member.name)))?;
     }
     write(b"All members have restarted.\n")
