@@ -1,8 +1,9 @@
 //! Measures at each tick how far the followers are behind, and counts this in the statistics of their actors `peer`.
 //!
-//! A peer passes its messages to the kernel at once, so it looks idle even if its link is far too slow. Only raft sees what has not
-//! been acknowledged. So a peer also counts as busy while its window is full, or while its member answers but is late. Raft cannot
-//! tell whether the link or the disk of that member is slow. The actor `wal` of that member shows this.
+//! A peer passes its messages to the kernel at once, so it looks idle even if its link is far too slow. Only raft sees
+//! what has not been acknowledged. So a peer also counts as busy while its window is full, or while its member answers
+//! but is late. Raft cannot tell whether the link or the disk of that member is slow. The actor `wal` of that member
+//! shows this.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -37,21 +38,29 @@ pub(crate) struct Flow {
     pub unacknowledged_bytes: usize,
     /// Whether it answers, and does not wait for a snapshot.
     pub takes_entries: bool,
-    /// Whether entries wait for room in its window, and whether the knob is the reason.
+    /// Whether entries wait for room in its window.
     pub is_window_full: bool,
+    /// Whether they wait because of the knob `unacknowledged_bytes`.
     pub is_at_limit: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Backlogs {
     pub by_member: BTreeMap<u64, Backlog>,
-    /// The last index of the log at earlier ticks, as far as a follower lacks it.
-    samples: VecDeque<(Instant, u64)>,
+    /// The oldest first. A sample is kept until all followers have acknowledged its index.
+    samples: VecDeque<Sample>,
     updated_at: Option<Instant>,
 }
 
+/// The end of the log at an earlier tick.
+#[derive(Clone, Copy)]
+struct Sample {
+    time: Instant,
+    last_index: u64,
+}
+
 impl Backlogs {
-    /// `flow_of` returns `None` unless this member leads that one.
+    /// `flow_of` takes the id of a peer. It returns `None` unless this member is the leader of that peer.
     pub(super) fn update(
         &mut self,
         peers: &[(u64, Arc<Stats>)],
@@ -59,37 +68,52 @@ impl Backlogs {
         last_index: u64,
         now: Instant,
     ) {
-        let interval = self.updated_at.replace(now).map_or(Duration::ZERO, |before| now - before);
+        let last_update = self.updated_at.unwrap_or(now);
+        self.updated_at = Some(now);
         self.add_sample(last_index, now);
         self.by_member.retain(|id, _| peers.iter().any(|(peer, _)| peer == id));
+
         let mut matched_by_all = last_index;
         for (id, stats) in peers {
+            // Only the leader knows what a peer lacks. On other members, each peer counts as up to date.
             let flow = flow_of(*id).unwrap_or(Flow { matched: last_index, ..Flow::default() });
             matched_by_all = matched_by_all.min(flow.matched);
-            let oldest_missing = self.samples.iter().find(|(_, index)| *index > flow.matched);
+            let lag = self.age_of_entry_after(flow.matched, now);
+
             let backlog = self.by_member.entry(*id).or_default();
             backlog.unacknowledged_bytes = flow.unacknowledged_bytes;
             backlog.takes_entries = flow.takes_entries;
             backlog.lag_entries = last_index.saturating_sub(flow.matched);
-            backlog.lag = oldest_missing.map_or(Duration::ZERO, |(time, _)| now - *time);
+            backlog.lag = lag;
             if flow.is_window_full {
-                backlog.window_full_time += interval;
+                backlog.window_full_time += now - last_update;
             }
-            let is_late = flow.is_window_full || backlog.lag >= LATE;
+
+            // A member that is down is late, too, but it is no bottleneck.
+            let is_late = flow.is_window_full || lag >= LATE;
             stats.set_busy(Reason::Job, flow.takes_entries && is_late, || now);
             let knob = stats.knob("unacknowledged_bytes");
             knob.set_used(flow.unacknowledged_bytes as f64);
             knob.set_waiting(flow.takes_entries && flow.is_at_limit, now);
         }
-        self.samples.retain(|(_, index)| *index > matched_by_all);
+        self.samples.retain(|sample| sample.last_index > matched_by_all);
+    }
+
+    /// Returns the time since the log was first seen to extend beyond `index`, or zero if it does not.
+    fn age_of_entry_after(&self, index: u64, now: Instant) -> Duration {
+        match self.samples.iter().find(|sample| sample.last_index > index) {
+            Some(sample) => now - sample.time,
+            None => Duration::ZERO,
+        }
     }
 
     fn add_sample(&mut self, last_index: u64, now: Instant) {
         if self.samples.len() >= SAMPLES_MAX {
             self.samples = self.samples.iter().copied().step_by(2).collect();
         }
-        if self.samples.back().is_none_or(|(_, index)| *index < last_index) {
-            self.samples.push_back((now, last_index));
+        let has_log_grown = self.samples.back().is_none_or(|newest| newest.last_index < last_index);
+        if has_log_grown {
+            self.samples.push_back(Sample { time: now, last_index });
         }
     }
 }

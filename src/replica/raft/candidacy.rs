@@ -1,13 +1,14 @@
-//! This member's part in an election that has begun. The rules bring it to an end within a few round trips, where raft would
-//! wait for a random timeout. They only delay and repeat messages, so raft's safety does not depend on them.
+//! This member's part in an election that has begun. The rules bring it to an end within a few round trips, where raft
+//! would wait for a random timeout. They only delay and repeat messages, so raft's safety does not depend on them.
 //!
-//! 1. All members ask for pre-votes at once, and again at each tick. A member withdraws for a better candidate, and answers a
-//!    worse one with its own request. The longest log is best, then the highest term, then the lowest id.
-//! 2. A member that has voted ignores other requests for pre-votes, so that nobody disturbs a candidate that is about to win.
-//! 3. A candidate repeats its requests for votes at each tick. After a rejection, it starts again with pre-votes: at once if it
-//!    cannot win without the last leader, otherwise at the next tick. This ends split votes.
-//! 4. A member waits for another one for three quarters of the election timeout. That member may have a slow disk, or may be
-//!    unable to win.
+//! 1. All members ask for pre-votes at once, and again at each tick. A member withdraws for a better candidate, and
+//!    answers a worse one with its own request. The longest log is best, then the highest term, then the lowest id.
+//! 2. A member that has voted ignores other requests for pre-votes, so that nobody disturbs a candidate that is about
+//!    to win.
+//! 3. A candidate repeats its requests for votes at each tick. After a rejection, it starts again with pre-votes: at
+//!    once if it cannot win without the last leader, otherwise at the next tick. This ends split votes.
+//! 4. A member waits for another one for three quarters of the election timeout. That member may have a slow disk, or
+//!    may be unable to win.
 //! 5. After an election timeout, only raft's own rules apply. They also work if the best candidate reaches no quorum.
 
 use std::cmp::Reverse;
@@ -54,14 +55,17 @@ pub(super) struct Candidacy {
     wait_ticks: usize,
     /// The best candidate for which this member has withdrawn in this term.
     best: Option<Rank>,
+    /// The ticks until this candidacy ends (rule 5).
     ticks_left: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
+    /// This member asks for pre-votes or votes.
     Asking,
     /// This member cannot be a candidate at the moment, so it also votes for worse candidates.
     Unable,
+    /// This member waits for a better candidate.
     Withdrawn,
     /// This member has voted for another one in this term.
     Voted,
@@ -73,21 +77,30 @@ impl Candidacy {
         Self { role: Role::Asking, wait_ticks: 0, best: None, ticks_left: raft.election_timeout() + 2 }
     }
 
-    /// Returns false when this candidacy has timed out.
-    pub(super) fn tick(&mut self) -> bool {
+    pub(super) fn tick(&mut self) {
+        debug_assert!(!self.has_timed_out(), "a candidacy is dropped when it times out");
         self.wait_ticks = self.wait_ticks.saturating_sub(1);
         self.ticks_left -= 1;
-        self.ticks_left > 0
+    }
+
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.ticks_left == 0
     }
 
     /// Called when raft has a new term or vote.
     pub(super) fn on_term_or_vote(&mut self, raft: &Raft<MemLog>) {
         self.best = None;
-        (self.role, self.wait_ticks) = match raft.vote {
-            INVALID_ID => (Role::Asking, 0),
-            id if id == raft.id => (Role::Asking, 1),
-            _ => (Role::Voted, candidate_timeout_ticks(raft)),
-        };
+        if raft.vote == INVALID_ID {
+            self.role = Role::Asking;
+            self.wait_ticks = 0;
+        } else if raft.vote == raft.id {
+            // raft-rs has just sent the requests for votes. They are repeated at the next tick (rule 3).
+            self.role = Role::Asking;
+            self.wait_ticks = 1;
+        } else {
+            self.role = Role::Voted;
+            self.wait_ticks = candidate_timeout_ticks(raft);
+        }
     }
 
     /// Called when another member has crashed. It may have been the best candidate, so this member stops waiting.
@@ -106,68 +119,95 @@ impl Candidacy {
     /// Returns false if a request for a vote or a pre-vote must be ignored.
     pub(super) fn on_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
         let has_voted_for_sender = self.role == Role::Voted && request.from == raft.vote;
+        // The rules hold back only pre-votes for a later term. raft-rs decides about all other requests.
         if request.msg_type == MessageType::MsgRequestVote || request.term <= raft.term {
             if has_voted_for_sender {
+                // The candidate is still running, so it gets more time (rule 4).
                 self.wait_ticks = candidate_timeout_ticks(raft);
             }
             return true;
         }
-        if raft.state == StateRole::Candidate && !raft.prs().votes().contains_key(&request.from) {
-            // The sender has ignored the request for its vote, because it still had its leader then.
-            self.wait_ticks = 0;
-        }
-        let has_voted_for_another = self.role == Role::Voted && !has_voted_for_sender;
-        if raft.state == StateRole::Candidate || has_voted_for_another {
+
+        // A candidate has voted for itself, so rule 2 applies to it, too.
+        if raft.state == StateRole::Candidate {
+            let has_sender_responded = raft.prs().votes().contains_key(&request.from);
+            if !has_sender_responded {
+                // The sender has ignored the request for its vote, because it still had its leader then. Repeat it now.
+                self.wait_ticks = 0;
+            }
             return false;
         }
-        let own = Rank::of_this_member(raft);
-        let rank = Rank::of_sender(request);
-        if rank > own && Some(rank) > self.best {
+        if self.role == Role::Voted && !has_voted_for_sender {
+            return false;
+        }
+        self.compare_with_sender(request, raft)
+    }
+
+    /// Applies rule 1 to a request for a pre-vote. Returns false if the request must be ignored.
+    fn compare_with_sender(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
+        let sender = Rank::of_sender(request);
+        let is_sender_better = sender > Rank::of_this_member(raft);
+        let is_best_so_far = self.best.is_none_or(|best| sender > best);
+        if is_sender_better && is_best_so_far {
+            // This also drops the pre-votes that this member has collected, so it cannot become a candidate.
             forget_leader(raft);
             self.role = Role::Withdrawn;
             self.wait_ticks = candidate_timeout_ticks(raft);
-            self.best = Some(rank);
+            self.best = Some(sender);
         }
         match self.role {
-            Role::Withdrawn => Some(rank) == self.best,
+            // Pre-votes for several members could make them all candidates, and split the vote.
+            Role::Withdrawn => self.best == Some(sender),
             Role::Unable => true,
-            _ if rank > own => true,
-            _ => {
-                self.wait_ticks = 0;
-                false
+            Role::Asking | Role::Voted => {
+                if !is_sender_better {
+                    // Ask at once, so that the sender withdraws.
+                    self.wait_ticks = 0;
+                }
+                is_sender_better
             }
         }
     }
 
     /// Returns true if this member should ask for pre-votes now.
     pub(super) fn must_ask(&mut self, last_leader: u64, raft: &mut Raft<MemLog>) -> bool {
+        // Rule 3. A candidate that was rejected but can still win waits until the next tick.
         if raft.state == StateRole::Candidate {
-            let voters = raft.prs().conf().voters().ids();
-            let votes = raft.prs().votes();
-            // A voter that has not responded may still agree, unless it is the last leader.
-            let may_agree = |id: &u64| votes.get(id).copied().unwrap_or(*id != last_leader);
-            let is_rejected = votes.values().any(|is_granted| !is_granted);
-            let can_win = || voters.iter().filter(may_agree).count() > voters.len() / 2;
-            if is_rejected && !can_win() {
+            let is_rejected = raft.prs().votes().values().any(|is_granted| !is_granted);
+            if is_rejected && !can_win(raft, last_leader) {
                 self.wait_ticks = 0;
             } else if !is_rejected && self.wait_ticks == 0 {
                 repeat_vote_requests(raft);
                 self.wait_ticks = 1;
             }
         }
-        let is_due = self.wait_ticks == 0;
-        if is_due {
-            self.role = Role::Asking;
-            self.wait_ticks = 1;
+        if self.wait_ticks > 0 {
+            return false;
         }
-        is_due
+        self.role = Role::Asking;
+        self.wait_ticks = 1;
+        true
     }
 }
 
+/// Whether this candidate can still get the votes of a quorum.
+fn can_win(raft: &Raft<MemLog>, last_leader: u64) -> bool {
+    let voters = raft.prs().conf().voters().ids();
+    let may_agree = |id: &u64| match raft.prs().votes().get(id) {
+        Some(is_granted) => *is_granted,
+        // A voter that has not responded may still agree, unless it is the last leader.
+        None => *id != last_leader,
+    };
+    let possible_votes = voters.iter().filter(may_agree).count();
+    possible_votes > voters.len() / 2
+}
+
+/// How long a member waits for another candidate (rule 4).
 fn candidate_timeout_ticks(raft: &Raft<MemLog>) -> usize {
     raft.election_timeout() * 3 / 4
 }
 
+/// Asks the voters again that have not responded.
 fn repeat_vote_requests(raft: &mut Raft<MemLog>) {
     let request = |to| Message {
         msg_type: MessageType::MsgRequestVote,

@@ -13,8 +13,8 @@ const CONNECTIONS_INTERVAL: Duration = Duration::from_millis(50);
 pub struct ClockSettings {
     /// The time between two ticks.
     pub heartbeat: Duration,
-    /// The number of additional ticks when two other members are connected and no leader is known yet. A new cluster then
-    /// elects its leader sooner.
+    /// The number of additional ticks when two other members are connected and no leader is known yet. A new cluster
+    /// then elects its leader sooner.
     pub first_election_advance: u64,
 }
 
@@ -43,17 +43,21 @@ impl Clock {
 
     /// Returns whether raft must tick now. Missed ticks are not repeated.
     pub(crate) fn take_tick(&mut self, now: Instant) -> bool {
-        if self.tick_at.is_none() && self.settings.first_election_advance > 0 {
+        let is_first_tick = self.tick_at.is_none();
+        if is_first_tick && self.settings.first_election_advance > 0 {
             self.first_election = Some(FirstElection { count_at: now, ends_at: now + FIRST_ELECTION_TIME });
         }
-        let tick_at = self.tick_at.unwrap_or(now);
-        let heartbeat = self.settings.heartbeat;
-        if now >= tick_at {
-            // Count from the planned time, because timers are always a little late.
-            self.tick_at = Some((tick_at + heartbeat).max(now + heartbeat / 2));
-            self.is_quiet = false;
+        let planned_at = self.tick_at.unwrap_or(now);
+        if now < planned_at {
+            return false;
         }
-        now >= tick_at
+        // Count from the planned time, because timers are always a little late. But keep a distance after a long delay:
+        // a burst of ticks could end the election timeout before the leader's messages are read.
+        let heartbeat = self.settings.heartbeat;
+        let earliest = now + heartbeat / 2;
+        self.tick_at = Some(earliest.max(planned_at + heartbeat));
+        self.is_quiet = false;
+        true
     }
 
     /// Returns the number of additional ticks that shorten the first election.
@@ -63,13 +67,20 @@ impl Clock {
         has_leader: bool,
         count_connected: impl FnOnce() -> usize,
     ) -> u64 {
-        self.first_election.take_if(|election| has_leader || now >= election.ends_at);
-        let Some(election) = self.first_election.take_if(|election| now >= election.count_at) else { return 0 };
-        if count_connected() >= 2 {
-            return self.settings.first_election_advance;
+        let Some(election) = &mut self.first_election else { return 0 };
+        if has_leader || now >= election.ends_at {
+            self.first_election = None;
+            return 0;
         }
-        self.first_election = Some(FirstElection { count_at: now + CONNECTIONS_INTERVAL, ..election });
-        0
+        if now < election.count_at {
+            return 0;
+        }
+        if count_connected() < 2 {
+            election.count_at = now + CONNECTIONS_INTERVAL;
+            return 0;
+        }
+        self.first_election = None;
+        self.settings.first_election_advance
     }
 
     /// Delays the next tick until `at`. The delay ends early if this member is no longer the leader and only member.
@@ -80,7 +91,8 @@ impl Clock {
 
     /// Must be called at the end of each turn.
     pub(crate) fn update(&mut self, state: &CurrentState, now: Instant) {
-        if self.is_quiet && !(state.is_leader && state.is_only_member) {
+        let leads_alone = state.is_leader && state.is_only_member;
+        if self.is_quiet && !leads_alone {
             self.tick_at = Some(now);
             self.is_quiet = false;
         }

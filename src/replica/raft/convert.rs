@@ -21,7 +21,7 @@ pub(crate) fn entry_to_pb(entry: &rs::Entry) -> raftpb::Entry {
         },
         term: Some(entry.term),
         index: Some(entry.index),
-        data: (!entry.data.is_empty()).then(|| entry.data.clone()),
+        data: if entry.data.is_empty() { None } else { Some(entry.data.clone()) },
     }
 }
 
@@ -43,11 +43,11 @@ pub(crate) fn entry_from_pb(entry: &raftpb::Entry) -> Option<rs::Entry> {
 
 /// Returns whether an entry is the removal of the member `id`.
 pub(crate) fn removes(entry: &rs::Entry, id: u64) -> bool {
-    let is_removal = |change: raftpb::ConfChange| {
-        change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode && change.node_id() == id
-    };
-    entry.entry_type == rs::EntryType::EntryConfChange
-        && raftpb::ConfChange::decode(entry.data.clone()).is_ok_and(is_removal)
+    if entry.entry_type != rs::EntryType::EntryConfChange {
+        return false;
+    }
+    let Ok(change) = raftpb::ConfChange::decode(entry.data.clone()) else { return false };
+    change.r#type() == raftpb::ConfChangeType::ConfChangeRemoveNode && change.node_id() == id
 }
 
 pub(crate) fn hard_state_to_pb(hs: &rs::HardState) -> raftpb::HardState {
@@ -90,32 +90,46 @@ pub(crate) fn conf_state_from_pb(cs: &raftpb::ConfState) -> rs::ConfState {
     rs::ConfState { voters: cs.voters.clone(), learners: cs.learners.clone(), ..Default::default() }
 }
 
-/// Converts a message for another member. Returns `None` if raft-rs uses this message type only internally.
+/// Converts a message for another member. Fields with a default value are left out. Returns `None` if raft-rs uses this
+/// message type only internally.
 pub(crate) fn message_to_pb(message: rs::Message) -> Option<raftpb::Message> {
-    let nonzero = |n: u64| (n != 0).then_some(n);
-    let rs::Message { msg_type, to, from, term, log_term, index, entries, commit, snapshot, .. } = message;
-    let number = message_type_to_pb(msg_type)?;
-    let snapshot = snapshot.into_option().map(|snapshot| {
-        let meta = snapshot.metadata.unwrap_or_default();
-        let conf_state = meta.conf_state.as_ref().map(conf_state_to_pb);
-        let metadata = raftpb::SnapshotMetadata { conf_state, index: Some(meta.index), term: Some(meta.term) };
-        raftpb::Snapshot { data: None, metadata: Some(metadata) }
-    });
+    let nonzero = |number: u64| if number == 0 { None } else { Some(number) };
+    let message_type = message_type_to_pb(message.msg_type)?;
     Some(raftpb::Message {
-        r#type: Some(number),
-        to: nonzero(to),
-        from: nonzero(from),
-        term: nonzero(term),
-        log_term: nonzero(log_term),
-        index: nonzero(index),
-        entries: entries.iter().map(entry_to_pb).collect(),
-        commit: nonzero(commit),
-        snapshot,
-        reject: message.reject.then_some(true),
+        r#type: Some(message_type),
+        to: nonzero(message.to),
+        from: nonzero(message.from),
+        term: nonzero(message.term),
+        log_term: nonzero(message.log_term),
+        index: nonzero(message.index),
+        entries: message.entries.iter().map(entry_to_pb).collect(),
+        commit: nonzero(message.commit),
+        snapshot: message.snapshot.into_option().map(snapshot_to_pb),
+        reject: if message.reject { Some(true) } else { None },
         reject_hint: nonzero(message.reject_hint),
-        context: (!message.context.is_empty()).then_some(message.context),
+        context: if message.context.is_empty() { None } else { Some(message.context) },
         ..Default::default()
     })
+}
+
+fn snapshot_to_pb(snapshot: rs::Snapshot) -> raftpb::Snapshot {
+    let meta = snapshot.metadata.unwrap_or_default();
+    let conf_state = meta.conf_state.as_ref().map(conf_state_to_pb);
+    let metadata = raftpb::SnapshotMetadata { conf_state, index: Some(meta.index), term: Some(meta.term) };
+    raftpb::Snapshot { data: None, metadata: Some(metadata) }
+}
+
+/// Returns `None` for a snapshot without metadata.
+fn snapshot_from_pb(snapshot: raftpb::Snapshot) -> Option<rs::Snapshot> {
+    let meta = snapshot.metadata?;
+    let conf_state = conf_state_from_pb(&meta.conf_state.unwrap_or_default());
+    let metadata = rs::SnapshotMetadata {
+        conf_state: Some(conf_state).into(),
+        index: meta.index.unwrap_or(0),
+        term: meta.term.unwrap_or(0),
+        ..Default::default()
+    };
+    Some(rs::Snapshot { metadata: Some(metadata).into(), ..Default::default() })
 }
 
 /// Limits for terms and indexes in received messages. No real cluster reaches these limits. They prevent overflows,
@@ -128,6 +142,7 @@ const INDEX_MAX: u64 = u64::MAX / 2;
 pub(crate) fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<rs::Message, &'static str> {
     let msg_type = message_type_from_pb(message.r#type.unwrap_or(0)).ok_or("unexpected message type")?;
     let from = message.from.unwrap_or(0);
+    let term = message.term.unwrap_or(0);
     let index = message.index.unwrap_or(0);
     if message.to.unwrap_or(0) != own_id {
         return Err("addressed to another member");
@@ -135,52 +150,50 @@ pub(crate) fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<r
     if from == 0 {
         return Err("no sender");
     }
-    if message.term.unwrap_or(0) > TERM_MAX {
+    if term > TERM_MAX {
         return Err("term is too high");
     }
-    let entries = message.entries.iter().map(entry_from_pb).collect::<Option<Vec<_>>>().ok_or("unknown entry type")?;
+    let entries: Option<Vec<_>> = message.entries.iter().map(entry_from_pb).collect();
+    let entries = entries.ok_or("unknown entry type")?;
     match msg_type {
         MessageType::MsgPropose if entries.is_empty() => return Err("proposal without entries"),
         MessageType::MsgReadIndex if entries.len() != 1 => return Err("read request without a context"),
-        MessageType::MsgPropose | MessageType::MsgReadIndex if message.term.unwrap_or(0) != 0 => {
-            return Err("request with a term");
-        }
-        MessageType::MsgPropose | MessageType::MsgReadIndex => {}
-        // raft-rs treats a message without a term as an internal one.
-        _ if message.term.unwrap_or(0) == 0 => return Err("no term"),
-        // Only a forwarded request can come from this member itself: if this member becomes the leader, the old leader
-        // may send the request back. Forwarded requests are handled above.
-        _ if from == own_id => return Err("sender is this member itself"),
-        MessageType::MsgAppend => check_append(&message, &entries)?,
-        MessageType::MsgSnapshot => check_snapshot(&message)?,
         _ => {}
     }
+
+    let is_forwarded_request = matches!(msg_type, MessageType::MsgPropose | MessageType::MsgReadIndex);
+    if is_forwarded_request && term != 0 {
+        return Err("request with a term");
+    }
+    // raft-rs treats a message without a term as an internal one.
+    if !is_forwarded_request && term == 0 {
+        return Err("no term");
+    }
+    // Only a forwarded request can come from this member itself: if this member becomes the leader, the old leader
+    // may send the request back.
+    if !is_forwarded_request && from == own_id {
+        return Err("sender is this member itself");
+    }
+
     let mut reject_hint = message.reject_hint.unwrap_or(0);
-    if msg_type == MessageType::MsgAppendResponse {
+    match msg_type {
+        MessageType::MsgAppend => check_append(&message, &entries)?,
+        MessageType::MsgSnapshot => check_snapshot(&message)?,
         // etcd 3.4 sends the last index of its log as the hint, even if that index is above the rejected one. raft-rs
         // expects at most the rejected index.
-        reject_hint = reject_hint.min(index);
+        MessageType::MsgAppendResponse => reject_hint = reject_hint.min(index),
+        _ => {}
     }
-    let snapshot = message.snapshot.and_then(|s| s.metadata).map(|meta| {
-        let conf_state = conf_state_from_pb(&meta.conf_state.unwrap_or_default());
-        let metadata = rs::SnapshotMetadata {
-            conf_state: Some(conf_state).into(),
-            index: meta.index.unwrap_or(0),
-            term: meta.term.unwrap_or(0),
-            ..Default::default()
-        };
-        rs::Snapshot { metadata: Some(metadata).into(), ..Default::default() }
-    });
     Ok(rs::Message {
         msg_type,
         to: own_id,
         from,
-        term: message.term.unwrap_or(0),
+        term,
         log_term: message.log_term.unwrap_or(0),
         index,
         entries: entries.into(),
         commit: message.commit.unwrap_or(0),
-        snapshot: snapshot.into(),
+        snapshot: message.snapshot.and_then(snapshot_from_pb).into(),
         reject: message.reject.unwrap_or(false),
         reject_hint,
         context: message.context.unwrap_or_default(),
@@ -214,8 +227,11 @@ fn check_append(message: &raftpb::Message, entries: &[rs::Entry]) -> Result<(), 
 }
 
 fn check_snapshot(message: &raftpb::Message) -> Result<(), &'static str> {
-    let meta = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).ok_or("snapshot without metadata")?;
-    let (index, term) = (meta.index.unwrap_or(0), meta.term.unwrap_or(0));
+    let Some(raftpb::Snapshot { metadata: Some(meta), .. }) = &message.snapshot else {
+        return Err("snapshot without metadata");
+    };
+    let index = meta.index.unwrap_or(0);
+    let term = meta.term.unwrap_or(0);
     // Do not compare the term of the snapshot with the term of the message. The leader reads the snapshot's data only
     // when it sends the data, and a new term may have begun by then.
     if !(1..=INDEX_MAX).contains(&index) || !(1..=TERM_MAX).contains(&term) {
@@ -223,10 +239,10 @@ fn check_snapshot(message: &raftpb::Message) -> Result<(), &'static str> {
     }
     let members = meta.conf_state.clone().unwrap_or_default();
     let ids: BTreeSet<u64> = members.voters.iter().chain(&members.learners).copied().collect();
-    let is_unique = ids.len() == members.voters.len() + members.learners.len() && !ids.contains(&0);
+    let has_duplicates = ids.len() < members.voters.len() + members.learners.len();
     // etcd changes one member at a time, so it never uses joint configurations.
     let is_joint = !members.voters_outgoing.is_empty() || !members.learners_next.is_empty();
-    if members.voters.is_empty() || !is_unique || is_joint {
+    if members.voters.is_empty() || has_duplicates || ids.contains(&raft::INVALID_ID) || is_joint {
         return Err("snapshot membership is invalid");
     }
     Ok(())
@@ -250,7 +266,7 @@ const PEER_MESSAGE_TYPES: [MessageType; 13] = [
 ];
 
 fn message_type_to_pb(message_type: MessageType) -> Option<i32> {
-    PEER_MESSAGE_TYPES.contains(&message_type).then_some(message_type as i32)
+    if PEER_MESSAGE_TYPES.contains(&message_type) { Some(message_type as i32) } else { None }
 }
 
 fn message_type_from_pb(number: i32) -> Option<MessageType> {
@@ -259,20 +275,21 @@ fn message_type_from_pb(number: i32) -> Option<MessageType> {
 
 /// Whether this version can apply an entry that another member proposes.
 pub(crate) fn can_apply(entry: &rs::Entry) -> bool {
-    match entry.entry_type {
-        rs::EntryType::EntryNormal => actd_store::apply::can_apply(&entry.data),
-        _ => raftpb::ConfChange::decode(entry.data.clone())
-            .is_ok_and(|change| actd_store::cluster::Change::decode(&change).is_ok()),
+    if entry.entry_type == rs::EntryType::EntryNormal {
+        return actd_store::apply::can_apply(&entry.data);
     }
+    let Ok(change) = raftpb::ConfChange::decode(entry.data.clone()) else { return false };
+    actd_store::cluster::Change::decode(&change).is_ok()
 }
 
 /// Returns the request id in an entry, or 0 if there is none. With this id, the member that proposed the entry finds
 /// the client that waits for the result.
 pub(crate) fn request_id(entry: &rs::Entry) -> u64 {
-    if entry.entry_type != rs::EntryType::EntryNormal {
-        return raftpb::ConfChange::decode(entry.data.clone()).ok().and_then(|change| change.id).unwrap_or(0);
+    if entry.entry_type == rs::EntryType::EntryNormal {
+        return log_format::request_id(entry.data.clone());
     }
-    log_format::request_id(entry.data.clone())
+    let Ok(change) = raftpb::ConfChange::decode(entry.data.clone()) else { return 0 };
+    change.id.unwrap_or(0)
 }
 
 #[cfg(test)]

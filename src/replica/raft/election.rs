@@ -1,23 +1,25 @@
 //! Early elections: a new leader within milliseconds, instead of after the election timeout.
 //!
-//! A voter *suspects* its leader for one of the reasons in [`Suspicion`]. It then forgets the leader and asks for pre-votes, as
-//! `candidacy` describes. Members that still have their leader ignore this, so one broken link causes no election. A message of
-//! the leader ends the suspicion. Nothing here is needed for raft's safety, and nothing is early without pre-votes.
+//! A voter *suspects* its leader for one of the reasons in [`Suspicion`]. It then forgets the leader and asks for
+//! pre-votes, as `candidacy` describes. Members that still have their leader ignore this, so one broken link causes no
+//! election. A message of the leader ends the suspicion. Nothing here is needed for raft's safety, and nothing is early
+//! without pre-votes.
 //!
-//! **An election that has begun must end quickly.** A leader may return when one member is already a candidate. The others then
-//! follow it again, until the candidate's term deposes it. So a member that loses its leader or its leadership asks for pre-votes
-//! at once, except during a transfer. The followers of a leader take its request as its resignation.
+//! **An election that has begun must end quickly.** A leader may return when one member is already a candidate. The
+//! others then follow it again, until the candidate's term deposes it. So a member that loses its leader or its
+//! leadership asks for pre-votes at once, except during a transfer. The followers of a leader take its request as its
+//! resignation.
 //!
-//! **The announcement.** Heartbeats, appends and requests for votes carry the sender's silence timeout in milliseconds. It is in
-//! the field `reject_hint`, which etcd neither sets nor reads in these messages. With it, the sender promises
+//! **The announcement.** Heartbeats, appends and requests for votes carry the sender's silence timeout in milliseconds.
+//! It is in the field `reject_hint`, which etcd neither sets nor reads in these messages. With it, the sender promises
 //! two things as a leader:
 //!
 //! 1. It appends a proposal that names a term only in that term, and never passes it on. It drops the duplicates
 //!    of a numbered proposal (see `proposals`).
-//! 2. It extends leases by two election timeouts, because its predecessor may still renew them (see `lease::expirer`).
+//! 2. It extends leases by two election timeouts, because its predecessor may still renew them (see the lease expirer).
 //!
-//! A candidate without the announcement gets no early vote. A leader without it is never suspected for its silence, because
-//! etcd sends no heartbeats while it waits for its disk.
+//! A candidate without the announcement gets no early vote. A leader without it is never suspected for its silence,
+//! because etcd sends no heartbeats while it waits for its disk.
 
 use std::time::{Duration, Instant};
 
@@ -107,7 +109,10 @@ impl Election {
     pub(crate) fn announce(&self, message: &mut Message) {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote};
         if matches!(message.msg_type, MsgAppend | MsgHeartbeat | MsgRequestPreVote | MsgRequestVote) {
-            let timeout_ms = self.silence_timeout.get().map_or(NEVER_MS, |timeout| timeout.as_millis() as u64);
+            let timeout_ms = match self.silence_timeout.get() {
+                Some(timeout) => timeout.as_millis() as u64,
+                None => NEVER_MS,
+            };
             message.reject_hint = VERSION_1 + timeout_ms;
         }
     }
@@ -119,41 +124,57 @@ impl Election {
 
     /// Passes a message of another member to raft-rs, unless it must be ignored.
     pub(crate) fn step(&mut self, message: Message, raft: &mut Raft<MemLog>) {
-        if !self.accepts(&message, raft) {
+        self.detect_needless_election(message.from, raft);
+        let is_accepted = self.on_message(&message, raft);
+        if !is_accepted {
             return;
         }
+        // Read these first, because raft-rs forgets the transfer and the leader when the term changes.
         let is_transfer = raft.lead_transferee.is_some() || message.context == raft::CAMPAIGN_TRANSFER;
         let had_leader = raft.leader_id != INVALID_ID;
-        let old_term_and_vote = (raft.term, raft.vote);
+        let old_term = raft.term;
+        let old_vote = raft.vote;
         // raft-rs returns errors only for proposals.
         let _ = raft.step(message);
-        if had_leader && raft.leader_id == INVALID_ID && !is_transfer {
+
+        // In a transfer, the successor is already chosen. Other candidates would only compete with it.
+        let has_lost_leader = had_leader && raft.leader_id == INVALID_ID;
+        if has_lost_leader && !is_transfer {
             self.begin(raft);
         }
-        if (raft.term, raft.vote) != old_term_and_vote
-            && let Some(candidacy) = &mut self.leader.candidacy
-        {
+        let has_new_term_or_vote = raft.term != old_term || raft.vote != old_vote;
+        if has_new_term_or_vote && let Some(candidacy) = &mut self.leader.candidacy {
             candidacy.on_term_or_vote(raft);
         }
     }
 
-    fn accepts(&mut self, message: &Message, raft: &mut Raft<MemLog>) -> bool {
-        let is_sender_deposed = raft.term > self.leader.term || self.leader.id != message.from;
-        if let Some(silent) = self.silent_leader.take_if(|silent| silent.id == message.from)
-            && is_sender_deposed
-        {
+    /// Raises the silence timeout if `sender` was replaced because of its silence, although it was only slow.
+    fn detect_needless_election(&mut self, sender: u64, raft: &Raft<MemLog>) {
+        let Some(silent) = self.silent_leader.take_if(|silent| silent.id == sender) else { return };
+        // If the leader is back before the term has changed, the suspicion has cost no election.
+        let is_deposed = raft.term > self.leader.term || self.leader.id != sender;
+        if is_deposed {
             sim::count_branch("an election was needless");
             tracing::info!("the last leader was only slow, so this member waits longer before the next election");
             self.silence_timeout.on_needless_election(silent.timeout);
         }
+    }
+
+    /// Returns false if raft-rs must not get the message.
+    fn on_message(&mut self, message: &Message, raft: &mut Raft<MemLog>) -> bool {
+        if self.leader.is_removed && message.from == self.leader.id {
+            return false;
+        }
         match message.msg_type {
-            _ if self.leader.is_removed && message.from == self.leader.id => false,
-            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
-                if message.term >= raft.term =>
-            {
-                self.hear_from(message.from, message.term);
-                // Most appends are sent in a short form without this field.
-                self.leader.announced_timeout = announced_timeout(message).or(self.leader.announced_timeout);
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
+                // A leader of an earlier term must not end the election of its successor.
+                if message.term >= raft.term {
+                    self.hear_from(message.from, message.term);
+                    // Most appends are sent in a short form without the announcement. The last one then stays valid.
+                    if let Some(timeout) = announced_timeout(message) {
+                        self.leader.announced_timeout = Some(timeout);
+                    }
+                }
                 true
             }
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => self.on_vote_request(message, raft),
@@ -161,6 +182,7 @@ impl Election {
         }
     }
 
+    /// Records that the member `id` leads in `term`. This ends an early election.
     fn hear_from(&mut self, id: u64, term: u64) {
         if term != self.leader.term {
             self.leader = LastLeader { id, term, ..LastLeader::default() };
@@ -169,27 +191,39 @@ impl Election {
         self.leader.candidacy = None;
     }
 
+    /// Returns false if the request must be ignored.
     fn on_vote_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
         if announced_timeout(request).is_none() {
             // A candidate without the announcement gets no early vote, except in a transfer.
+            if request.context == raft::CAMPAIGN_TRANSFER {
+                return true;
+            }
             let is_early_vote = self.leader.candidacy.is_some() && self.silence() < self.election_timeout;
-            return !is_early_vote || request.context == raft::CAMPAIGN_TRANSFER;
+            return !is_early_vote;
         }
+        // A leader asks for votes in a later term only after it has stepped down.
         if request.from == raft.leader_id && request.term > raft.term {
             self.suspect(request.from, Suspicion::Resigned, raft);
         }
-        self.leader.candidacy.as_mut().is_none_or(|candidacy| candidacy.on_request(request, raft))
+        match &mut self.leader.candidacy {
+            Some(candidacy) => candidacy.on_request(request, raft),
+            None => true,
+        }
     }
 
     /// Starts an early election if the member `id` is the leader.
     pub(crate) fn suspect(&mut self, id: u64, reason: Suspicion, raft: &mut Raft<MemLog>) {
+        // During an election, `id` may be the candidate that this member waits for.
         if id != self.leader.id
             && let Some(candidacy) = &mut self.leader.candidacy
         {
             candidacy.on_crash(raft);
         }
-        let is_reason_disabled = reason == Suspicion::Refused && !self.is_early;
-        if raft.leader_id != id || !can_suspect(raft) || is_reason_disabled {
+        if raft.leader_id != id || !can_suspect(raft) {
+            return;
+        }
+        // `Silent` needs no such check: without early elections, there is no silence timeout.
+        if reason == Suspicion::Refused && !self.is_early {
             return;
         }
         let text = match reason {
@@ -199,7 +233,11 @@ impl Election {
             Suspicion::Resigned => "the leader has resigned",
         };
         sim::count_branch(text);
-        tracing::info!(leader = format!("{id:x}"), silent_for = ?self.silence(), "{text}, so this member asks for an early election");
+        tracing::info!(
+            leader = format!("{id:x}"),
+            silent_for = ?self.silence(),
+            "{text}, so this member asks for an early election"
+        );
         forget_leader(raft);
         self.leader.is_removed = reason == Suspicion::Removed;
         self.begin(raft);
@@ -207,94 +245,153 @@ impl Election {
 
     /// Called when this member has lost its leader, or its own leadership.
     pub(crate) fn begin(&mut self, raft: &Raft<MemLog>) {
-        self.leader.candidacy = (raft.pre_vote && raft.promotable()).then(|| Candidacy::new(raft));
+        // Without pre-votes, each request would raise the term, and so depose a leader that the others still follow.
+        let can_ask = raft.pre_vote && raft.promotable();
+        self.leader.candidacy = if can_ask { Some(Candidacy::new(raft)) } else { None };
     }
 
     pub(crate) fn tick(&mut self) {
-        self.leader.candidacy.take_if(|candidacy| !candidacy.tick());
+        let Some(candidacy) = &mut self.leader.candidacy else { return };
+        candidacy.tick();
+        if candidacy.has_timed_out() {
+            self.leader.candidacy = None;
+        }
     }
 
-    /// Must be called after each batch of messages, after each tick, and at [`Self::suspect_at`]. Returns true if this member
-    /// should ask for pre-votes now.
+    /// Must be called after each batch of messages, after each tick, and at [`Self::suspect_at`]. Returns true if this
+    /// member should ask for pre-votes now.
     pub(crate) fn update(&mut self, now: Instant, raft: &mut Raft<MemLog>) -> bool {
-        let last_update = self.now.replace(now).unwrap_or(now);
-        let since_update = now.saturating_duration_since(last_update);
+        let last_update = self.now.unwrap_or(now);
+        self.now = Some(now);
         if raft.state == StateRole::Leader {
             self.hear_from(raft.id, raft.term);
         }
-        // After a pause of this process, messages of the leader may still wait in the sockets.
+
+        // After a pause of this process, messages of the leader may still wait in the sockets. So the silence starts
+        // again, as if one had arrived.
+        let since_update = now.saturating_duration_since(last_update);
         let was_paused = since_update > 2 * self.heartbeat && raft.leader_id != INVALID_ID;
-        if std::mem::take(&mut self.leader.is_heard) || was_paused {
+        if self.leader.is_heard || was_paused {
             // Skip a single-member cluster, which ticks rarely. On a leader, the gap is that between its own ticks.
             if !membership::is_only_member(raft) {
                 self.silence_timeout.add_gap(self.silence(), now);
             }
             self.leader.heard_at = Some(now);
+            self.leader.is_heard = false;
         }
-        self.silent_leader.take_if(|silent| now >= silent.until);
-        if self.suspect_at(raft).is_some_and(|at| now >= at) {
-            let until = self.leader.heard_at.map(|at| at + self.election_timeout);
-            self.silent_leader = until.map(|until| SilentLeader { id: self.leader.id, timeout: self.timeout(), until });
-            self.suspect(raft.leader_id, Suspicion::Silent, raft);
+
+        // A leader that is silent for a whole election timeout would also have been replaced without early elections.
+        if let Some(silent) = &self.silent_leader
+            && now >= silent.until
+        {
+            self.silent_leader = None;
         }
-        self.leader.candidacy.as_mut().is_some_and(|candidacy| candidacy.must_ask(self.leader.id, raft))
+        self.suspect_if_silent(now, raft);
+
+        match &mut self.leader.candidacy {
+            Some(candidacy) => candidacy.must_ask(self.leader.id, raft),
+            None => false,
+        }
+    }
+
+    fn suspect_if_silent(&mut self, now: Instant, raft: &mut Raft<MemLog>) {
+        let Some(heard_at) = self.leader.heard_at else { return };
+        let Some(suspect_at) = self.suspect_at(raft) else { return };
+        if now < suspect_at {
+            return;
+        }
+        let until = heard_at + self.election_timeout;
+        self.silent_leader = Some(SilentLeader { id: self.leader.id, timeout: self.timeout(), until });
+        self.suspect(raft.leader_id, Suspicion::Silent, raft);
     }
 
     /// Called if this member could not ask for pre-votes. It tries again after the next tick.
     pub(crate) fn on_unable_to_campaign(&mut self) {
-        self.leader.candidacy.iter_mut().for_each(Candidacy::on_unable_to_campaign);
+        if let Some(candidacy) = &mut self.leader.candidacy {
+            candidacy.on_unable_to_campaign();
+        }
     }
 
     /// Returns the time at which this member will suspect its leader if the leader stays silent.
     pub(crate) fn suspect_at(&self, raft: &Raft<MemLog>) -> Option<Instant> {
+        let heard_at = self.leader.heard_at?;
         let timeout = self.timeout();
-        self.leader.heard_at.filter(|_| timeout < self.election_timeout && can_suspect(raft)).map(|at| at + timeout)
+        // From the election timeout on, raft-rs starts the election by itself.
+        if timeout >= self.election_timeout || !can_suspect(raft) {
+            return None;
+        }
+        Some(heard_at + timeout)
     }
 
     /// Returns the silence after which this member wants another leader.
     fn timeout(&self) -> Duration {
-        let both = self.leader.announced_timeout.zip(self.silence_timeout.get());
-        both.map_or(self.election_timeout, |(announced, own)| announced.max(own))
+        let Some(announced) = self.leader.announced_timeout else { return self.election_timeout };
+        let Some(own) = self.silence_timeout.get() else { return self.election_timeout };
+        // The leader measures its own pauses, and this member also measures the delays of the network.
+        announced.max(own)
     }
 
+    /// Returns how long the leader had been silent at the last [`Self::update`].
     fn silence(&self) -> Duration {
-        self.now.zip(self.leader.heard_at).map_or(Duration::ZERO, |(now, at)| now.saturating_duration_since(at))
+        match (self.now, self.leader.heard_at) {
+            (Some(now), Some(heard_at)) => now.saturating_duration_since(heard_at),
+            _ => Duration::ZERO,
+        }
     }
 
-    /// Returns the leader that clients and metrics see. A suspected leader stays visible until the term changes, so requests are
-    /// accepted as long as with etcd.
+    /// Returns the leader that clients and metrics see. A suspected leader stays visible until the term changes, so
+    /// requests are accepted as long as with etcd.
     pub(crate) fn visible_leader(&self, raft: &Raft<MemLog>) -> u64 {
-        let LastLeader { id, term, ref candidacy, .. } = self.leader;
-        let is_only_suspected = candidacy.is_some() && raft.term == term && id != raft.id;
-        if is_only_suspected && raft.prs().get(id).is_some() { id } else { raft.leader_id }
+        let last = &self.leader;
+        let is_only_suspected = last.candidacy.is_some() && raft.term == last.term && last.id != raft.id;
+        if !is_only_suspected {
+            return raft.leader_id;
+        }
+        let is_still_member = raft.prs().get(last.id).is_some();
+        if is_still_member { last.id } else { raft.leader_id }
     }
 
-    /// Whether an early election or a transfer of the leadership is in progress. A leader that has stepped down for lack of a
-    /// quorum expects no quick result.
+    /// Whether an early election or a transfer of the leadership is in progress. A leader that has stepped down for
+    /// lack of a quorum expects no quick result.
     pub(crate) fn is_in_progress(&self, raft: &Raft<MemLog>) -> bool {
-        let is_recent = self.leader.heard_at.is_some() && self.silence() < self.election_timeout + 2 * self.heartbeat;
+        if raft.leader_id != INVALID_ID {
+            return false;
+        }
         let has_begun = raft.term > self.leader.term || self.leader.is_removed;
-        raft.leader_id == INVALID_ID && has_begun && (is_recent || self.leader.candidacy.is_some())
+        if !has_begun {
+            return false;
+        }
+        // A transfer has no candidacy. It counts for as long as a candidacy would last.
+        let had_leader_recently =
+            self.leader.heard_at.is_some() && self.silence() < self.election_timeout + 2 * self.heartbeat;
+        self.leader.candidacy.is_some() || had_leader_recently
     }
 }
 
 fn announced_timeout(message: &Message) -> Option<Duration> {
-    (message.reject_hint >= VERSION_1).then(|| Duration::from_millis(message.reject_hint % VERSION_1))
+    if message.reject_hint < VERSION_1 {
+        return None;
+    }
+    let timeout_ms = message.reject_hint % VERSION_1;
+    Some(Duration::from_millis(timeout_ms))
 }
 
 fn can_suspect(raft: &Raft<MemLog>) -> bool {
     raft.pre_vote && raft.promotable() && raft.state == StateRole::Follower && raft.leader_id != INVALID_ID
 }
 
-/// Computes the regular election timeout from the seed and the term. Otherwise raft-rs would use its own random numbers, and a
-/// simulation could not be repeated.
+/// Computes the regular election timeout from the seed and the term. Otherwise raft-rs would use its own random
+/// numbers, and a simulation could not be repeated.
 pub(crate) fn set_random_timeout(raft: &mut Raft<MemLog>, seed: u64) {
-    let ticks = raft.election_timeout();
-    let mut x = seed ^ raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    let spread = (x ^ (x >> 31)) % ticks as u64;
-    raft.set_randomized_election_timeout(ticks + spread as usize);
+    // These steps are those of the generator SplitMix64. They give unrelated numbers for consecutive terms.
+    let mut random = seed ^ raft.term.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    random = (random ^ (random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    random = (random ^ (random >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    random ^= random >> 31;
+
+    let ticks_min = raft.election_timeout();
+    let extra_ticks = random % ticks_min as u64;
+    raft.set_randomized_election_timeout(ticks_min + extra_ticks as usize);
 }
 
 /// Whether a message asks for a vote, or answers such a request.

@@ -1,5 +1,5 @@
-//! A queue for requests that other members have forwarded to this member, and that this member cannot process yet. Also finds
-//! the proposals that arrive twice.
+//! A queue for requests that other members have forwarded to this member, and that this member cannot process yet. Also
+//! finds the proposals that arrive twice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -57,11 +57,16 @@ impl ForwardedRequests {
 
     /// Drops the requests that arrived before `tick`.
     pub(crate) fn drop_before(&mut self, tick: u64) {
-        while self.queue.front().is_some_and(|oldest| oldest.arrival_tick < tick)
-            && let Some(oldest) = self.queue.pop_front()
+        while let Some(oldest) = self.queue.front()
+            && oldest.arrival_tick < tick
         {
             self.bytes -= oldest.bytes;
             self.entry_count -= oldest.message.entries.len();
+            self.queue.pop_front();
+        }
+        if self.queue.is_empty() {
+            debug_assert_eq!(self.bytes, 0, "only queued requests count as bytes");
+            debug_assert_eq!(self.entry_count, 0, "only queued requests count as entries");
         }
     }
 
@@ -87,26 +92,42 @@ struct SenderNumbers {
 }
 
 impl AppendedNumbers {
-    /// Returns false if the message may have been appended before. A message that [`MESSAGES_MAX`] others have overtaken counts as
-    /// appended, so its proposals time out.
+    /// Returns false if the message may have been appended before. A message that [`MESSAGES_MAX`] others have
+    /// overtaken counts as appended, so its proposals time out.
     pub(crate) fn insert(&mut self, message: &rs::Message) -> bool {
-        if message.log_term != self.term {
-            *self = Self { term: message.log_term, ..Self::default() };
-        }
         // `proposals` explains this use of the fields.
+        let term = message.log_term;
         let process_id = message.commit;
         let number = message.index;
-        let SenderNumbers { floor, above } = self.senders.entry(process_id).or_default();
-        let is_new = number > *floor && above.insert(number);
-        // Raise the floor up to the next gap, or beyond it if too many numbers are stored.
-        while let Some(first) = above.first().copied()
-            && (first == *floor + 1 || above.len() > MESSAGES_MAX)
-        {
-            above.remove(&first);
-            *floor = first;
+        // A message is appended only in the term that it names, so the numbers of other terms are no longer needed.
+        if term != self.term {
+            *self = Self { term, ..Self::default() };
         }
+        let sender = self.senders.entry(process_id).or_default();
+        let is_new = sender.insert(number);
         // The number 0 comes from an older actd, which repeats nothing to the same leader.
         is_new || number == 0 || sim::has(Bug::DuplicateAppended)
+    }
+}
+
+impl SenderNumbers {
+    /// Returns false if `number` already counts as appended.
+    fn insert(&mut self, number: u64) -> bool {
+        if number <= self.floor {
+            return false;
+        }
+        let is_new = self.above.insert(number);
+        // Raise the floor up to the next gap, or beyond it if too many numbers are stored.
+        while let Some(&lowest) = self.above.first() {
+            debug_assert!(lowest > self.floor, "only numbers above the floor are stored");
+            let follows_gap = lowest > self.floor + 1;
+            if follows_gap && self.above.len() <= MESSAGES_MAX {
+                break;
+            }
+            self.above.remove(&lowest);
+            self.floor = lowest;
+        }
+        is_new
     }
 }
 

@@ -29,20 +29,26 @@ pub struct Inspection {
 
 impl Inspection {
     pub(super) fn new(raft: &Raft<MemLog>, silence: &Silence) -> Self {
-        let progress = |(id, progress): (&u64, &raft::Progress)| Progress {
-            id: *id,
-            matched: progress.matched,
-            next: progress.next_idx,
-            state: match progress.state {
-                ProgressState::Probe => "StateProbe",
-                ProgressState::Replicate => "StateReplicate",
-                ProgressState::Snapshot => "StateSnapshot",
-            },
-            needs_snapshot: progress.state == ProgressState::Snapshot,
-            silent_ticks: silence.ticks_of(*id, raft.term).silent,
-            is_unheard: silence.ticks_of(*id, raft.term).silent >= raft.election_timeout() as u64,
-            stalled_ticks: silence.ticks_of(*id, raft.term).stalled,
-        };
+        let mut progress = Vec::new();
+        if raft.state == StateRole::Leader {
+            for (id, member) in raft.prs().iter() {
+                let ticks = silence.ticks_of(*id, raft.term);
+                progress.push(Progress {
+                    id: *id,
+                    matched: member.matched,
+                    next: member.next_idx,
+                    state: match member.state {
+                        ProgressState::Probe => "StateProbe",
+                        ProgressState::Replicate => "StateReplicate",
+                        ProgressState::Snapshot => "StateSnapshot",
+                    },
+                    needs_snapshot: member.state == ProgressState::Snapshot,
+                    silent_ticks: ticks.silent,
+                    is_unheard: ticks.silent >= raft.election_timeout() as u64,
+                    stalled_ticks: ticks.stalled,
+                });
+            }
+        }
         Self {
             id: raft.id,
             term: raft.term,
@@ -57,30 +63,28 @@ impl Inspection {
             },
             transferee: raft.lead_transferee.unwrap_or(0),
             log_bytes: raft.store().bytes(),
-            progress: raft.prs().iter().filter(|_| raft.state == StateRole::Leader).map(progress).collect(),
+            progress,
             has_pending_change: raft.has_pending_conf(),
             is_disk_stalled: false,
         }
     }
 
-    /// Returns the state from which replacements are decided. `None` unless this member leads and can change the members
-    /// now.
+    /// Returns the state from which replacements are decided. `None` unless this member leads and can change the
+    /// members now.
     pub fn idle_leader(&self) -> Option<repair::Leader> {
-        let is_idle =
-            self.leader == self.id && self.transferee == 0 && !self.has_pending_change && !self.is_disk_stalled;
+        let is_leader = self.leader == self.id;
+        let is_busy = self.transferee != 0 || self.has_pending_change || self.is_disk_stalled;
+        if !is_leader || is_busy {
+            return None;
+        }
         let others = self.progress.iter().filter(|progress| progress.id != self.id);
-        let followers = others.map(|p| repair::Follower {
-            id: p.id,
-            matched: p.matched,
-            silent_ticks: p.silent_ticks,
-            stalled_ticks: p.stalled_ticks,
+        let followers = others.map(|progress| repair::Follower {
+            id: progress.id,
+            matched: progress.matched,
+            silent_ticks: progress.silent_ticks,
+            stalled_ticks: progress.stalled_ticks,
         });
-        is_idle.then(|| repair::Leader {
-            id: self.id,
-            term: self.term,
-            commit: self.commit,
-            followers: followers.collect(),
-        })
+        Some(repair::Leader { id: self.id, term: self.term, commit: self.commit, followers: followers.collect() })
     }
 }
 
@@ -97,7 +101,7 @@ pub struct Progress {
     pub needs_snapshot: bool,
     /// Ticks since the member's last response, or since the leader's election if there was none.
     pub silent_ticks: u64,
-    /// Whether these are an election timeout.
+    /// Whether the member has been silent for at least an election timeout.
     pub is_unheard: bool,
     /// Ticks in which the member has lacked committed entries and has stored none of them.
     pub stalled_ticks: u64,

@@ -1,8 +1,8 @@
 //! Finds out why the leader has changed. Each member says only what it can know:
 //!
 //! - The former leader knows why it has handed over or stepped down.
-//! - The new leader knows that its predecessor was silent, because a quorum votes only then. A follower does not: it may have
-//!   been cut off itself.
+//! - The new leader knows that its predecessor was silent, because a quorum votes only then. A follower does not: it
+//!   may have been cut off itself.
 //! - All know of a hand-over, and of a port that refuses connections.
 //!
 //! `monitor::incidents` compares the reports of all members.
@@ -52,9 +52,11 @@ pub struct LeaderChange {
 pub(crate) struct LeaderChanges {
     leader: u64,
     term: u64,
+    /// Whether that leader is this member.
     is_own: bool,
     /// Since when this member has been without that leader.
     lost_at: Option<Instant>,
+    /// When the port of that leader last refused a connection.
     refused_at: Option<Instant>,
     /// Why this leader was asked to hand over. The hand-over may fail.
     requested: Option<ChangeCause>,
@@ -80,37 +82,72 @@ impl LeaderChanges {
         is_disk_stalled: impl FnOnce() -> bool,
         now: Instant,
     ) -> Option<LeaderChange> {
-        if (state.leader, state.term) == (self.leader, self.term) {
+        if state.leader == self.leader && state.term == self.term {
             self.lost_at = None;
             return None;
         }
+        // Find the reason in the turn in which the leadership ends. When a successor is known, the term has changed,
+        // and the disk may have recovered.
         if self.is_own && self.lost_at.is_none() {
-            let has_stepped_down = state.term == self.term;
-            self.resigned = match has_stepped_down || state.is_leadership_transferred {
-                true if is_disk_stalled() => Some(ChangeCause::DiskStalled),
-                true if has_stepped_down => Some(ChangeCause::NoQuorum),
-                true => self.requested,
-                false => None,
-            };
+            self.resigned = self.cause_of_resignation(state, is_disk_stalled);
         }
         let lost_at = *self.lost_at.get_or_insert(now);
         if state.leader == 0 {
             return None;
         }
+
         let new = Self { leader: state.leader, term: state.term, is_own: state.is_leader, ..Self::default() };
         let old = std::mem::replace(self, new);
-        let cause = match old.resigned {
-            // After its start, a follower finds a leader that may have been elected long ago.
-            _ if old.leader == 0 && !state.is_leader => return None,
-            _ if old.leader == 0 => ChangeCause::First,
-            Some(cause) => cause,
-            None if state.is_leadership_transferred => ChangeCause::Transfer,
-            None if old.refused_at.is_some_and(|at| at + REFUSAL_AGE_MAX >= lost_at) => ChangeCause::Crash,
-            None if state.is_leader && !old.is_own => ChangeCause::Silence,
-            None => ChangeCause::Unknown,
-        };
+        // After its start, a follower finds a leader that may have been elected long ago.
+        if old.leader == 0 && !state.is_leader {
+            return None;
+        }
+        let cause = old.cause_of_change(state, lost_at);
         let is_next_term = state.term.saturating_sub(old.term) == 1;
         Some(LeaderChange { term: state.term, from: old.leader, to: state.leader, is_next_term, cause, at: now })
+    }
+
+    /// Returns why this member has stopped leading, or `None` if it does not know.
+    fn cause_of_resignation(
+        &self,
+        state: &CurrentState,
+        is_disk_stalled: impl FnOnce() -> bool,
+    ) -> Option<ChangeCause> {
+        let has_stepped_down = state.term == self.term;
+        let was_deposed = !has_stepped_down && !state.is_leadership_transferred;
+        if was_deposed {
+            return None;
+        }
+        if is_disk_stalled() {
+            return Some(ChangeCause::DiskStalled);
+        }
+        if has_stepped_down {
+            return Some(ChangeCause::NoQuorum);
+        }
+        self.requested
+    }
+
+    /// Returns why the leader in `state` has replaced the last one, which this member lost at `lost_at`.
+    fn cause_of_change(&self, state: &CurrentState, lost_at: Instant) -> ChangeCause {
+        if self.leader == 0 {
+            return ChangeCause::First;
+        }
+        if let Some(cause) = self.resigned {
+            return cause;
+        }
+        if state.is_leadership_transferred {
+            return ChangeCause::Transfer;
+        }
+        if let Some(refused_at) = self.refused_at
+            && lost_at <= refused_at + REFUSAL_AGE_MAX
+        {
+            return ChangeCause::Crash;
+        }
+        // Only the winner knows that a quorum has missed the last leader. A follower may have been cut off itself.
+        if state.is_leader && !self.is_own {
+            return ChangeCause::Silence;
+        }
+        ChangeCause::Unknown
     }
 }
 

@@ -26,18 +26,19 @@ pub struct Options {
     pub catch_up_entries: u64,
     /// Limit for the bytes of applied entries that are kept in memory.
     pub catch_up_bytes: usize,
-    /// Limit for the bytes of entries that wait for the log writer or for the applier. Above this limit, proposals
+    /// Limit for the bytes of entries that wait for the WAL writer or for the applier. Above this limit, proposals
     /// wait, and entries from the leader are dropped.
     pub backlog_bytes_max: usize,
-    /// Random seed for election timeouts, for the ids of read rounds, and for the id of this process in forwarded proposals.
-    /// Must differ between members and between restarts.
+    /// Random seed for election timeouts, for the ids of read rounds, and for the id of this process in forwarded
+    /// proposals. Must differ between members and between restarts.
     pub seed: u64,
 }
 
 /// The content of the log and the store at startup.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The log in `entries` begins after this entry. It is that of the newest valid snapshot record in the WAL, or a later one.
+    /// The log in `entries` begins after this entry. It is that of the newest valid snapshot record in the WAL, or a
+    /// later one.
     pub last_compacted: EntryId,
     pub entries: Vec<raftpb::Entry>,
     pub hard_state: raftpb::HardState,

@@ -5,23 +5,25 @@
 //! The request id in the committed entry identifies the proposal and its ticket, even if the leader has changed since
 //! the proposal.
 //!
-//! **A proposal that was lost with its leader is repeated, and takes effect once.** A forwarded proposal names the current term
-//! in the field `log_term`, because etcd panics if `term` is set. Only the leader of that term appends it, and nobody passes it
-//! on. Terms in the log never decrease. So when an entry of a later term is committed, a proposal that is still pending can never
-//! be committed:
+//! **A proposal that was lost with its leader is repeated, and takes effect once.** A forwarded proposal names the
+//! current term in the field `log_term`, because etcd panics if `term` is set. Only the leader of that term appends it,
+//! and nobody passes it on. Terms in the log never decrease. So when an entry of a later term is committed, a proposal
+//! that is still pending can never be committed:
 //!
 //! | pending proposal | what happens |
 //! |---|---|
 //! | its caller still waits | it is queued again |
-//! | a leader has decided it, such as the revocation of an expired lease | `NotLeader`: the decision may be outdated |
+//! | a leader has decided it, such as the expiry of a lease | `NotLeader`: the decision may be outdated |
 //! | a membership change | `LeaderChanged`: the caller checks it again |
-//! | a snapshot may contain it, or its leader has not announced this rule | `Timeout`, unless it is committed within an election timeout |
+//! | a snapshot may contain it, or its leader has not announced this rule | `Timeout` after an election timeout |
 //!
-//! **A proposal that may be lost with its connection is repeated, too.** Each forwarded message has the id of the sender's process
-//! in the field `commit`, and a number in `index`. Request ids would not do, because they can recur after a restart. After a loss,
-//! the sender repeats its pending messages with their numbers, and the leader of that term appends each number once (see
-//! `forwarded`). Nothing is repeated to a leader that has not announced this rule. Neither are membership changes, and requests
-//! whose caller is gone.
+//! In the last case, the outcome is unknown. The proposal still succeeds if its entry is committed in that time.
+//!
+//! **A proposal that may be lost with its connection is repeated, too.** Each forwarded message has the id of the
+//! sender's process in the field `commit`, and a number in `index`. Request ids would not do, because they can recur
+//! after a restart. After a loss, the sender repeats its pending messages with their numbers, and the leader of that
+//! term appends each number once (see `forwarded`). Nothing is repeated to a leader that has not announced this rule.
+//! Neither are membership changes, and requests whose caller is gone.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -41,7 +43,7 @@ use super::{
 pub(crate) struct Proposals {
     member_id: u64,
     process_id: u64,
-    /// Proposals that were not passed to raft-rs yet, because the leader is unknown or unreachable, or because the log
+    /// Proposals that were not passed to raft-rs yet, because the leader is unknown or unreachable, or because the WAL
     /// writer or the applier has too much work.
     queued: VecDeque<Proposal>,
     /// Proposals that were passed to raft-rs but are not committed yet, by request id.
@@ -54,8 +56,10 @@ pub(crate) struct Proposals {
     last_number: u64,
     /// The messages up to this number may be lost.
     lost_number: Option<u64>,
-    /// Messages are repeated at most once per tick, because a full queue also counts as a loss.
+    /// The tick of the last repeat. Messages are repeated at most once per tick, because a full queue also counts as a
+    /// loss.
     repeat_tick: u64,
+    /// On a leader, finds the messages that other members have repeated.
     appended: AppendedNumbers,
 }
 
@@ -66,6 +70,15 @@ struct PendingProposal {
     number: u64,
     /// Set if the proposal may have been lost with its leader. It then times out at this tick.
     timeout_tick: Option<u64>,
+}
+
+impl PendingProposal {
+    fn is_expired(&self, now: Instant, tick: u64) -> bool {
+        if self.proposal.ticket.deadline <= now {
+            return true;
+        }
+        self.timeout_tick.is_some_and(|timeout_tick| timeout_tick <= tick)
+    }
 }
 
 /// How a proposal was passed to a leader.
@@ -104,11 +117,15 @@ impl Proposals {
     /// Some proposals are valid only while this member is the leader in a certain term. Rejects them if this is no
     /// longer the case. `leader_term` is the current term if this member is the leader now, and `None` otherwise.
     pub(crate) fn reject_if_leadership_changed(&mut self, leader_term: Option<u64>, answers: &mut Vec<Answer>) {
-        if !sim::has(Bug::RevocationByFormerLeader) {
-            let is_outdated =
-                |p: &Proposal| p.required_leader_term.is_some_and(|term| leader_term.unwrap_or(NOT_LEADER) != term);
-            self.reject_queued(is_outdated, &Error::NotLeader, answers);
+        if sim::has(Bug::RevocationByFormerLeader) {
+            return;
         }
+        let leader_term = leader_term.unwrap_or(NOT_LEADER);
+        let is_outdated = |proposal: &Proposal| match proposal.required_leader_term {
+            Some(required_term) => required_term != leader_term,
+            None => false,
+        };
+        self.reject_queued(is_outdated, &Error::NotLeader, answers);
     }
 
     /// Rejects queued proposals if the applier is too far behind: more than `lag_max` entries, or more than
@@ -121,25 +138,37 @@ impl Proposals {
         revoke_lag_max: u64,
         answers: &mut Vec<Answer>,
     ) {
-        if lag > lag_max {
-            let is_rejected =
-                |p: &Proposal| !p.ticket.is_limit_change() && (lag > revoke_lag_max || !p.ticket.is_lease_revocation());
-            self.reject_queued(is_rejected, &Error::TooManyRequests, answers);
+        if lag <= lag_max {
+            return;
         }
+        let is_rejected = |proposal: &Proposal| {
+            if proposal.ticket.is_limit_change() {
+                return false;
+            }
+            if proposal.ticket.is_lease_revocation() {
+                return lag > revoke_lag_max;
+            }
+            true
+        };
+        self.reject_queued(is_rejected, &Error::TooManyRequests, answers);
     }
 
-    /// Rejects queued proposals whose caller has given up. They could overwrite what it has written since.
+    /// Rejects queued proposals whose caller has stopped waiting. They could overwrite that caller's later writes.
     pub(crate) fn reject_canceled(&mut self, answers: &mut Vec<Answer>) {
         self.reject_queued(|proposal| proposal.ticket.reply.is_canceled(), &Error::DeadlineExceeded, answers);
     }
 
     fn reject_queued(&mut self, is_rejected: impl Fn(&Proposal) -> bool, error: &Error, answers: &mut Vec<Answer>) {
         // Usually there is nothing to reject. This check then avoids rebuilding the queue.
-        if self.queued.iter().any(&is_rejected) {
-            let (rejected, kept): (VecDeque<_>, _) =
-                std::mem::take(&mut self.queued).into_iter().partition(is_rejected);
-            self.queued = kept;
-            answers.extend(rejected.into_iter().map(|proposal| (proposal.ticket.reply, Err(error.clone()))));
+        if !self.queued.iter().any(&is_rejected) {
+            return;
+        }
+        for proposal in std::mem::take(&mut self.queued) {
+            if is_rejected(&proposal) {
+                answers.push((proposal.ticket.reply, Err(error.clone())));
+            } else {
+                self.queued.push_back(proposal);
+            }
         }
     }
 
@@ -153,9 +182,8 @@ impl Proposals {
         let number = self.last_number;
         let mut batch = ProposalBatch { message: self.new_message(attempt, number), request_ids: Vec::new() };
         let mut bytes = 0;
-        while bytes < bytes_max
-            && let Some(proposal) = self.queued.pop_front()
-        {
+        while bytes < bytes_max {
+            let Some(proposal) = self.queued.pop_front() else { break };
             let Proposal { ref data, is_conf_change, id, .. } = proposal;
             bytes += data.len();
             let entry_type = if is_conf_change { rs::EntryType::EntryConfChange } else { rs::EntryType::EntryNormal };
@@ -170,7 +198,7 @@ impl Proposals {
         let mut message =
             rs::Message { msg_type: rs::MessageType::MsgPropose, from: self.member_id, ..Default::default() };
         if attempt.is_loss_detectable {
-            // The head of this file explains this use of the fields.
+            // A proposal has no other use for these fields. The head of this file says what the leader does with them.
             message.log_term = attempt.term;
             message.commit = self.process_id;
             message.index = number;
@@ -178,7 +206,8 @@ impl Proposals {
         message
     }
 
-    /// Called when a message to the leader may have been lost. [`Self::take_repeats`] then returns the pending proposals.
+    /// Called when a message to the leader may have been lost. [`Self::take_repeats`] then returns the pending
+    /// proposals.
     pub(crate) fn on_message_lost(&mut self) {
         self.lost_number = Some(self.last_number);
     }
@@ -186,40 +215,66 @@ impl Proposals {
     /// Returns the messages to send again to the leader of `term`, the oldest first.
     pub(crate) fn take_repeats(&mut self, term: u64, tick: u64) -> impl Iterator<Item = rs::Message> + use<> {
         let mut messages = BTreeMap::new();
-        if let Some(lost_number) = self.lost_number.take_if(|_| tick > self.repeat_tick) {
-            self.repeat_tick = tick;
-            for &PendingProposal { ref proposal, attempt, number, .. } in self.pending.values() {
-                let is_safe = attempt.term == term && attempt.is_loss_detectable && !proposal.is_conf_change;
-                if is_safe && number <= lost_number && proposal.ticket.reply.is_awaited() {
-                    let message = messages.entry(number).or_insert_with(|| self.new_message(attempt, number));
-                    message.entries.push(rs::Entry { data: proposal.data.clone(), ..Default::default() });
-                }
+        if tick <= self.repeat_tick {
+            return messages.into_values();
+        }
+        let Some(lost_number) = self.lost_number.take() else { return messages.into_values() };
+        self.repeat_tick = tick;
+
+        for pending in self.pending.values() {
+            let PendingProposal { ref proposal, attempt, number, .. } = *pending;
+            let was_sent_after_loss = number > lost_number;
+            if was_sent_after_loss {
+                continue;
             }
+            // Only the leader that the message was sent to knows whether it has appended this number.
+            let leader_drops_duplicates = attempt.term == term && attempt.is_loss_detectable;
+            if !leader_drops_duplicates {
+                continue;
+            }
+            if proposal.is_conf_change || !proposal.ticket.reply.is_awaited() {
+                continue;
+            }
+            // Proposals that shared a message must share it again, because the leader accepts each number only once.
+            let message = messages.entry(number).or_insert_with(|| self.new_message(attempt, number));
+            message.entries.push(rs::Entry { data: proposal.data.clone(), ..Default::default() });
         }
         messages.into_values()
     }
 
     /// Rejects proposals that raft-rs did not accept.
     pub(crate) fn reject_dropped(&mut self, request_ids: impl Iterator<Item = u64>, answers: &mut Vec<Answer>) {
-        let dropped = request_ids.filter_map(|id| self.pending.remove(&id));
-        answers.extend(dropped.map(|pending| (pending.proposal.ticket.reply, Err(Error::ProposalDropped))));
+        for id in request_ids {
+            self.reject_pending(id, Error::ProposalDropped, answers);
+        }
+    }
+
+    fn reject_pending(&mut self, request_id: u64, error: Error, answers: &mut Vec<Answer>) {
+        if let Some(pending) = self.pending.remove(&request_id) {
+            answers.push((pending.proposal.ticket.reply, Err(error)));
+        }
     }
 
     /// Returns the ticket of a committed entry if a client of this member has proposed the entry.
     pub(crate) fn take_ticket(&mut self, entry: &rs::Entry) -> Option<Ticket> {
+        // This saves decoding the entry.
         if self.pending.is_empty() {
             return None;
         }
         let id = convert::request_id(entry);
-        let data = &self.pending.get(&id)?.proposal.data;
+        let proposed_data = &self.pending.get(&id)?.proposal.data;
         // Compare the data, too, because an older entry may have the same id: after a restart, ids begin at the current
-        // time, and the clock may have been set back.
-        let is_same = data.as_ptr() == entry.data.as_ptr() || *data == entry.data;
-        if is_same { self.pending.remove(&id).map(|pending| pending.proposal.ticket) } else { None }
+        // time, and the clock may have been set back. On the leader, both share a buffer, which saves the comparison.
+        let is_same_buffer = proposed_data.as_ptr() == entry.data.as_ptr();
+        if !is_same_buffer && *proposed_data != entry.data {
+            return None;
+        }
+        let pending = self.pending.remove(&id)?;
+        Some(pending.proposal.ticket)
     }
 
-    /// Must be called for each committed entry, before [`Self::take_ticket`]. At the first entry of a term, repeats or rejects the
-    /// proposals of earlier terms. Those with an unknown outcome time out at `timeout_tick`.
+    /// Must be called for each committed entry, before [`Self::take_ticket`]. At the first entry of a term, repeats or
+    /// rejects the proposals of earlier terms. Those with an unknown outcome time out at `timeout_tick`.
     pub(crate) fn on_committed_term(&mut self, term: u64, timeout_tick: u64, answers: &mut Vec<Answer>) {
         if term <= self.committed_term {
             return;
@@ -227,19 +282,24 @@ impl Proposals {
         self.committed_term = term;
         // Backwards, so that repeated proposals keep their order at the front of the queue.
         for (id, mut pending) in std::mem::take(&mut self.pending).into_iter().rev() {
-            if pending.attempt.term < term {
-                if pending.attempt.is_loss_detectable {
-                    self.on_lost(pending.proposal, answers);
-                    continue;
-                }
+            if pending.attempt.term >= term {
+                self.pending.insert(id, pending);
+            } else if pending.attempt.is_loss_detectable {
+                // Terms in the log never decrease, so this proposal can no longer be committed.
+                self.on_lost(pending.proposal, answers);
+            } else {
+                // This proposal may be in a snapshot, or may still be committed. A repeat could take effect twice.
                 pending.timeout_tick.get_or_insert(timeout_tick);
+                self.pending.insert(id, pending);
             }
-            self.pending.insert(id, pending);
         }
     }
 
+    /// Repeats or rejects a proposal that can never be committed. The table at the head of this file has the reasons.
     fn on_lost(&mut self, mut proposal: Proposal, answers: &mut Vec<Answer>) {
-        proposal.required_leader_term.take_if(|_| sim::has(Bug::RevocationRepeated));
+        if sim::has(Bug::RevocationRepeated) {
+            proposal.required_leader_term = None;
+        }
         if proposal.required_leader_term.is_some() {
             answers.push((proposal.ticket.reply, Err(Error::NotLeader)));
         } else if proposal.is_conf_change || !proposal.ticket.reply.is_awaited() {
@@ -252,7 +312,9 @@ impl Proposals {
 
     /// Called when a snapshot replaces the log. It may contain any of the pending proposals.
     pub(crate) fn on_snapshot(&mut self) {
-        self.pending.values_mut().for_each(|pending| pending.attempt.is_loss_detectable = false);
+        for pending in self.pending.values_mut() {
+            pending.attempt.is_loss_detectable = false;
+        }
     }
 
     /// Rejects queued and pending proposals whose deadline has passed.
@@ -261,20 +323,27 @@ impl Proposals {
         // Check all proposals, because they are not sorted by deadline. Queued proposals cannot be committed,
         // so they have no effect (D-16).
         self.reject_queued(|proposal| proposal.ticket.deadline <= now, &Error::DeadlineExceeded, answers);
+
+        let mut expired_ids = Vec::new();
+        for (id, pending) in &self.pending {
+            if pending.is_expired(now, tick) {
+                expired_ids.push(*id);
+            }
+        }
         // Pending proposals may still be committed, so their error does not say whether they take effect (D-17, D-20).
-        let is_expired = |pending: &PendingProposal| {
-            pending.proposal.ticket.deadline <= now || pending.timeout_tick.is_some_and(|at| at <= tick)
-        };
-        let expired: Vec<u64> = self.pending.iter().filter(|(_, p)| is_expired(p)).map(|(id, _)| *id).collect();
-        let expired = expired.into_iter().filter_map(|id| self.pending.remove(&id));
-        answers.extend(expired.map(|pending| (pending.proposal.ticket.reply, Err(Error::Timeout))));
+        for id in expired_ids {
+            self.reject_pending(id, Error::Timeout, answers);
+        }
     }
 
     /// Rejects all proposals, because this member stops.
     pub(crate) fn stop(&mut self, answers: &mut Vec<Answer>) {
-        let queued = self.queued.drain(..).map(|proposal| proposal.ticket);
-        let pending = std::mem::take(&mut self.pending).into_values().map(|pending| pending.proposal.ticket);
-        answers.extend(queued.chain(pending).map(|ticket| (ticket.reply, Err(Error::Stopped))));
+        for proposal in self.queued.drain(..) {
+            answers.push((proposal.ticket.reply, Err(Error::Stopped)));
+        }
+        for pending in std::mem::take(&mut self.pending).into_values() {
+            answers.push((pending.proposal.ticket.reply, Err(Error::Stopped)));
+        }
     }
 
     pub(crate) fn queue_forwarded(&mut self, mut message: rs::Message, bytes: usize, tick: u64) {
@@ -305,15 +374,28 @@ impl Proposals {
         self.forwarded.drop_before(tick);
     }
 
-    /// Returns the proposals of other members. Drops duplicates, and those for another leader or term, which their senders retry.
-    /// `leader_term` is the current term if this member leads.
+    /// Returns the proposals of other members. Drops duplicates, and those for another leader or term, which their
+    /// senders retry. `leader_term` is the current term if this member leads.
     pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> Vec<rs::Message> {
-        let is_wanted = |message: &rs::Message| match message.log_term {
+        let mut accepted = Vec::new();
+        for message in self.forwarded.take_all() {
+            let required_term = message.log_term;
             // A proposal that names no term is valid for any leader.
-            0 => true,
-            term => Some(term) == leader_term && self.appended.insert(message),
-        };
-        self.forwarded.take_all().filter(is_wanted).collect()
+            if required_term == 0 {
+                accepted.push(message);
+                continue;
+            }
+            // The sender repeats the proposal once a later term has a committed entry. If it were appended in another
+            // term, too, it would take effect twice.
+            if leader_term != Some(required_term) {
+                continue;
+            }
+            let is_new = self.appended.insert(&message);
+            if is_new {
+                accepted.push(message);
+            }
+        }
+        accepted
     }
 }
 

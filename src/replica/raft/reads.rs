@@ -1,8 +1,8 @@
 //! Linearizable reads. In a read round, the leader asks a quorum whether it still leads. This file assigns read
 //! requests to rounds, and gives each round a unique id, which raft-rs calls context.
 //!
-//! Each member has at most one round in flight. The round answers all requests that were queued when it started. Until it
-//! has a response, it is sent again at each tick. Each copy has a new context, and a response to any of them counts.
+//! Each member has at most one round in flight. The round answers all requests that were queued when it started. Until
+//! it has a response, it is sent again at each tick. Each copy has a new context, and a response to any of them counts.
 //!
 //! The member that starts a round chooses the context. If two rounds had the same context, a late response to the old
 //! round could confirm the new one. Therefore the leader replaces the context of every round with a new one, including
@@ -45,8 +45,8 @@ pub(super) struct PendingReads {
     original_contexts: HashMap<Bytes, Bytes>,
     /// Read requests of other members. They wait until this leader has committed an entry of its term.
     forwarded: ForwardedRequests,
-    /// On a leader, the time at which its last successful round began. No other leader was elected before that time. The end of
-    /// the round would be unsafe to use, because responses can be seconds old.
+    /// On a leader, the time at which its last successful round began. No other leader was elected before that time.
+    /// The end of the round would be unsafe to use, because responses can be seconds old.
     pub confirmed_at: Option<Instant>,
 }
 
@@ -70,7 +70,10 @@ impl PendingReads {
 
     /// Number of requests that are not answered yet.
     pub(crate) fn count(&self) -> usize {
-        self.queued.len() + self.in_flight.as_ref().map_or(0, |round| round.requests.len())
+        match &self.in_flight {
+            Some(round) => self.queued.len() + round.requests.len(),
+            None => self.queued.len(),
+        }
     }
 
     fn new_context(&mut self) -> Bytes {
@@ -78,54 +81,70 @@ impl PendingReads {
         Bytes::copy_from_slice(&self.last_context.to_be_bytes())
     }
 
-    /// Starts a read round if requests are queued and no round is in flight. Retries the round in flight, and restarts it if the
-    /// leader has changed. Returns the id (context) that the caller must send to the leader of `term`.
-    /// `now` must not be later than the real time.
+    /// Starts a read round if requests are queued and no round is in flight. Retries the round in flight, and restarts
+    /// it if the leader has changed. Returns the id (context) that the caller must send to the leader of `term`. `now`
+    /// must not be later than the real time.
     pub(crate) fn start_round(&mut self, term: u64, tick: u64, now: Option<Instant>) -> Option<Bytes> {
-        if let Some(round) = self.in_flight.as_mut().filter(|round| round.term == term && !round.requests.is_empty()) {
+        // A round whose requests have all expired is not retried, so that it does not delay the queued ones.
+        if let Some(round) = &mut self.in_flight
+            && round.term == term
+            && !round.requests.is_empty()
+        {
             if round.sent_tick == tick {
                 return None;
             }
             round.sent_tick = tick;
+            // Queued requests must not join a retry. A response to an earlier copy ends the round, too, and its index
+            // may be older than these requests.
             if sim::has(Bug::ReusedReadRoundId) {
                 round.requests.append(&mut self.queued);
             }
             return Some(self.new_context());
         }
-        let retried = self.in_flight.take().map(|round| round.requests).unwrap_or_default();
+
         // A restarted round also answers the requests that were queued since its first start. All these requests are
         // older than the restart, so the result of the restarted round is new enough for them.
-        let requests: Vec<_> = retried.into_iter().chain(self.queued.drain(..)).collect();
+        let requests = self.take_all();
         if requests.is_empty() {
             return None;
         }
-        let first_context = self.last_context + 1;
+        let context = self.new_context();
+        let first_context = self.last_context;
         self.in_flight = Some(ReadRound { first_context, requests, sent_tick: tick, started_at: now, term });
-        Some(self.new_context())
+        Some(context)
     }
 
     /// Ends the read round with the id `context` and returns the requests that it answers. Returns no requests if the
     /// id belongs to an older round. `term` is the current term.
     pub(crate) fn finish_round(&mut self, context: &[u8], term: u64) -> Vec<ReadRequest> {
-        let number = context.try_into().map_or(0, u64::from_be_bytes);
+        // All contexts of this member are numbers of eight bytes.
+        let Ok(bytes) = context.try_into() else { return Vec::new() };
+        let number = u64::from_be_bytes(bytes);
         let is_answered = |round: &mut ReadRound| (round.first_context..=self.last_context).contains(&number);
         let Some(round) = self.in_flight.take_if(is_answered) else { return Vec::new() };
-        self.confirmed_at = round.started_at.filter(|_| round.term == term);
+        // A round of an earlier term says nothing about the leader of this term.
+        self.confirmed_at = if round.term == term { round.started_at } else { None };
         round.requests
     }
 
     pub(crate) fn take_expired(&mut self, now: Instant) -> Vec<ReadRequest> {
+        let is_expired = |request: &mut ReadRequest| request.deadline <= now;
         let mut expired = Vec::new();
-        let in_flight = self.in_flight.iter_mut().map(|round| &mut round.requests);
-        for requests in in_flight.chain([&mut self.queued]) {
-            expired.extend(requests.extract_if(.., |request| request.deadline <= now));
+        if let Some(round) = &mut self.in_flight {
+            expired.extend(round.requests.extract_if(.., is_expired));
         }
+        expired.extend(self.queued.extract_if(.., is_expired));
         expired
     }
 
+    /// Ends the round in flight. Returns its requests, followed by the queued ones.
     pub(crate) fn take_all(&mut self) -> Vec<ReadRequest> {
-        let in_flight = self.in_flight.take().map(|round| round.requests).unwrap_or_default();
-        in_flight.into_iter().chain(self.queued.drain(..)).collect()
+        let mut requests = match self.in_flight.take() {
+            Some(round) => round.requests,
+            None => Vec::new(),
+        };
+        requests.append(&mut self.queued);
+        requests
     }
 
     /// Returns a new id (context) for a read round. It replaces the id `original`, which the requesting member has

@@ -1,8 +1,8 @@
-//! Counts how long the other members have not responded to this leader, and how long they have stored nothing. Also counts
-//! how long this member has not heard from a leader.
+//! Counts how long the other members have not responded to this leader, and how long they have stored nothing. Also
+//! counts how long this member has not heard from a leader.
 //!
-//! The unit is ticks and not time, so a member whose process was suspended does not blame the others for it. A new leader
-//! starts at 0, because it does not know how long a member was gone before.
+//! The unit is ticks and not time, so a member whose process was suspended does not blame the others for it. A new
+//! leader starts at 0, because it does not know how long a member was gone before.
 
 use std::collections::BTreeMap;
 
@@ -38,48 +38,68 @@ impl Silence {
             self.leaderless += 1;
             return;
         }
-        let is_same_term = std::mem::replace(&mut self.term, raft.term) == raft.term;
-        self.members.retain(|id, _| is_same_term && raft.prs().get(*id).is_some());
-        for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
+        if self.term != raft.term {
+            self.term = raft.term;
+            self.members.clear();
+        }
+        self.members.retain(|id, _| raft.prs().get(*id).is_some());
+        for (id, progress) in raft.prs().iter() {
+            if *id == raft.id {
+                continue;
+            }
             let ticks = self.members.entry(*id).or_default();
             let is_stalled = progress.matched == ticks.matched && progress.matched < raft.raft_log.committed;
-            let stalled = if is_stalled { ticks.stalled + 1 } else { 0 };
-            *ticks = Ticks { silent: ticks.silent + 1, stalled, matched: progress.matched };
+            ticks.silent += 1;
+            ticks.stalled = if is_stalled { ticks.stalled + 1 } else { 0 };
+            ticks.matched = progress.matched;
         }
-        let silent = |id| self.members.get(&id).map_or(0, |ticks| ticks.silent);
-        let mut silences: Vec<u64> = raft.prs().conf().voters().ids().iter().map(silent).collect();
-        silences.sort_unstable();
-        // The median is the time within which a quorum has responded.
-        self.leaderless = silences.get(silences.len() / 2).copied().unwrap_or(0);
+        self.leaderless = self.ticks_since_quorum(raft);
     }
 
-    /// Whether 3.5 election timeouts have passed without a leader. etcd needs 3.5 to 4.3 to notice it. A client must learn of it
-    /// soon enough to renew its lease elsewhere, but an outage of three timeouts should end no stream.
+    /// Returns the ticks within which a quorum has responded to this leader. That is the median of the voters'
+    /// silences.
+    fn ticks_since_quorum(&self, raft: &Raft<MemLog>) -> u64 {
+        // This leader is not in `members`, so its own silence is 0.
+        let silence_of = |id| self.ticks_of(id, raft.term).silent;
+        let voters = raft.prs().conf().voters().ids();
+        let mut silences: Vec<u64> = voters.iter().map(silence_of).collect();
+        silences.sort_unstable();
+        silences.get(silences.len() / 2).copied().unwrap_or(0)
+    }
+
+    /// Whether 3.5 election timeouts have passed without a leader. etcd needs 3.5 to 4.3 to notice it. A client must
+    /// learn of it soon enough to renew its lease elsewhere, but an outage of three timeouts should end no stream.
     pub(crate) fn has_no_leader_for_long(&self, election_ticks: u64) -> bool {
         self.leaderless > election_ticks * 7 / 2
     }
 
     /// `term` is that of this member.
     pub(crate) fn on_message(&mut self, message: &Message, term: u64) {
-        use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot};
-        if matches!(message.msg_type, MsgAppend | MsgHeartbeat | MsgSnapshot) && message.term >= term {
-            self.leaderless = 0;
-        }
-        let is_response =
-            matches!(message.msg_type, MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse);
-        if is_response
-            && message.term == self.term
-            && let Some(ticks) = self.members.get_mut(&message.from)
-        {
-            ticks.silent = 0;
-            if message.msg_type == MessageType::MsgAppendResponse && !message.reject && message.index > ticks.matched {
-                ticks.stalled = 0;
+        match message.msg_type {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot if message.term >= term => {
+                self.leaderless = 0;
             }
+            MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse if message.term == self.term => {
+                self.on_response(message);
+            }
+            _ => {}
+        }
+    }
+
+    fn on_response(&mut self, response: &Message) {
+        let Some(ticks) = self.members.get_mut(&response.from) else { return };
+        ticks.silent = 0;
+        let is_acknowledgement = response.msg_type == MessageType::MsgAppendResponse && !response.reject;
+        if is_acknowledgement && response.index > ticks.matched {
+            ticks.stalled = 0;
         }
     }
 
     /// Returns the numbers of the member `id` in `term`.
     pub(crate) fn ticks_of(&self, id: u64, term: u64) -> Ticks {
-        self.members.get(&id).copied().filter(|_| term == self.term).unwrap_or_default()
+        if term != self.term {
+            return Ticks::default();
+        }
+        self.members.get(&id).copied().unwrap_or_default()
     }
 }

@@ -1,8 +1,9 @@
-//! How long a leader may be silent before an early election. This follows the longest recent gap between its messages, so a
-//! busy machine or a lossy network gets more time.
+//! How long a leader may be silent before an early election. This follows the longest recent gap between its messages,
+//! so a busy machine or a lossy network gets more time.
 //!
-//! Rare pauses are forgotten in between. They would cause one needless election each, and each election restarts the time of all leases. So
-//! a needless election doubles the timeout, and it halves again only after [`RECOVERY`] without such a pause.
+//! Rare pauses are forgotten in between. They would cause one needless election each, and each election restarts the
+//! time of all leases. So a needless election doubles the timeout, and it halves again only after [`RECOVERY`] without
+//! such a pause.
 
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,7 @@ const HEARTBEATS_MIN: u32 = 4;
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Gaps between messages are remembered for one to two of these periods.
 const PERIOD: Duration = Duration::from_secs(30);
+/// After this time without a long gap, the floor of the timeout is halved.
 const RECOVERY: Duration = Duration::from_secs(3600);
 
 pub(crate) struct SilenceTimeout {
@@ -23,6 +25,7 @@ pub(crate) struct SilenceTimeout {
     /// The longest gap in the period before.
     previous_longest_gap: Duration,
     period_end: Option<Instant>,
+    /// The end of [`WARM_UP`].
     valid_from: Option<Instant>,
     /// The lower limit of the timeout, and when it is halved.
     floor: Duration,
@@ -51,25 +54,39 @@ impl SilenceTimeout {
         self.timeout
     }
 
+    /// Records the time between two messages of the leader, and computes the timeout again.
     pub(crate) fn add_gap(&mut self, gap: Duration, now: Instant) {
-        if self.period_end.is_none_or(|end| now >= end) {
-            self.previous_longest_gap = std::mem::take(&mut self.longest_gap);
+        let has_period_ended = self.period_end.is_none_or(|end| now >= end);
+        if has_period_ended {
+            self.previous_longest_gap = self.longest_gap;
+            self.longest_gap = Duration::ZERO;
             self.period_end = Some(now + PERIOD);
         }
         // A longer gap was an outage, and says nothing about normal delays.
         if gap < self.election_timeout {
             self.longest_gap = self.longest_gap.max(gap);
             // A gap that would exceed the halved floor restarts the recovery.
-            self.halve_floor_at.take_if(|_| gap > self.floor / 2);
+            if gap > self.floor / 2 {
+                self.halve_floor_at = None;
+            }
         }
-        if now >= *self.halve_floor_at.get_or_insert(now + RECOVERY) {
+        let halve_floor_at = *self.halve_floor_at.get_or_insert(now + RECOVERY);
+        if now >= halve_floor_at {
             self.floor /= 2;
             self.halve_floor_at = Some(now + RECOVERY);
         }
-        let measured = 2 * self.longest_gap.max(self.previous_longest_gap) + self.heartbeat;
-        let is_valid = self.is_enabled && now >= *self.valid_from.get_or_insert(now + WARM_UP);
-        let timeout = measured.max(HEARTBEATS_MIN * self.heartbeat).max(self.floor);
-        self.timeout = (is_valid && timeout < self.election_timeout).then_some(timeout);
+        let valid_from = *self.valid_from.get_or_insert(now + WARM_UP);
+        let is_valid = self.is_enabled && now >= valid_from;
+        self.timeout = if is_valid { self.timeout_from_gaps() } else { None };
+    }
+
+    /// Returns `None` if the result would be no shorter than the election timeout.
+    fn timeout_from_gaps(&self) -> Option<Duration> {
+        let longest_gap = self.longest_gap.max(self.previous_longest_gap);
+        let measured = 2 * longest_gap + self.heartbeat;
+        let timeout_min = self.floor.max(HEARTBEATS_MIN * self.heartbeat);
+        let timeout = measured.max(timeout_min);
+        if timeout < self.election_timeout { Some(timeout) } else { None }
     }
 
     /// `timeout` is the silence after which the election has begun.

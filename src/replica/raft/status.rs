@@ -46,7 +46,7 @@ pub struct Status {
     pub appends_received: AtomicU64,
     pub appends_sent: AtomicU64,
     /// Number of messages of other members that were dropped because they were invalid, or because too many entries
-    /// were waiting for the log writer or the applier.
+    /// were waiting for the WAL writer or the applier.
     pub messages_refused: AtomicU64,
     /// Number of messages of other members that were dropped because raft's mailbox was full.
     pub messages_dropped: AtomicU64,
@@ -56,7 +56,8 @@ pub struct Status {
     /// The last changes of the leader, the oldest first.
     recent_changes: ArcSwap<Vec<LeaderChange>>,
     leads_until: ArcSwapOption<Instant>,
-    /// Notified at each tick once this member has had no leader for 3.5 election timeouts. Streams that require a leader then end.
+    /// Notified at each tick once this member has had no leader for 3.5 election timeouts. Streams that require a
+    /// leader then end.
     pub no_leader: Arc<Notify>,
     /// Notified after every change of `role`.
     changed: Notify,
@@ -79,7 +80,7 @@ struct Role {
 
 impl Role {
     fn term_if_only_member(&self) -> Option<u64> {
-        (self.is_leader && self.is_only_member).then_some(self.term)
+        if self.is_leader && self.is_only_member { Some(self.term) } else { None }
     }
 }
 
@@ -111,25 +112,34 @@ pub struct CurrentState {
     pub only_member_since_index: u64,
     /// Whether the previous leader has chosen the leader of this term, for example because it was stopping.
     pub is_leadership_transferred: bool,
-    /// The index of an entry that is committed here, but that a leader has replaced. This member then keeps its data, and
-    /// takes no part in the cluster.
+    /// The index of an entry that is committed here, but that a leader has replaced. This member then keeps its data,
+    /// and takes no part in the cluster.
     pub lost_by_cluster: Option<u64>,
 }
 
 impl CurrentState {
     fn leading_term(&self, view: &ViewCell) -> Option<u64> {
-        (self.is_leader && view.load().applied_term >= self.term).then_some(self.term)
+        if !self.is_leader {
+            return None;
+        }
+        // Entries are applied in order, so an entry of this term comes after all entries of earlier terms.
+        let has_applied_own_entry = view.load().applied_term >= self.term;
+        if has_applied_own_entry { Some(self.term) } else { None }
     }
 }
 
 impl Status {
-    /// Whether a quorum has confirmed this leader in a read round that began at most an election timeout ago. A successor may
-    /// exist nevertheless, but it allows for so much overlap (L-11).
+    /// Whether a quorum has confirmed this leader in a read round that began at most an election timeout ago. A
+    /// successor may exist nevertheless, but it allows for so much overlap (L-11).
     pub fn is_leadership_confirmed(&self, now: Instant) -> bool {
-        self.leads_until.load().as_deref().is_some_and(|until| now < *until)
+        match self.leads_until.load().as_deref() {
+            Some(until) => now < *until,
+            None => false,
+        }
     }
 
     pub(crate) fn set_leads_until(&self, until: Option<Instant>) {
+        // This runs in each turn of raft, and a store allocates.
         if self.leads_until.load().as_deref() != until.as_ref() {
             self.leads_until.store(until.map(Arc::new));
         }
@@ -145,7 +155,8 @@ impl Status {
 
     pub(crate) fn add_leader_change(&self, change: LeaderChange) {
         let old = self.recent_changes.load();
-        let kept = &old[old.len().saturating_sub(RECENT_CHANGES_MAX - 1)..];
+        let dropped_count = (old.len() + 1).saturating_sub(RECENT_CHANGES_MAX);
+        let kept = &old[dropped_count..];
         self.recent_changes.store(Arc::new([kept, &[change]].concat()));
     }
 
@@ -228,15 +239,18 @@ impl Status {
     /// Waits until [`Self::leading_term`] differs from `known`.
     pub async fn leadership_change(self: Arc<Self>, view: ViewCell, known: Option<u64>) {
         loop {
-            let raft = self.read();
-            if raft.leading_term(&view) != known {
+            let state = self.read();
+            if state.leading_term(&view) != known {
                 return;
             }
-            let changed = self.until(|now| (now.is_leader, now.term) != (raft.is_leader, raft.term));
-            if raft.is_leader && known.is_none() {
-                select(pin!(changed), pin!(view.until(|view| view.applied_term >= raft.term))).await;
+            let role_changed = self.until(|new| new.is_leader != state.is_leader || new.term != state.term);
+            // A new leader gets its leading term when it has applied an entry of that term. Its role stays the same.
+            let is_new_leader = state.is_leader && known.is_none();
+            if is_new_leader {
+                let own_entry_applied = view.until(|view| view.applied_term >= state.term);
+                select(pin!(role_changed), pin!(own_entry_applied)).await;
             } else {
-                changed.await;
+                role_changed.await;
             }
         }
     }

@@ -1,6 +1,8 @@
 //! Transfers of the leadership. The leader chooses a successor, and asks it with `MsgTimeoutNow` to start an election.
 //! Until the transfer has ended, all proposals wait.
 
+use std::cmp::Reverse;
+
 use raft::{
     GetEntriesContext, Raft,
     eraftpb::{self as rs, MessageType},
@@ -36,34 +38,45 @@ impl Transfer {
         }
     }
 
-    /// Keeps a `MsgTimeoutNow` until all membership changes in the log have taken effect. Before that, raft-rs would drop
-    /// it, and writes would wait for a whole election timeout. Or this member would win and then commit its own removal,
-    /// which loses the writes that etcd members have forwarded to it.
+    /// Keeps a `MsgTimeoutNow` until all membership changes in the log have taken effect. Before that, raft-rs would
+    /// drop it, and writes would wait for a whole election timeout. Or this member would win and then commit its own
+    /// removal, which loses the writes that etcd members have forwarded to it.
     pub(crate) fn queue_request(&mut self, message: rs::Message, raft: &Raft<MemLog>, tick: u64) {
         let log = &raft.raft_log;
-        let first = log.first_index().max(log.applied + 1);
-        let entries = log.entries(first, None, GetEntriesContext::empty(false)).unwrap_or_default();
-        let change = entries.iter().rfind(|entry| entry.entry_type != rs::EntryType::EntryNormal);
+        let first_unapplied = log.first_index().max(log.applied + 1);
+        let unapplied = log.entries(first_unapplied, None, GetEntriesContext::empty(false)).unwrap_or_default();
+        let last_change = unapplied.iter().rfind(|entry| entry.entry_type != rs::EntryType::EntryNormal);
+        let change_index = last_change.map_or(0, |entry| entry.index);
         let expiry_tick = tick + raft.election_timeout() as u64;
-        self.request = Some(Request { message, change_index: change.map_or(0, |entry| entry.index), expiry_tick });
+        self.request = Some(Request { message, change_index, expiry_tick });
     }
 
     /// Starts the election that the leader has asked for, if it is due.
     pub(crate) fn campaign_if_due(&mut self, raft: &mut Raft<MemLog>, tick: u64) {
-        let request = self.request.take_if(|request| request.change_index <= raft.raft_log.applied);
-        if let Some(request) = request.filter(|request| tick < request.expiry_tick) {
-            // raft-rs returns errors only for proposals.
-            let _ = raft.step(request.message);
+        let is_due = |request: &mut Request| request.change_index <= raft.raft_log.applied;
+        let Some(request) = self.request.take_if(is_due) else { return };
+        // The leader has ended the transfer by now, and accepts writes again. An election would interrupt them.
+        if tick >= request.expiry_tick {
+            return;
         }
+        // raft-rs returns errors only for proposals.
+        let _ = raft.step(request.message);
     }
 
     /// Returns the best of the other voters that have this leader's log up to `index`.
     pub(crate) fn best_successor(&self, raft: &Raft<MemLog>, index: u64) -> Option<u64> {
         let voters = raft.prs().conf().voters().ids();
-        let others = raft.prs().iter().filter(|(id, _)| **id != raft.id && voters.contains(**id));
-        let able = others.filter(|(_, progress)| progress.matched >= index);
-        let rank = |id| self.ranking.iter().position(|ranked| ranked == id).unwrap_or(usize::MAX);
-        let best = able.min_by_key(|(id, progress)| (rank(*id), std::cmp::Reverse(progress.matched)));
-        best.map(|(id, _)| *id)
+        let able = raft.prs().iter().filter(|&(&id, progress)| {
+            let is_other_voter = id != raft.id && voters.contains(id);
+            is_other_voter && progress.matched >= index
+        });
+        // The ranking decides. Among the members that it does not name, the longest log is best.
+        let (best, _) = able.min_by_key(|&(&id, progress)| (self.rank_of(id), Reverse(progress.matched)))?;
+        Some(*best)
+    }
+
+    /// A lower rank is better. Members that are not in the ranking come last.
+    fn rank_of(&self, id: u64) -> usize {
+        self.ranking.iter().position(|ranked| *ranked == id).unwrap_or(usize::MAX)
     }
 }

@@ -1,12 +1,13 @@
 //! Limits the appends that a leader has sent to a follower without an acknowledgement.
 //!
-//! raft-rs counts messages, and allows 512 as etcd does. A follower whose disk stalls needs more to go on applying: one for each
-//! write of a client. But a follower that catches up gets a megabyte in each message, so more messages would use too much memory.
-//! So the window grows only while the unacknowledged bytes are below a limit.
+//! raft-rs counts messages, and allows 512 as etcd does. A follower whose disk stalls needs more to go on applying: one
+//! for each write of a client. But a follower that catches up gets a megabyte in each message, so more messages would
+//! use too much memory. So the window grows only while the unacknowledged bytes are below a limit.
 //!
-//! The knob `unacknowledged_bytes` of a peer bounds its window further. raft-rs then gets room for one append at a time, and none
-//! at the limit. So the limit is exceeded by at most one append, and an entry of any size passes. At the limit, the follower gets
-//! an empty append at each tick. That carries the commit index, and its answer shows whether a message was lost.
+//! The knob `unacknowledged_bytes` of a peer bounds its window further. raft-rs then gets room for one append at a
+//! time, and none at the limit. So the limit is exceeded by at most one append, and an entry of any size passes. At the
+//! limit, the follower gets an empty append at each tick. That carries the commit index, and its answer shows whether a
+//! message was lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,11 +30,13 @@ pub(crate) struct Windows {
 #[derive(Default)]
 struct Window {
     follower: u64,
+    /// The number of appends in flight that raft-rs currently allows.
     messages_max: usize,
     unacknowledged: VecDeque<SentAppend>,
+    /// The sum of the bytes in `unacknowledged`.
     bytes: usize,
-    /// The tick of the last call of [`Self::limit`].
-    limited_at: u64,
+    /// The tick of the last call of [`Self::send_up_to`].
+    last_send_tick: u64,
 }
 
 struct SentAppend {
@@ -42,9 +45,14 @@ struct SentAppend {
 }
 
 impl SentAppend {
+    /// Returns `None` unless the message is an append with entries.
     fn of(message: &rs::Message) -> Option<Self> {
-        let last = message.entries.last().filter(|_| message.msg_type == rs::MessageType::MsgAppend)?;
-        Some(Self { last_index: last.index, bytes: write_bytes(message.entries.iter().map(|entry| entry.data.len())) })
+        if message.msg_type != rs::MessageType::MsgAppend {
+            return None;
+        }
+        let last_index = message.entries.last()?.index;
+        let bytes = write_bytes(message.entries.iter().map(|entry| entry.data.len()));
+        Some(Self { last_index, bytes })
     }
 }
 
@@ -72,40 +80,64 @@ impl Windows {
     ) {
         let is_leader = raft.state == StateRole::Leader;
         self.windows.retain(|id, window| {
+            // A removed member has no progress.
             let Some(progress) = raft.prs().get(*id) else { return false };
-            let is_streaming = is_leader && progress.state == ProgressState::Replicate;
-            window.forget_up_to(if is_streaming { progress.matched } else { u64::MAX });
-            let may_grow = is_streaming && window.bytes < bytes_max && is_responsive(*id);
-            let has_room = may_grow || window.unacknowledged.len() < WINDOW_MESSAGES;
-            match self.limits.get(id).filter(|_| is_leader) {
-                Some(limit) if is_streaming => window.limit(raft, if has_room { *limit } else { 0 }, tick),
-                // Otherwise the answer to a probe would let raft-rs send a whole window.
-                Some(_) => window.resize(raft, 0),
-                None => window.grow_or_shrink(raft, may_grow),
+            if !is_leader {
+                // raft-rs keeps the size of a window across terms, so restore it before the window is dropped.
+                window.resize(raft, WINDOW_MESSAGES);
+                return false;
             }
-            is_leader
+
+            let is_streaming = progress.state == ProgressState::Replicate;
+            if is_streaming {
+                window.forget_up_to(progress.matched);
+            } else {
+                // raft-rs no longer counts the earlier appends as in flight either.
+                window.forget_up_to(u64::MAX);
+            }
+
+            let may_grow = is_streaming && window.bytes < bytes_max && is_responsive(*id);
+            match self.limits.get(id) {
+                None => window.grow_or_shrink(raft, may_grow),
+                Some(limit) if is_streaming => {
+                    // raft-rs cannot count the messages while the knob is set, so check their number here.
+                    let has_room = may_grow || window.unacknowledged.len() < WINDOW_MESSAGES;
+                    let allowed_bytes = if has_room { *limit } else { 0 };
+                    window.send_up_to(raft, allowed_bytes, tick);
+                }
+                // Close the window. Otherwise the answer to a probe would let raft-rs send a whole window.
+                Some(_) => window.resize(raft, 0),
+            }
+            true
         });
     }
 
-    /// Returns `None` unless this member leads that one.
+    /// Returns `None` unless this member is the leader and `id` is a member.
     pub(super) fn flow_of(&self, id: u64, raft: &Raft<MemLog>, is_responsive: bool) -> Option<Flow> {
-        let progress = raft.prs().get(id).filter(|_| raft.state == StateRole::Leader)?;
-        let unacknowledged_bytes = self.windows.get(&id).map_or(0, |window| window.bytes);
+        if raft.state != StateRole::Leader {
+            return None;
+        }
+        let progress = raft.prs().get(id)?;
+        let unacknowledged_bytes = match self.windows.get(&id) {
+            Some(window) => window.bytes,
+            None => 0,
+        };
         let is_window_full = has_unsent_entries(id, raft) && progress.ins.full();
+        let has_reached_limit = self.limits.get(&id).is_some_and(|limit| unacknowledged_bytes >= *limit);
         Some(Flow {
             matched: progress.matched,
             unacknowledged_bytes,
             takes_entries: is_responsive && progress.state != ProgressState::Snapshot,
             is_window_full,
-            is_at_limit: is_window_full && self.limits.get(&id).is_some_and(|limit| unacknowledged_bytes >= *limit),
+            is_at_limit: is_window_full && has_reached_limit,
         })
     }
 }
 
 /// False while the follower is probed, or gets a snapshot.
 fn has_unsent_entries(id: u64, raft: &Raft<MemLog>) -> bool {
-    let progress = raft.prs().get(id);
-    progress.is_some_and(|p| p.state == ProgressState::Replicate && p.next_idx <= raft.raft_log.last_index())
+    let Some(progress) = raft.prs().get(id) else { return false };
+    progress.state == ProgressState::Replicate && progress.next_idx <= raft.raft_log.last_index()
 }
 
 impl Window {
@@ -114,47 +146,69 @@ impl Window {
     }
 
     fn resize(&mut self, raft: &mut Raft<MemLog>, messages_max: usize) {
-        if messages_max != std::mem::replace(&mut self.messages_max, messages_max) {
+        if messages_max != self.messages_max {
+            self.messages_max = messages_max;
             raft.adjust_max_inflight_msgs(self.follower, messages_max);
         }
     }
 
     fn grow_or_shrink(&mut self, raft: &mut Raft<MemLog>, may_grow: bool) {
+        if !may_grow {
+            self.resize(raft, WINDOW_MESSAGES);
+            return;
+        }
         let in_flight = &self.progress(raft).ins;
-        let needed = if may_grow { in_flight.count() + WINDOW_MESSAGES / 2 } else { 1 };
-        let messages_max = needed.next_multiple_of(WINDOW_MESSAGES);
-        let resumes = may_grow && in_flight.full() && messages_max > self.messages_max;
+        let was_full = in_flight.full();
+        // Keep at least half a step free, so that the window grows before it is full.
+        let messages_needed = in_flight.count() + WINDOW_MESSAGES / 2;
+        let messages_max = messages_needed.next_multiple_of(WINDOW_MESSAGES);
+        let grows = messages_max > self.messages_max;
         self.resize(raft, messages_max);
-        if resumes {
+        // A larger window alone does not make raft-rs send the entries that wait.
+        if was_full && grows {
             raft.send_append(self.follower);
         }
     }
 
     /// Sends appends until `bytes_max` bytes are unacknowledged.
-    fn limit(&mut self, raft: &mut Raft<MemLog>, bytes_max: usize, tick: u64) {
-        let is_new_tick = tick != std::mem::replace(&mut self.limited_at, tick);
-        let queued = raft.msgs.iter().filter(|message| message.to == self.follower).filter_map(SentAppend::of);
-        let mut room = bytes_max.saturating_sub(self.bytes + queued.map(|append| append.bytes).sum::<usize>());
-        if room == 0 && is_new_tick {
+    fn send_up_to(&mut self, raft: &mut Raft<MemLog>, bytes_max: usize, tick: u64) {
+        let is_new_tick = tick != self.last_send_tick;
+        self.last_send_tick = tick;
+        let used_bytes = self.bytes + self.queued_bytes(raft);
+        let mut free_bytes = bytes_max.saturating_sub(used_bytes);
+        if free_bytes == 0 && is_new_tick {
             self.send_empty_append(raft);
         }
+
         // While the window was closed, the follower may have missed a commit index.
-        let mut is_append_due = self.messages_max == 0;
-        while room > 0 && (is_append_due || has_unsent_entries(self.follower, raft)) {
-            is_append_due = false;
-            let Some(sent) = self.send_append(raft, room).and_then(|message| SentAppend::of(message)) else { break };
-            room = room.saturating_sub(sent.bytes);
+        let mut is_commit_due = self.messages_max == 0;
+        while free_bytes > 0 && (is_commit_due || has_unsent_entries(self.follower, raft)) {
+            is_commit_due = false;
+            let Some(message) = self.send_append(raft, free_bytes) else { break };
+            let Some(sent) = SentAppend::of(message) else { break };
+            free_bytes = free_bytes.saturating_sub(sent.bytes);
         }
-        self.make_room(raft, usize::from(room > 0));
+
+        // Below the limit, raft-rs may send the next proposal at once.
+        let further_appends = if free_bytes > 0 { 1 } else { 0 };
+        self.make_room(raft, further_appends);
     }
 
-    /// Lets raft-rs send so many further appends.
+    /// Returns the bytes of the appends that are still queued in raft-rs. [`Windows::on_sent`] has not counted them
+    /// yet.
+    fn queued_bytes(&self, raft: &Raft<MemLog>) -> usize {
+        let messages = raft.msgs.iter().filter(|message| message.to == self.follower);
+        messages.filter_map(SentAppend::of).map(|append| append.bytes).sum()
+    }
+
+    /// Lets raft-rs send exactly this number of further appends. For that, raft-rs must forget those in flight.
     fn make_room(&mut self, raft: &mut Raft<MemLog>, appends: usize) {
         self.progress(raft).ins.free_to(u64::MAX);
         self.resize(raft, appends);
     }
 
-    /// Sends at least one entry if there is one, and more up to `bytes_max`. Returns the queued message, unless it is a snapshot.
+    /// Sends at least one entry if there is one, and more up to `bytes_max`. Returns the queued message, unless it is a
+    /// snapshot.
     fn send_append<'a>(&mut self, raft: &'a mut Raft<MemLog>, bytes_max: usize) -> Option<&'a mut rs::Message> {
         self.make_room(raft, 1);
         let position = raft.msgs.len();
@@ -162,10 +216,16 @@ impl Window {
         raft.max_msg_size = usual_max.min(bytes_max as u64);
         raft.send_append(self.follower);
         raft.max_msg_size = usual_max;
-        raft.msgs.get_mut(position).filter(|message| message.msg_type == rs::MessageType::MsgAppend)
+
+        let message = raft.msgs.get_mut(position)?;
+        if message.msg_type != rs::MessageType::MsgAppend {
+            return None;
+        }
+        Some(message)
     }
 
     fn send_empty_append(&mut self, raft: &mut Raft<MemLog>) {
+        // raft-rs puts at least one entry into an append if there is one. Remove it, and mark it as unsent again.
         let Some(message) = self.send_append(raft, 0) else { return };
         message.entries.clear();
         let next_index = message.index + 1;
@@ -173,9 +233,14 @@ impl Window {
     }
 
     fn forget_up_to(&mut self, index: u64) {
-        while let Some(oldest) = self.unacknowledged.front().filter(|oldest| oldest.last_index <= index) {
+        while let Some(oldest) = self.unacknowledged.front()
+            && oldest.last_index <= index
+        {
             self.bytes -= oldest.bytes;
             self.unacknowledged.pop_front();
+        }
+        if self.unacknowledged.is_empty() {
+            debug_assert_eq!(self.bytes, 0, "only unacknowledged appends count as bytes");
         }
     }
 }
