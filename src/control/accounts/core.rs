@@ -148,7 +148,7 @@ pub struct Queues {
 /// Returns for each member an applied index, and the version of the limits in its store at that index.
 pub type PeersReader = Box<dyn Fn() -> Vec<(u64, Version)> + Send>;
 
-pub struct Core {
+pub struct AccountsCore {
     queues: Queues,
     view: ViewCell,
     peers: PeersReader,
@@ -197,7 +197,7 @@ impl FileState {
     }
 }
 
-impl Core {
+impl AccountsCore {
     /// Publishes `limits`. The caller must apply them.
     pub fn new(
         queues: Queues,
@@ -425,7 +425,7 @@ impl Core {
     }
 }
 
-fn apply_limits(differences: Vec<Difference>, reply: Option<Reply>, turn: &mut Turn<Core>) {
+fn apply_limits(differences: Vec<Difference>, reply: Option<Reply>, turn: &mut Turn<AccountsCore>) {
     turn.run(Effect::ApplyLimits(differences, reply), NO_TIMEOUT, Message::Done);
 }
 
@@ -437,7 +437,7 @@ fn disk_timeout() -> Result<(), String> {
     Err("the disk does not respond".to_owned())
 }
 
-impl Actor for Core {
+impl Actor for AccountsCore {
     type Message = Message;
     type Control = Control;
     type Effect = Effect;

@@ -16,7 +16,7 @@ use futures_util::FutureExt;
 use super::{
     audit::Kind,
     budgets::FullPrefix,
-    core::{Core, Effect},
+    core::{AccountsCore, Effect},
     limits::{Limits, local::Local},
     *,
 };
@@ -26,7 +26,7 @@ const NOW: Duration = Duration::from_secs(1_800_000_000);
 struct Member {
     accounts: Arc<Accounts>,
     mailbox: Mailbox<Message, Control>,
-    core: Core,
+    core: AccountsCore,
     view: ViewCell,
     now: Instant,
 }
@@ -41,7 +41,8 @@ impl Member {
         let audit = Some((Filter::default(), Counter::noop()));
         let (accounts, mailbox, queues) = Accounts::new(Owners::default(), audit);
         let (view, limits) = (ViewCell::new(View::empty()), Limits { local, ..Limits::default() });
-        let core = Core::new(queues, view.clone(), Box::new(move || vec![other]), accounts.budgets.clone(), limits);
+        let core =
+            AccountsCore::new(queues, view.clone(), Box::new(move || vec![other]), accounts.budgets.clone(), limits);
         Self { accounts: Arc::new(accounts), mailbox, core, view, now: Instant::now() }
     }
 
@@ -78,7 +79,7 @@ impl Member {
             self.core.on_message(message, &mut turn);
         }
         self.core.on_turn_end(&mut turn);
-        let effect = |request: Request<Core>| match request {
+        let effect = |request: Request<AccountsCore>| match request {
             Request::Effect {
                 effect:
                     Effect::SampleOwners

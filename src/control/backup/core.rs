@@ -49,7 +49,7 @@ pub struct Wiring {
     pub base_interval: u64,
 }
 
-pub struct Core {
+pub struct Backup {
     wiring: Wiring,
     start: Instant,
     shipper: Shipper,
@@ -97,7 +97,7 @@ struct StateRequest {
     sent_at: Instant,
 }
 
-impl Core {
+impl Backup {
     pub fn new(wiring: Wiring, now: Instant) -> Self {
         Self {
             wiring,
@@ -359,7 +359,7 @@ impl Core {
     }
 }
 
-impl Actor for Core {
+impl Actor for Backup {
     type Message = Message;
     type Control = Tick;
     type Effect = Effect;

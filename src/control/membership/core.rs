@@ -90,7 +90,7 @@ pub struct Wiring {
     pub report_problems: Box<dyn Fn(Found) + Send>,
 }
 
-pub struct Core {
+pub struct MembershipCore {
     pub(super) settings: Settings,
     pub(super) wiring: Wiring,
     pub(super) state: State,
@@ -114,7 +114,7 @@ pub struct Core {
     pub(super) logged_version: Option<Version>,
 }
 
-impl Core {
+impl MembershipCore {
     pub fn new(settings: Settings, repair: Repair, wiring: Wiring, now: Instant) -> Self {
         Self {
             settings,
@@ -244,7 +244,7 @@ impl Core {
     }
 }
 
-impl Actor for Core {
+impl Actor for MembershipCore {
     type Message = Message;
     type Control = Control;
     type Effect = Effect;

@@ -18,7 +18,7 @@ use actd_store::cluster::{
     identity::{Identity, RecoveryPoint, belongs_to},
 };
 
-use super::{Core, Effect, Message, State, core::EFFECT_TIMEOUT};
+use super::{Effect, MembershipCore, Message, State, core::EFFECT_TIMEOUT};
 
 /// The reports that the leader of `term` collects before it chooses an identity for a cluster without one.
 #[derive(Default)]
@@ -27,7 +27,7 @@ pub(super) struct Survey {
     reports: BTreeMap<u64, MemberReport>,
 }
 
-impl Core {
+impl MembershipCore {
     /// Follows a recovery that has all committed entries of this member. Any other contact may be a split.
     pub(super) fn on_contact(&mut self, Contact { url, identity, is_trusted }: Contact, turn: &mut Turn<Self>) {
         let own = self.wiring.identity.load_full();

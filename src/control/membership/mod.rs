@@ -59,7 +59,7 @@ use actd_kit::actor::{Mailbox, Sender};
 pub use messages::{Control, Effect, Failure, Message, ReleaseCheck};
 pub use v2::must_show_v2_support;
 
-pub use self::core::{Core, Settings, State, Wiring};
+pub use self::core::{MembershipCore, Settings, State, Wiring};
 
 pub type MembershipSender = Sender<Message, Control>;
 pub type MembershipMailbox = Mailbox<Message, Control>;

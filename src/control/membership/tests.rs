@@ -50,7 +50,7 @@ fn member(id: u64, is_learner: bool) -> Member {
 
 /// Member 1 of a cluster with the voters 2 and 3. It has applied an entry of term 2, and knows no leader.
 struct Fixture {
-    core: Core,
+    core: MembershipCore,
     /// The members that the transport was told to connect.
     admitted: flume::Receiver<u64>,
 }
@@ -71,7 +71,7 @@ impl Fixture {
             report_problems: Box::new(drop),
         };
         let settings = Settings { member_id: 1, joins_by_itself: true, spare_identity: 77, ..Settings::default() };
-        let core = Core::new(settings, Repair::new(100, 10, 5_000), wiring, Instant::now());
+        let core = MembershipCore::new(settings, Repair::new(100, 10, 5_000), wiring, Instant::now());
         let fixture = Self { core, admitted };
         for member in [member(2, false), member(3, false), member(1, is_learner)] {
             fixture.apply(Change::Add(member));
@@ -103,7 +103,7 @@ impl Fixture {
         self.change_raft(|raft| (raft.leader, raft.term, raft.is_leader) = (leader, term, leader == 1));
     }
 
-    fn turn(&mut self, act: impl FnOnce(&mut Core, &mut Turn<Core>)) -> Vec<Effect> {
+    fn turn(&mut self, act: impl FnOnce(&mut MembershipCore, &mut Turn<MembershipCore>)) -> Vec<Effect> {
         let mut turn = Turn::new(Instant::now());
         act(&mut self.core, &mut turn);
         let effects = turn.requests.into_iter().filter_map(|request| match request {

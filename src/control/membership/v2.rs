@@ -6,7 +6,7 @@ use actd_store::{
     cluster::{Member, ids::hex},
 };
 
-use super::{Core, Effect, Message, core::EFFECT_TIMEOUT};
+use super::{Effect, MembershipCore, Message, core::EFFECT_TIMEOUT};
 
 /// If v2 keys were ever written, a new member is connected only after it has shown that it supports them. A new member that
 /// runs etcd instead of actd would exit as soon as it read a log entry for v2 keys.
@@ -14,7 +14,7 @@ pub fn must_show_v2_support(view: &View, member: &Member) -> bool {
     view.v2.index() > 0 && !member.is_started()
 }
 
-impl Core {
+impl MembershipCore {
     /// Regularly asks new members whether they support v2 keys.
     pub(super) fn check_v2_support(&self, turn: &mut Turn<Self>) {
         let view = self.wiring.view.load_full();

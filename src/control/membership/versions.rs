@@ -8,11 +8,11 @@ use actd_store::{
     request::Error::{NotLeader, Timeout},
 };
 
-use super::{Core, Effect, Failure, Message, ReleaseCheck, core::EFFECT_TIMEOUT};
+use super::{Effect, Failure, MembershipCore, Message, ReleaseCheck, core::EFFECT_TIMEOUT};
 
 const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
-impl Core {
+impl MembershipCore {
     pub(super) fn check_version(&mut self, turn: &mut Turn<Self>) {
         // Both a timer and a change of the leader begin a check.
         if self.is_checking_version {

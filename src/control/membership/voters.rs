@@ -13,7 +13,7 @@ use actd_store::{
     request::Error::Timeout,
 };
 
-use super::{Core, Effect, Failure, Message, State, core::EFFECT_TIMEOUT};
+use super::{Effect, Failure, MembershipCore, Message, State, core::EFFECT_TIMEOUT};
 
 const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// Time from one step of a replacement to the next. In this time, the others store the first step.
@@ -21,7 +21,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(100);
 const PROMOTION_RETRY_PAUSE: Duration = Duration::from_millis(250);
 const POD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Core {
+impl MembershipCore {
     /// Kubernetes is asked only while a member is not connected.
     pub(super) fn check_pods(&mut self, turn: &mut Turn<Self>) {
         let is_away = |id| id != self.settings.member_id && self.wiring.connections.connected_since(id).is_none();

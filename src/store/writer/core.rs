@@ -92,7 +92,7 @@ enum Step {
     Rewrite,
 }
 
-pub(super) struct Core {
+pub(super) struct StoreWriterCore {
     wiring: Wiring,
     current_store: Box<dyn Fn() -> Arc<dyn Storage> + Send>,
     /// The store to which `index` belongs.
@@ -118,7 +118,7 @@ pub(super) struct Core {
     stop_signal: Option<StopSignal>,
 }
 
-impl Core {
+impl StoreWriterCore {
     pub(super) fn new(
         wiring: Wiring,
         current_store: Box<dyn Fn() -> Arc<dyn Storage> + Send>,
@@ -314,11 +314,11 @@ impl Core {
 }
 
 /// No effect can be cancelled, so none has a timeout.
-fn start(effect: Effect, turn: &mut Turn<Core>) {
+fn start(effect: Effect, turn: &mut Turn<StoreWriterCore>) {
     turn.run(effect, NO_TIMEOUT, Message::Tick);
 }
 
-impl Actor for Core {
+impl Actor for StoreWriterCore {
     type Message = Message;
     type Control = Control;
     type Effect = Effect;

@@ -10,7 +10,7 @@ use actd_kit::actor::{Environment, Stats, Worker, threads::Pacer};
 
 use super::{
     Files, Status,
-    core::{Core, Effect, Message},
+    core::{Effect, Message, StoreWriterCore},
     rewrites::RewriteStep,
 };
 use crate::{
@@ -61,7 +61,7 @@ impl Threads {
     }
 }
 
-impl Environment<Core> for Threads {
+impl Environment<StoreWriterCore> for Threads {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
             Effect::BeginCheckpoint => Message::CheckpointFixed(self.write(|store, _| store.begin_checkpoint()).await),

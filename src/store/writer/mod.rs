@@ -59,7 +59,7 @@ use actd_kit::actor::{
 };
 use arc_swap::ArcSwapOption;
 
-use self::core::{Control, Core, Message};
+use self::core::{Control, Message, StoreWriterCore};
 use crate::{
     apply::{View, ViewCell},
     metrics::Metrics,
@@ -138,7 +138,7 @@ impl StoreWriter {
     ) -> io::Result<()> {
         let store = files.store.clone();
         let current_store = Box::new(move || store.load() as Arc<dyn Storage>);
-        let core = Core::new(wiring, current_store, self.status.clone(), mailbox.stats.knob("cache_bytes"));
+        let core = StoreWriterCore::new(wiring, current_store, self.status.clone(), mailbox.stats.knob("cache_bytes"));
         let environment = environment::Threads::start(files, self.status.clone(), mailbox.stats.clone())?;
         actor_threads.start(mailbox, environment, || core);
         Ok(())

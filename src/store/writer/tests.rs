@@ -20,7 +20,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MIB: u64 = 1 << 20;
 
 struct Member {
-    core: Core,
+    core: StoreWriterCore,
     store: Arc<CurrentStore<MemStorage>>,
     view: ViewCell,
     log_bytes: Arc<AtomicU64>,
@@ -60,7 +60,7 @@ impl Member {
             is_space_short: Box::new(|| false),
         };
         let current = store.clone();
-        let core = Core::new(
+        let core = StoreWriterCore::new(
             wiring,
             Box::new(move || current.load() as Arc<dyn Storage>),
             status.clone(),
@@ -81,13 +81,13 @@ impl Member {
             log,
             last_row: 0,
         };
-        member.turn(Core::on_start);
+        member.turn(StoreWriterCore::on_start);
         assert_eq!(member.run_for(5), ["checkpoint"]);
         member.take_notices();
         member
     }
 
-    fn turn(&mut self, handle: impl FnOnce(&mut Core, &mut Turn<Core>)) {
+    fn turn(&mut self, handle: impl FnOnce(&mut StoreWriterCore, &mut Turn<StoreWriterCore>)) {
         let mut turn = Turn::new(self.now);
         handle(&mut self.core, &mut turn);
         self.core.on_turn_end(&mut turn);

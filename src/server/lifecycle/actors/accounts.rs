@@ -18,7 +18,7 @@ use actd_control::{
         audit::Filter,
         authors::{Change, Files},
         budgets::ALL_OWNERS,
-        core::{Control, Core, Effect, Message, Queues, Search},
+        core::{AccountsCore, Control, Effect, Message, Queues, Search},
         limits::{Difference, Limits, local::Local},
         owners::Owners,
     },
@@ -104,7 +104,7 @@ pub(crate) fn start(
     }
     let (members, connections) = (view.clone(), replica.member_connections().clone());
     let peers = move || members.load().members.iter().map(|member| connections.report(member.id).limits).collect();
-    let core = Core::new(queues, view, Box::new(peers), replica.accounts().budgets.clone(), limits);
+    let core = AccountsCore::new(queues, view, Box::new(peers), replica.accounts().budgets.clone(), limits);
     let environment = ServerEnvironment {
         replica: replica.clone(),
         hubs: node.watches.hubs.clone(),
@@ -190,7 +190,7 @@ impl ServerEnvironment {
     }
 }
 
-impl Environment<Core> for ServerEnvironment {
+impl Environment<AccountsCore> for ServerEnvironment {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
             Effect::Propose(change) => {

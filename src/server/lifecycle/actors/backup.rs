@@ -10,7 +10,7 @@ use std::{
 use actd_config::Config;
 use actd_control::backup::{
     Host, Peer, core,
-    core::{Core, REPORT_TIMEOUT},
+    core::{Backup, REPORT_TIMEOUT},
     messages::{Effect, Message, Tick},
     recorder,
     recorder::BackupSender,
@@ -92,7 +92,7 @@ impl PreparedBackup {
             upload_worker: Worker::with_thread("backup-changes").context("cannot start a thread for the backup")?,
             spill_file: Cell::new(SpillFile::new(config.member_path().join("backup-queue"))),
         };
-        let core = Core::new(wiring, Instant::now());
+        let core = Backup::new(wiring, Instant::now());
         actor_threads.start(self.mailbox, effects, move || core);
         Ok(())
     }
@@ -162,7 +162,7 @@ struct Effects {
     spill_file: Cell<SpillFile>,
 }
 
-impl Environment<Core> for Effects {
+impl Environment<Backup> for Effects {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
             Effect::AskForStates(ids) => {

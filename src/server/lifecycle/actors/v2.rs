@@ -16,7 +16,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {
-    let actor = Expirer { view: node.replica.view().clone(), raft_status: node.replica.raft_status().clone() };
+    let actor = V2Expirer { view: node.replica.view().clone(), raft_status: node.replica.raft_status().clone() };
     let (_, mailbox) = Mailbox::new("v2", 1, usize::MAX);
     actor_threads.start(mailbox, node.clone(), move || actor);
 }
@@ -39,12 +39,12 @@ struct Expire {
     term: u64,
 }
 
-struct Expirer {
+struct V2Expirer {
     view: ViewCell,
     raft_status: Arc<raft::Status>,
 }
 
-impl Expirer {
+impl V2Expirer {
     fn check(&self, turn: &mut Turn<Self>) {
         let (view, raft) = (self.view.load(), self.raft_status.read());
         let Some(expiration) = view.v2.next_expiration() else {
@@ -66,7 +66,7 @@ impl Expirer {
     }
 }
 
-impl Actor for Expirer {
+impl Actor for V2Expirer {
     type Message = Message;
     type Control = ();
     type Effect = Expire;
@@ -90,7 +90,7 @@ impl Actor for Expirer {
     }
 }
 
-impl Environment<Expirer> for Arc<Node> {
+impl Environment<V2Expirer> for Arc<Node> {
     async fn run(&self, Expire { term }: Expire) -> Message {
         Message::Expired(self.v2.expire(term).await.map_err(|e| e.to_string()))
     }
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_actor_sleeps_without_keys() {
-        let mut actor = Expirer { view: ViewCell::new(View::empty()), raft_status: Arc::default() };
+        let mut actor = V2Expirer { view: ViewCell::new(View::empty()), raft_status: Arc::default() };
         let mut turn = Turn::new(Instant::now());
         actor.on_start(&mut turn);
         assert!(matches!(turn.requests[..], [Request::Wait(Event::Notice(_), _)]));

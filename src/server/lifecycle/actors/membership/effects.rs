@@ -8,7 +8,7 @@ use std::{
 
 use actd_client::pb::membershippb::DowngradeInfoSetRequest;
 use actd_config::Config;
-use actd_control::membership::{Core, Effect, Failure, Message, identity_file, recovery_file};
+use actd_control::membership::{Effect, Failure, MembershipCore, Message, identity_file, recovery_file};
 use actd_kit::{
     actor::{Environment, Worker, jobs, timers::unix_time},
     logs::PerCauseLogLimiter,
@@ -36,7 +36,7 @@ pub(crate) struct Effects {
     pub root: Option<Root>,
 }
 
-impl Environment<Core> for Effects {
+impl Environment<MembershipCore> for Effects {
     async fn run(&self, effect: Effect) -> Message {
         let Node { replica, members, v2, .. } = &*self.node;
         match effect {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use actd_config::Config;
-use actd_control::membership::{Control, Core, MembershipMailbox, MembershipSender, Settings, State, Wiring};
+use actd_control::membership::{Control, MembershipCore, MembershipMailbox, MembershipSender, Settings, State, Wiring};
 use actd_kit::actor::placement::ActorThreads;
 use actd_replica::peer::identity::{IdentityCell, random};
 use actd_store::cluster::{bootstrap::InitialCluster, repair::Repair};
@@ -69,7 +69,7 @@ impl RunningMembership {
         };
         let has_asked_stranger = wiring.has_asked_stranger.clone();
         let effects = Effects { node: node.clone(), config: config.clone(), root };
-        actor_threads.start(mailbox, effects, move || Core::new(settings, repair, wiring, Instant::now()));
+        actor_threads.start(mailbox, effects, move || MembershipCore::new(settings, repair, wiring, Instant::now()));
         Self { sender, final_state, has_asked_stranger }
     }
 
