@@ -1,23 +1,26 @@
 //! The backlog of an HTTP/2 connection: the calls that its client has sent, and that this server has not read yet.
 //!
-//! **Its age.** A socket that was empty has no older calls than the first read after that. While it does not get empty, the server sends
-//! SETTINGS frames. The client acknowledges each of them behind the calls that it has queued, so all calls after an acknowledgement are
-//! younger than its frame. A distant, slow or paused client leaves the socket empty, and so has no backlog. Neither does the
-//! time count in which a client does not read, because the HTTP library then stops reading, too.
+//! **Its age.** A socket that was empty has no older calls than the first read after that. While it does not get empty,
+//! the server sends SETTINGS frames. The client acknowledges each of them behind the calls that it has queued, so all
+//! calls after an acknowledgement are younger than its frame. A distant, slow or paused client leaves the socket empty,
+//! and so has no backlog. Neither does the time count in which a client does not read, because the HTTP library then
+//! stops reading, too.
 //!
-//! **Turns.** A connection reads only so much before it writes, and before the others get their turn. While its calls wait, a turn has
-//! only a few calls, so that a quiet connection does not wait long for the busy ones.
+//! **Turns.** A connection reads only so much before it writes, and before the others get their turn. While its calls
+//! wait, a turn has only a few calls, so that a quiet connection does not wait long for the busy ones.
 //!
 //! **Backpressure.** Calls without a deadline are never shed. If they wait long in the socket, the server lowers
-//! SETTINGS_MAX_CONCURRENT_STREAMS. Calls then queue in the client, and renewals, cancellations and WINDOW_UPDATE frames overtake them.
-//! The server halves the limit while calls wait long in the socket, and doubles it while they do not. It removes the limit
-//! when the client stays far below it. The server does not enforce the limit, so calls that are already in flight do not fail.
+//! SETTINGS_MAX_CONCURRENT_STREAMS. Calls then queue in the client, and renewals, cancellations and WINDOW_UPDATE
+//! frames overtake them. The server halves the limit while calls wait long in the socket, and doubles it while they do
+//! not. It removes the limit when the client stays far below it. The server does not enforce the limit, so calls that
+//! are already in flight do not fail.
 //!
-//! The limit also delays the client's new watches and reads. A backlog in the socket delays them anyway, but a full gate for writes does
-//! not. So only waits in the socket count.
+//! The limit also delays the client's new watches and reads. A backlog in the socket delays them anyway, but a full
+//! gate for writes does not. So only waits in the socket count.
 //!
-//! Calls with a deadline must not expire in the client. So a connection that has lately used short timeouts gets no limit. With long ones,
-//! the limit lasts for at most half of the shortest timeout, and returns only after the backlog has gone.
+//! Calls with a deadline must not expire in the client. So a connection that has lately used short timeouts gets no
+//! limit. With long ones, the limit lasts for at most half of the shortest timeout, and returns only after the backlog
+//! has gone.
 
 use std::{
     collections::VecDeque,
@@ -54,20 +57,22 @@ pub(crate) struct Backlog {
     is_socket_empty: bool,
     /// When the server has sent the SETTINGS frames that are not acknowledged yet.
     unacknowledged: VecDeque<Instant>,
-    /// What the current turn has read, and may read.
+    /// What the current turn has read.
     turn: Amount,
+    /// What the current turn may read.
     turn_bytes_max: usize,
     period_began: Instant,
     period_calls: u32,
     /// Whether calls have waited in the previous period.
     had_waits: bool,
-    /// The limit for short calls.
+    /// The limit of streams for short calls. Long calls, such as watches, are added to it.
     limit: Option<u32>,
     /// The last time without a limit and without long waits. No call has waited in the client for longer.
     last_calm: Instant,
     last_short_timeout: Option<Instant>,
-    /// The limit of `--max-concurrent-streams`, and the one that the client knows or gets with the next frame.
+    /// The limit of `--max-concurrent-streams`.
     configured_streams: u32,
+    /// The limit that the client knows, or gets with the next SETTINGS frame.
     announced_streams: u32,
     must_announce: bool,
 }
@@ -105,11 +110,13 @@ impl Backlog {
 
     /// `has_waits` tells whether calls have waited in the current period.
     pub(crate) fn begin_turn(&mut self, has_waits: bool) {
-        let Amount { bytes, calls } = std::mem::take(&mut self.turn);
+        let last_turn = std::mem::take(&mut self.turn);
         if !has_waits && !self.had_waits {
             self.turn_bytes_max = TURN_BYTES_MAX;
-        } else if bytes > 0 {
-            self.turn_bytes_max = (TURN_CALLS * bytes / calls.max(1)).clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
+        } else if last_turn.bytes > 0 {
+            // Calls are known only after they are read, so the limit is in bytes. The last turn gives their size.
+            let bytes_of_turn_calls = TURN_CALLS * last_turn.bytes / last_turn.calls.max(1);
+            self.turn_bytes_max = bytes_of_turn_calls.clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
         }
     }
 
@@ -118,7 +125,8 @@ impl Backlog {
     }
 
     pub(crate) fn on_read(&mut self, bytes: usize, calls: usize, now: impl FnOnce() -> Instant) {
-        if std::mem::take(&mut self.is_socket_empty) {
+        if self.is_socket_empty {
+            self.is_socket_empty = false;
             self.since = now();
         }
         self.turn.bytes += bytes;
@@ -136,21 +144,40 @@ impl Backlog {
     }
 
     pub(crate) fn on_acknowledged(&mut self, count: usize) {
-        self.since = self.unacknowledged.drain(..count).fold(self.since, Instant::max);
+        for sent_at in self.unacknowledged.drain(..count) {
+            // If the socket was empty after this frame was sent, `since` is newer already, and must not go back.
+            self.since = self.since.max(sent_at);
+        }
     }
 
     /// Returns the limit of streams for a SETTINGS frame, if the server must send one now.
     pub(crate) fn next_settings(&mut self, now: Instant, has_waits: bool) -> Option<u32> {
-        // An old backlog needs fewer frames.
-        let interval = LONG_WAIT.max((now - self.since) / 16);
-        let last = self.unacknowledged.back().map_or(self.since, |sent| self.since.max(*sent));
-        let must_measure = has_waits && !self.is_socket_empty && now - last >= interval;
-        if !(must_measure || self.must_announce) || self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
+        let must_measure = has_waits && self.is_measurement_due(now);
+        if !must_measure && !self.must_announce {
+            return None;
+        }
+        // Otherwise a client that never acknowledges would let this queue grow without limit.
+        if self.unacknowledged.len() >= UNACKNOWLEDGED_MAX {
             return None;
         }
         self.must_announce = false;
         self.unacknowledged.push_back(now);
         Some(self.announced_streams)
+    }
+
+    /// Returns whether it is time for another SETTINGS frame that measures the age of the backlog.
+    fn is_measurement_due(&self, now: Instant) -> bool {
+        if self.is_socket_empty {
+            return false;
+        }
+        // An old backlog needs fewer frames.
+        let age = now - self.since;
+        let interval = LONG_WAIT.max(age / 16);
+        let last_measured_at = match self.unacknowledged.back() {
+            Some(sent_at) => self.since.max(*sent_at),
+            None => self.since,
+        };
+        now - last_measured_at >= interval
     }
 
     pub(crate) fn period_end(&self) -> Instant {
@@ -163,31 +190,64 @@ impl Backlog {
 
     /// Adapts the limit of streams. `open_calls` includes the long ones.
     pub(crate) fn end_period(&mut self, now: Instant, load: LoadSample, open_calls: u32) {
-        if self.limit.is_none() && (load.longest_wait < HALVING_WAIT || !self.had_waits) {
+        let has_lasting_waits = self.had_waits && load.longest_wait >= HALVING_WAIT;
+        if self.limit.is_none() && !has_lasting_waits {
             self.last_calm = now;
         }
-        let calls = std::mem::take(&mut self.period_calls);
-        let is_unused = |limit| limit / UNUSED_FACTOR > calls.max(STREAMS_MIN);
-        if load.shortest_timeout.is_some_and(|timeout| timeout < LONG_TIMEOUT) {
+        if let Some(timeout) = load.shortest_timeout
+            && timeout < LONG_TIMEOUT
+        {
             self.last_short_timeout = Some(now);
         }
-        let may_expire = self.last_short_timeout.is_some_and(|last| now - last < SHORT_TIMEOUT_MEMORY)
-            || load.shortest_timeout.is_some_and(|timeout| now - self.last_calm > timeout / 2);
-        let wait = load.longest_wait;
-        self.limit = match self.limit {
-            _ if may_expire || load.is_backpressure_off => None,
-            limit if wait >= HALVING_WAIT => {
-                let in_progress = limit.unwrap_or(open_calls.saturating_sub(load.long_calls));
-                Some(STREAMS_MIN.max(in_progress / 2))
-            }
-            Some(limit) if wait < DOUBLING_WAIT => (!is_unused(limit)).then(|| limit.saturating_mul(2)),
-            limit => limit,
+
+        if load.is_backpressure_off || self.may_expire_in_client(now, load) {
+            self.limit = None;
+        } else {
+            self.limit = self.next_limit(load, open_calls);
+        }
+
+        // Long calls keep their streams. If they counted towards the limit, they could leave none for short calls.
+        let streams = match self.limit {
+            Some(limit) => limit.saturating_add(load.long_calls),
+            None => STREAMS_MAX,
         };
-        let streams = self.limit.map_or(STREAMS_MAX, |limit| limit.saturating_add(load.long_calls));
         let streams = streams.min(self.configured_streams);
-        self.must_announce |= std::mem::replace(&mut self.announced_streams, streams) != streams;
+        if streams != self.announced_streams {
+            self.announced_streams = streams;
+            self.must_announce = true;
+        }
+
         self.had_waits = !load.longest_wait.is_zero();
+        self.period_calls = 0;
         self.period_began = now;
+    }
+
+    /// Returns whether a limit could make calls miss their deadlines while they wait in the client.
+    fn may_expire_in_client(&self, now: Instant, load: LoadSample) -> bool {
+        if let Some(last_short_timeout) = self.last_short_timeout
+            && now - last_short_timeout < SHORT_TIMEOUT_MEMORY
+        {
+            return true;
+        }
+        let Some(shortest_timeout) = load.shortest_timeout else { return false };
+        let wait_in_client_max = now - self.last_calm;
+        wait_in_client_max > shortest_timeout / 2
+    }
+
+    /// Returns the limit for short calls in the next period, from the waits in the period that ends now.
+    fn next_limit(&self, load: LoadSample, open_calls: u32) -> Option<u32> {
+        if load.longest_wait >= HALVING_WAIT {
+            // The first limit is half of the short calls that are open.
+            let short_calls = open_calls.saturating_sub(load.long_calls);
+            let old_limit = self.limit.unwrap_or(short_calls);
+            return Some(STREAMS_MIN.max(old_limit / 2));
+        }
+        let limit = self.limit?;
+        if load.longest_wait >= DOUBLING_WAIT {
+            return Some(limit);
+        }
+        let is_unused = limit / UNUSED_FACTOR > self.period_calls.max(STREAMS_MIN);
+        if is_unused { None } else { Some(limit.saturating_mul(2)) }
     }
 }
 

@@ -1,7 +1,9 @@
-//! Predicts the branch of a transaction, so that a cheap one is not admitted at the cost of a long list that it does not run.
+//! Predicts the branch of a transaction, so that a cheap one is not admitted at the cost of a long list that it does
+//! not run.
 //!
-//! The prediction evaluates the compares on the newest view. It is wrong if another write comes first, and a long branch then
-//! runs without having waited. So after a wrong prediction, all transactions count with their longer branch for a while.
+//! The prediction evaluates the compares on the newest view. It is wrong if another write comes first, and a long
+//! branch then runs without having waited. So after a wrong prediction, all transactions count with their longer branch
+//! for a while.
 
 use std::{
     sync::Arc,
@@ -21,7 +23,8 @@ use super::{
 };
 use crate::node::{KeyRequest, Replica};
 
-/// The compares run on the thread of the connection, so they may visit only a few keys. If they need the disk, there is no prediction.
+/// The compares run on the thread of the connection, so they may visit only a few keys. If they need the disk, there is
+/// no prediction.
 const COMPARE_LIMITS: ReadLimits = ReadLimits { keys: 8, bytes: usize::MAX };
 /// After a wrong prediction, there is none for this multiple of the time that the transaction has taken.
 const PAUSE_FACTOR: u32 = 10;
@@ -32,13 +35,21 @@ pub(super) struct Predictions {
 }
 
 impl Predictions {
+    /// Pauses the predictions after a wrong one, whose transaction has taken the time `took`.
     pub(super) fn note_wrong(&self, took: Duration) {
         let until = Arc::new(Instant::now() + PAUSE_FACTOR * took);
-        self.paused_until.rcu(|earlier| earlier.clone().max(Some(until.clone())));
+        self.paused_until.rcu(|current| match current {
+            // A short transaction must not end the pause that a long one has caused.
+            Some(current) if *current > until => Some(current.clone()),
+            _ => Some(until.clone()),
+        });
     }
 
     fn are_paused(&self) -> bool {
-        self.paused_until.load().as_deref().is_some_and(|until| Instant::now() < *until)
+        match self.paused_until.load().as_deref() {
+            Some(until) => Instant::now() < *until,
+            None => false,
+        }
     }
 }
 
@@ -52,14 +63,22 @@ pub(super) struct ShortBranch {
 /// Returns the branch that a transaction will probably run, if that one is short and the other one is long.
 pub(super) fn predict(replica: &Replica, plan: &Plan<'_>) -> Option<ShortBranch> {
     let Some(KeyRequest::Txn(request)) = plan.keys else { return None };
-    let is_long =
-        |cost: &Cost| long_work_bytes(cost).is_some() || responses::is_long(replica, cost.response_bytes as usize);
-    if !is_long(&plan.cost) || replica.limits().predictions.are_paused() {
+    if !is_long(replica, &plan.cost) || replica.limits().predictions.are_paused() {
         return None;
     }
     let view = &replica.view().load().kv;
+    // A transaction without branches only evaluates the compares.
     let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
-    let (result, _) = txn::txn_read_only(view, &**replica.storage(), COMPARE_LIMITS, Fetch::Memory, &compares).ok()?;
-    let cost = Cost::of_branch(view, request, result.succeeded);
-    (!is_long(&cost)).then_some(ShortBranch { succeeded: result.succeeded, cost })
+    let evaluated = txn::txn_read_only(view, &**replica.storage(), COMPARE_LIMITS, Fetch::Memory, &compares);
+    let Ok((response, _)) = evaluated else { return None };
+    let cost = Cost::of_branch(view, request, response.succeeded);
+    if is_long(replica, &cost) {
+        return None;
+    }
+    Some(ShortBranch { succeeded: response.succeeded, cost })
+}
+
+/// Returns whether a write with this cost keeps the applier busy, or has a long response.
+fn is_long(replica: &Replica, cost: &Cost) -> bool {
+    long_work_bytes(cost).is_some() || responses::is_long(replica, cost.response_bytes as usize)
 }

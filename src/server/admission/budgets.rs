@@ -1,5 +1,5 @@
-//! Enforces the rate limits of owners and prefixes. Each check returns how long the request must [`wait`], or an error if
-//! that would be too long.
+//! Enforces the rate limits of owners and prefixes. Each check returns how long the request must [`wait`], or an error
+//! if that would be too long.
 //!
 //! A refusal by a budget is no overload: the operator has asked for it. Clients get etcd's error for too many requests,
 //! with the budget in its details.
@@ -37,7 +37,11 @@ pub(crate) async fn wait(delay: Duration) {
 
 /// Returns the owner, if a rate limit of it applies to this call.
 fn limited_owner(caller: &Caller) -> Option<&Owner> {
-    caller.owner.as_ref().filter(|owner| caller.class.rules().owner_limits && !owner.limits.is_unlimited())
+    let owner = caller.owner.as_ref()?;
+    if !caller.class.rules().owner_limits || owner.limits.is_unlimited() {
+        return None;
+    }
+    Some(owner)
 }
 
 pub(super) fn has_owner_limits(caller: &Caller) -> bool {
@@ -64,24 +68,33 @@ pub(crate) fn take_of_owner(replica: &Replica, caller: &Caller, bytes: usize) ->
 /// Counts a request towards the rate limits of its prefixes. A transaction counts as one request for each prefix in
 /// both branches.
 pub(super) fn take_of_prefixes(replica: &Replica, caller: &Caller, request: KeyRequest<'_>) -> Result<Duration, Error> {
-    let Some(owner) = caller.owner.as_ref().filter(|_| has_prefix_limits(replica, caller)) else {
+    let Some(owner) = &caller.owner else { return Ok(Duration::ZERO) };
+    if !has_prefix_limits(replica, caller) {
         return Ok(Duration::ZERO);
-    };
+    }
     let limited = limited_uses(replica, request);
     if limited.is_empty() {
         return Ok(Duration::ZERO);
     }
-    // If the owner's limit or one prefix refuses the request, the other prefixes keep their budget.
+
+    // Check all limits before taking from any. If the owner's limit or one prefix refuses the request, the other
+    // prefixes then keep their budget.
     let now = Instant::now();
     owner.limits.check(0, now).map_err(|limit| refuse_owner(owner, limit))?;
     for part in &limited {
-        let checked = part.prefix.limits.check(part.written_bytes, now);
-        checked.map_err(|limit| refuse_prefix(replica, caller, owner, part, limit))?;
+        if let Err(limit) = part.prefix.limits.check(part.written_bytes, now) {
+            return Err(refuse_prefix(replica, caller, owner, part, limit));
+        }
     }
+
+    // The limits run at the same time, so the request waits only for the longest delay.
     let mut delay = Duration::ZERO;
     for part in &limited {
-        let taken = part.prefix.limits.take(part.written_bytes, now);
-        delay = delay.max(taken.map_err(|limit| refuse_prefix(replica, caller, owner, part, limit))?);
+        match part.prefix.limits.take(part.written_bytes, now) {
+            Ok(prefix_delay) => delay = delay.max(prefix_delay),
+            // Another request has used the budget since the check.
+            Err(limit) => return Err(refuse_prefix(replica, caller, owner, part, limit)),
+        }
     }
     Ok(count_delay(replica, delay))
 }
@@ -93,18 +106,24 @@ pub(crate) fn check_large_response(
     caller: &Caller,
     request: Option<KeyRequest<'_>>,
 ) -> Result<Duration, Error> {
-    let Some(owner) = caller.owner.as_ref().filter(|_| caller.class.rules().prefix_limits) else {
+    let Some(owner) = &caller.owner else { return Ok(Duration::ZERO) };
+    if !caller.class.rules().prefix_limits {
         return Ok(Duration::ZERO);
-    };
+    }
     let now = Instant::now();
     let mut delay = owner.limits.check_large(now).map_err(|limit| refuse_owner(owner, limit))?;
-    for part in request.iter().flat_map(|request| limited_uses(replica, *request)) {
-        let checked = part.prefix.limits.check_large(now);
-        delay = delay.max(checked.map_err(|limit| refuse_prefix(replica, caller, owner, &part, limit))?);
+    if let Some(request) = request {
+        for part in limited_uses(replica, request) {
+            match part.prefix.limits.check_large(now) {
+                Ok(prefix_delay) => delay = delay.max(prefix_delay),
+                Err(limit) => return Err(refuse_prefix(replica, caller, owner, &part, limit)),
+            }
+        }
     }
     Ok(count_delay(replica, delay))
 }
 
+/// Returns one entry for each prefix with a rate limit that the request uses.
 fn limited_uses<'a>(replica: &Replica, request: KeyRequest<'a>) -> Vec<LimitedUse<'a>> {
     let mut limited: Vec<LimitedUse<'_>> = Vec::new();
     request.for_each_use(Branches::Both, &mut |operation| {
@@ -119,6 +138,7 @@ fn limited_uses<'a>(replica: &Replica, request: KeyRequest<'a>) -> Vec<LimitedUs
     limited
 }
 
+/// Adds a delay to the metrics, and returns it.
 fn count_delay(replica: &Replica, delay: Duration) -> Duration {
     if !delay.is_zero() {
         replica.metrics().budget_delays.increment(1);

@@ -17,7 +17,8 @@ pub(crate) enum Class {
     Recipe,
     /// Revocations of leases, logins, administration, and the member's own requests. Some of them can end an overload.
     Maintenance,
-    /// Health checks, renewals of leases, and the logins and administration of root. At gates, they have a queue of their own.
+    /// Health checks, renewals of leases, and the logins and administration of root. At gates, they have a queue of
+    /// their own.
     Priority,
 }
 
@@ -26,8 +27,9 @@ pub(crate) struct Rules {
     pub shedding: bool,
     /// The rate limits of prefixes, and the wait of a large response for any rate limit.
     pub prefix_limits: bool,
-    /// A time that an operator has set in this knob.
+    /// Whether the wait at a gate ends after the knob `gate_timeout`, if an operator has set it.
     pub gate_timeout: bool,
+    /// The rate limits of owners.
     pub owner_limits: bool,
 }
 
@@ -46,7 +48,8 @@ impl Class {
 
     pub(super) fn of_read(request: KeyRequest<'_>) -> Self {
         match request {
-            // A waiter finds the key before its own with such a range. If that fails, Go's `Campaign` does not resign.
+            // A client that waits for a lock or an election finds the key before its own with such a range. If that
+            // fails, Go's `Campaign` does not resign, and leaves its key behind.
             KeyRequest::Range(range) if range.limit == 1 && range.sort_target == SortTarget::Create as i32 => {
                 Self::NeverShed
             }
@@ -65,19 +68,19 @@ pub(super) fn released_key(request: KeyRequest<'_>) -> Option<&[u8]> {
     if deletion.range_end.is_empty() { Some(&deletion.key) } else { None }
 }
 
+/// Returns the deletion of a transaction, if it is in the success branch, and neither branch has another write.
 fn only_deletion(txn: &TxnRequest) -> Option<&DeleteRangeRequest> {
     // A client chooses the branch by its compares, so a write in the other one would escape load shedding.
     if writes(&txn.failure).next().is_some() {
         return None;
     }
-    let mut writes = writes(&txn.success);
-    match (writes.next(), writes.next()) {
-        (Some(Op::RequestDeleteRange(deletion)), None) => Some(deletion),
-        _ => None,
-    }
+    let mut success_writes = writes(&txn.success);
+    let Some(Op::RequestDeleteRange(deletion)) = success_writes.next() else { return None };
+    let has_more_writes = success_writes.next().is_some();
+    if has_more_writes { None } else { Some(deletion) }
 }
 
-/// Nested transactions count as writes.
+/// Returns the writes of a branch. Nested transactions count as writes.
 fn writes(branch: &[RequestOp]) -> impl Iterator<Item = &Op> {
     branch.iter().filter_map(|op| op.request.as_ref()).filter(|op| !matches!(op, Op::RequestRange(_)))
 }

@@ -1,9 +1,9 @@
 //! Refuses large deletions for which the disks have no room. A deletion adds a tombstone for each key, and only a later
 //! compaction frees space.
 //!
-//! Each member reports its [`DiskRoom`] to the others. A deletion passes if it fits on a quorum, together with those that are
-//! in progress on this member. This is an estimate, and the end of a lease is never refused. So the store also copes with
-//! changes that do not fit: see `Backlog::Overflow`.
+//! Each member reports its [`DiskRoom`] to the others. A deletion passes if it fits on a quorum, together with those
+//! that are in progress on this member. This is an estimate, and the end of a lease is never refused. So the store also
+//! copes with changes that do not fit: see `Backlog::Overflow`.
 
 use actd_control::guard;
 use actd_kit::actor::Permit;
@@ -18,7 +18,8 @@ use actd_store::{
 
 use crate::node::{Error, Replica};
 
-/// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000 keys.
+/// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000
+/// keys.
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
 /// Size limit for a write that is accepted on a full disk, so that a compaction can free tombstones.
@@ -42,6 +43,7 @@ pub(super) fn reserve_tombstones(replica: &Replica, cost: &Cost) -> Result<Optio
     if cost.deleted_keys <= 1 || cost.tombstone_bytes <= SMALL_DELETION_BYTES {
         return Ok(None);
     }
+    // Reserve before the check, so that of two concurrent deletions at least one sees the other.
     let (permit, reserved_by_others) = replica.limits().tombstones.reserve(cost.tombstone_bytes);
     let room = room_for_deletion(replica, reserved_by_others);
     if cost.tombstone_bytes <= room {
@@ -52,8 +54,8 @@ pub(super) fn reserve_tombstones(replica: &Replica, cost: &Cost) -> Result<Optio
     Err(Error::NoRoomForDeletion { keys: cost.deleted_keys, keys_max })
 }
 
-/// Returns whether the newest revision is a large deletion and is compacted. A compaction keeps the tombstones of its own
-/// revision, so their space comes back only after another write.
+/// Returns whether the newest revision is a large deletion and is compacted. A compaction keeps the tombstones of its
+/// own revision, so their space comes back only after another write.
 pub(crate) fn needs_write_to_compact(replica: &Replica) -> bool {
     let view = &replica.view().load().kv;
     if view.compact_revision < view.revision {
@@ -72,30 +74,56 @@ pub(crate) fn may_write_to_compact(replica: &Replica, bytes: u64) -> bool {
 /// Returns how many keys of average length one request may delete. `None` if it may delete all.
 pub(crate) fn deletable_keys(replica: &Replica) -> Option<u64> {
     let view = &replica.view().load().kv;
-    let keys = room_for_deletion(replica, 0) / bytes_per_tombstone(view, KeyRange::ALL);
-    (keys < view.index.summary(KeyRange::ALL).live_keys as u64).then_some(keys.max(1))
+    let keys_max = room_for_deletion(replica, 0) / bytes_per_tombstone(view, KeyRange::ALL);
+    let live_keys = view.index.summary(KeyRange::ALL).live_keys as u64;
+    if keys_max >= live_keys {
+        return None;
+    }
+    // The deletion of a single key always passes.
+    Some(keys_max.max(1))
 }
 
 /// Returns the size of the tombstones that fit on a quorum, besides `reserved` bytes.
 fn room_for_deletion(replica: &Replica, reserved: u64) -> u64 {
     let view = replica.view().load();
     let used_now = used_bytes(&view.kv);
-    // A report is some seconds old, so subtract what was written since.
-    let left = |room: DiskRoom| room.free_bytes.saturating_sub(used_now.saturating_sub(room.used_bytes));
-    let own = own_room(&replica.guard_state(), replica.storage(), &view.kv).map_or(u64::MAX, left);
-    let room_of = |id| {
-        if id == replica.settings().member_id {
-            return Some(own);
-        }
-        replica.connected_since(id)?;
-        let report = replica.member_connections().report(id);
-        // Release 0.1.0 reports only whether its disk is full, and etcd nothing. Members mostly have equal disks.
-        let assumed_room = if report.is_disk_full { 0 } else { own };
-        Some(report.disk_room.map_or(assumed_room, left))
+    let own_free_bytes = match own_room(&replica.guard_state(), replica.storage(), &view.kv) {
+        Some(room) => free_bytes_now(room, used_now),
+        None => u64::MAX,
     };
-    let voters = || view.members.iter().filter(|member| !member.is_learner);
-    let mut rooms: Vec<u64> = voters().filter_map(|member| room_of(member.id)).collect();
-    rooms.sort_unstable();
-    let on_quorum = rooms.into_iter().nth_back(voters().count() / 2).unwrap_or(own);
-    on_quorum.saturating_sub(reserved).max(SMALL_DELETION_BYTES)
+
+    let mut voter_count = 0;
+    let mut free_bytes_of_voters = Vec::new();
+    for voter in view.members.iter().filter(|member| !member.is_learner) {
+        voter_count += 1;
+        if voter.id == replica.settings().member_id {
+            free_bytes_of_voters.push(own_free_bytes);
+            continue;
+        }
+        // A voter that is not connected cannot be part of the quorum that stores the deletion.
+        if replica.connected_since(voter.id).is_none() {
+            continue;
+        }
+        let report = replica.member_connections().report(voter.id);
+        let free_bytes = match report.disk_room {
+            Some(room) => free_bytes_now(room, used_now),
+            // Release 0.1.0 reports only whether its disk is full, and etcd nothing. Members mostly have equal disks.
+            None if report.is_disk_full => 0,
+            None => own_free_bytes,
+        };
+        free_bytes_of_voters.push(free_bytes);
+    }
+
+    // The voters with the most room form the quorum, and the last of them decides. If too few voters are connected,
+    // this member's own room decides.
+    let quorum = voter_count / 2 + 1;
+    free_bytes_of_voters.sort_unstable_by(|a, b| b.cmp(a));
+    let free_on_quorum = free_bytes_of_voters.get(quorum - 1).copied().unwrap_or(own_free_bytes);
+    free_on_quorum.saturating_sub(reserved).max(SMALL_DELETION_BYTES)
+}
+
+/// A report of room is some seconds old, so this subtracts what was written since. `used_now` is the size of all rows.
+fn free_bytes_now(reported: DiskRoom, used_now: u64) -> u64 {
+    let written_since = used_now.saturating_sub(reported.used_bytes);
+    reported.free_bytes.saturating_sub(written_since)
 }

@@ -1,11 +1,12 @@
-//! Lets only one member at a time admit a write that needs much memory on all members, such as the deletion of a large prefix.
+//! Lets only one member at a time admit a write that needs much memory on all members, such as the deletion of a large
+//! prefix.
 //!
-//! A member admits a write by its own free memory, and does not know what the others are admitting. Two such writes could each fit,
-//! and together kill all members, again at each start.
+//! A member admits a write by its own free memory, and does not know what the others are admitting. Two such writes
+//! could each fit, and together kill all members, again at each start.
 //!
-//! The lock is a lease with a fixed id. Only one grant succeeds, it changes no revision, it ends by itself if its holder dies, and
-//! etcd members understand it. When a member has applied its grant, it has applied all earlier large writes, too. So its measurement
-//! of the free memory includes them.
+//! The lock is a lease with a fixed id. Only one grant succeeds, it changes no revision, it ends by itself if its
+//! holder dies, and etcd members understand it. When a member has applied its grant, it has applied all earlier large
+//! writes, too. So its measurement of the free memory includes them.
 
 use std::{sync::Arc, time::Instant};
 
@@ -26,7 +27,8 @@ pub(super) struct LargeWriteLock {
 }
 
 impl LargeWriteLock {
-    /// Without the lock, the writes of all members together must fit into the memory that large requests leave free.
+    /// Returns whether a write needs the lock. Without it, the writes of all members together must fit into the memory
+    /// that large requests leave free.
     pub(super) fn is_needed(replica: &Replica, cost: &Cost) -> bool {
         let bytes = cost.replicated_memory_bytes();
         if bytes == 0 {
@@ -36,9 +38,9 @@ impl LargeWriteLock {
         members > 1 && bytes * members > replica.limits().free_memory.spare_bytes()
     }
 
-    /// Returns `None` if the store is full. It then grants no lease, but needs deletions most.
+    /// Returns `None` if the store is full. A full store grants no lease, but its deletions must still pass.
     ///
-    /// The grant is admitted like any write, so this future must be boxed.
+    /// The grant is admitted like any write. That is a recursion, so this future must be boxed.
     pub(super) fn acquire<'a>(
         replica: &'a Arc<Replica>,
         caller: &'a Caller,
@@ -52,11 +54,13 @@ impl LargeWriteLock {
         // The write waits for the memory of its response and for its admission, each for at most the timeout.
         let time_to_live = 2 * timeout;
         loop {
+            // This time is taken before the grant, and the TTL is rounded up, so the lease outlives `held_until`.
             let held_until = Instant::now() + time_to_live;
             let grant = LeaseGrantRequest { id: LEASE_ID, ttl: time_to_live.as_secs() as i64 + 1 };
             match replica.propose(&caller.as_member(), grant).await {
                 Ok(_) => return Ok(Some(Self { replica: replica.clone(), held_until })),
                 Err(Error::Request(request::Error::NoSpace)) => return Ok(None),
+                // Another write has the lock.
                 Err(Error::Request(request::Error::LeaseExists)) => {}
                 Err(e) => return Err(e),
             }
@@ -68,10 +72,11 @@ impl LargeWriteLock {
 
 impl Drop for LargeWriteLock {
     fn drop(&mut self) {
-        // Later, the lease could be that of another member.
-        if Instant::now() < self.held_until {
-            // If this fails, the lease expires.
-            let _ = self.replica.propose_without_waiting(None, LeaseRevokeRequest { id: LEASE_ID });
+        // The lease may have expired. A revocation could then release the lock of another write.
+        if Instant::now() >= self.held_until {
+            return;
         }
+        // If this fails, the lease expires.
+        let _ = self.replica.propose_without_waiting(None, LeaseRevokeRequest { id: LEASE_ID });
     }
 }

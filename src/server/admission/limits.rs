@@ -10,11 +10,11 @@ use actd_kit::{
 use super::{branches::Predictions, shedding::Shedding};
 use crate::node::Handles;
 
-/// Limit on the writes in progress. It stays below the 5,000 entries that may wait for the applier (G-12), at which raft
-/// would refuse the proposals of all owners.
+/// Limit on the writes in progress. It stays below the 5,000 entries that may wait for the applier (G-12), at which
+/// raft would refuse the proposals of all owners.
 pub(crate) const PROPOSALS_MAX: usize = 4_000;
-/// Limit on their work: the size of their entries, and what the applier does for them (`plan`). A new write waits for 10
-/// to 40 ms of the applier's time. With fsyncs of 300 ms, there is still room for 5 MB of writes a second.
+/// Limit on their work: the size of their entries, and what the applier does for them (`plan`). A new write waits for
+/// 10 to 40 ms of the applier's time. With fsyncs of 300 ms, there is still room for 5 MB of writes a second.
 const PROPOSAL_WORK_BYTES_MAX: usize = 3 << 20;
 /// Limits on the proposals that cannot wait behind the others: checkpoints of leases, and changes of limits.
 pub(crate) const URGENT_PROPOSALS_MAX: usize = 6_000;
@@ -35,7 +35,10 @@ const UNLIMITED: usize = usize::MAX;
 
 /// Returns the number of threads that hash passwords: half of the cores, so that passwords cannot occupy all cores.
 fn password_threads() -> usize {
-    thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
+    match thread::available_parallelism() {
+        Ok(cores) => cores.get().div_ceil(2),
+        Err(_) => 1,
+    }
 }
 
 pub struct Limits {
@@ -89,7 +92,9 @@ impl Limits {
         let long_writes = gate("long_writes", UNLIMITED, buffer_bytes(LONG_WRITE_BYTES_MAX));
         let reader = Reader::new(client_threads);
         registry.add_actor(&reader.stats, || {});
-        reader.gates().for_each(|gate| registry.add_gate(gate));
+        for reader_gate in reader.gates() {
+            registry.add_gate(reader_gate);
+        }
         Self {
             proposals,
             urgent_proposals: Gate::new(

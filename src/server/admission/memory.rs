@@ -15,10 +15,12 @@ use crate::node::{Caller, Error, Replica};
 /// A deletion of so many keys passes even if the memory is short. Otherwise a full member could never be freed.
 const UNCHECKED_DELETED_KEYS_MAX: u64 = 1_000;
 
+/// Returns whether a write is large enough to need [`reserve`].
 pub(super) fn must_reserve(cost: &Cost) -> bool {
     cost.memory_bytes > SMALL_REQUEST_BYTES || cost.new_row_bytes() >= LARGE_BYTES as u64
 }
 
+/// Waits for memory that other requests have reserved. Fails if the write cannot fit.
 pub(super) async fn reserve(
     replica: &Replica,
     caller: &Caller,
@@ -31,23 +33,30 @@ pub(super) async fn reserve(
     // Other members may use more memory at the moment, for example until they have flushed an earlier deletion.
     let margin_bytes = if LargeWriteLock::is_needed(replica, cost) { free_memory.spare_bytes() } else { 0 };
     let bytes_bound = cost.memory_bytes + backup_bytes + margin_bytes;
-    // Deleted keys stay in the index until a compaction, so a series of deletions must stop in time, too.
+
+    // `try_reserve` lets small amounts pass without a check. But deleted keys stay in the index until a compaction, so
+    // a series of such deletions must stop before the memory is full.
     if cost.deleted_keys > UNCHECKED_DELETED_KEYS_MAX && bytes_bound <= SMALL_REQUEST_BYTES {
         free_memory.check_free(bytes_bound).map_err(Error::NoMemoryForWrite)?;
     }
     if let Some(reservation) = free_memory.try_reserve(bytes_bound) {
         return Ok(reservation);
     }
+
     // The quick upper bound can be much too high. Estimate the write key by key before refusing it.
-    let (request, views, bytes_max) = (request.clone(), replica.view().clone(), free_memory.limit());
+    let request = request.clone();
+    let views = replica.view().clone();
+    let bytes_max = free_memory.limit();
     let estimate = move || exact_bytes(&request, &views.load_full().kv, bytes_max);
+    // That can take long, so it runs on a thread of the reader.
     let reader = &replica.limits().reader;
     let admitted = reader.enter(ReadKind::Search, caller.source(), search_bytes(cost) as usize).await?;
-    let bytes = admitted.run(estimate).await? + backup_bytes + margin_bytes;
+    let write_bytes = admitted.run(estimate).await?;
+    let bytes = write_bytes + backup_bytes + margin_bytes;
     free_memory.reserve(bytes).await.map_err(Error::NoMemoryForWrite)
 }
 
-/// Visits each key of the request's ranges.
+/// Returns the memory that a write needs. This visits each key of its ranges.
 fn exact_bytes(request: &Request, view: &mvcc::View, bytes_max: u64) -> u64 {
     match request {
         Request::Put(put) => memory::of_put(view, put),

@@ -1,4 +1,5 @@
-//! Admission control: decides whether a call may begin its work, and when. A call that is refused here has had no effect.
+//! Admission control: decides whether a call may begin its work, and when. A call that is refused here has had no
+//! effect.
 //!
 //! The applier cannot do this, because its results must not depend on this member's load, disk, memory or budgets.
 //!
@@ -35,8 +36,8 @@
 //! At each gate, owners take turns. A gate with 10,000 waiting calls refuses those of the greediest owner.
 //! [`Class`] says which calls are exempt from what.
 //!
-//! etcd's own checks of a request, such as its size and the store's quota, are in `node`. The accounting of memory is in
-//! [`actd_kit::memory`] and [`actd_kit::web::clients`].
+//! etcd's own checks of a request, such as its size and the store's quota, are in `node`. The accounting of memory is
+//! in [`actd_kit::memory`] and [`actd_kit::web::clients`].
 
 pub(crate) mod backlog;
 mod branches;
@@ -62,8 +63,8 @@ use shedding::Queue;
 
 use crate::node::{Caller, Error, KeyRequest, Replica};
 
-/// Takes a read of keys through steps 2 and 3, and returns the caller for its further steps. Step 4 comes with its
-/// view, as for all other reads.
+/// Takes a read of keys through steps 2 and 3, and returns the caller for its further steps. Step 4 follows when the
+/// read gets its view, as for all other reads.
 pub(crate) async fn admit_read<'a>(
     replica: &Replica,
     caller: Cow<'a, Caller>,
@@ -76,7 +77,8 @@ pub(crate) async fn admit_read<'a>(
         let permission = Box::pin(replica.check_permission(&caller, |access| request.check_permission(access))).await;
         // A caller without the permission must not use up the budgets of others. Its view will refuse it.
         if permission.is_ok() {
-            budgets::wait(budgets::take_of_prefixes(replica, &caller, request)?).await;
+            let delay = budgets::take_of_prefixes(replica, &caller, request)?;
+            budgets::wait(delay).await;
         }
     }
     Ok(caller)
@@ -89,10 +91,14 @@ fn classify<'a>(
     request: Option<KeyRequest<'_>>,
     class: Class,
 ) -> Cow<'a, Caller> {
-    let prefix = request.map_or(0, |request| replica.accounts().prefixes.queue_id(request.first_key()));
-    if prefix != 0 {
-        caller.to_mut().prefix = prefix;
+    // `to_mut` clones a borrowed caller, so it is called only if there is something to set.
+    if let Some(request) = request {
+        let prefix = replica.accounts().prefixes.queue_id(request.first_key());
+        if prefix != 0 {
+            caller.to_mut().prefix = prefix;
+        }
     }
+    // The caller keeps the exemptions that it has already, for example as a step of a lock.
     if class > caller.class {
         caller.to_mut().class = class;
     }

@@ -16,12 +16,12 @@ const KEY_WORK_BYTES: u64 = 32;
 const ROW_WORK_BYTES: u64 = 640;
 /// The work of a request that is not estimated, such as a compaction. No revocation counts as more.
 const UNKNOWN_WORK_BYTES: u64 = 32 << 10;
-/// At the gate `proposals`, the applier's work counts only with this fraction. A write keeps its permit during the fsync,
-/// so with more, a slow disk would carry far fewer rows than the applier can do.
+/// At the gate `proposals`, the applier's work counts only with this fraction. A write keeps its permit during the
+/// fsync, so with more, a slow disk would carry far fewer rows than the applier can do.
 const PROPOSALS_WORK_DIVISOR: u64 = 4;
-/// A write is long if its keys and rows count as more than this,
+/// A write is long if the work for its keys and rows is more than this.
 const SHORT_SEARCH_BYTES_MAX: u64 = 256 << 10;
-/// or if the rows that it reads are larger than this. The update of a single large value is not long.
+/// A write is also long if the rows that it reads are larger than this. The update of a single large value is not long.
 const SHORT_READ_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Clone, Copy)]
@@ -38,25 +38,24 @@ pub(super) struct Plan<'a> {
 impl<'a> Plan<'a> {
     /// `logged` is `None` for a membership change.
     pub(super) fn of(view: &View, logged: Option<&'a LoggedRequest>) -> Self {
-        let without_keys =
-            |class, other_work_bytes| Self { class, keys: None, cost: Cost::default(), other_work_bytes };
-        let Some(logged) = logged else { return without_keys(Class::Maintenance, UNKNOWN_WORK_BYTES) };
+        let Some(logged) = logged else { return Self::without_keys(Class::Maintenance, UNKNOWN_WORK_BYTES) };
         let request = match &logged.request {
             Request::Put(put) => KeyRequest::Put(put),
             Request::DeleteRange(delete) => KeyRequest::Delete(delete),
             Request::Txn(txn) => KeyRequest::Txn(txn),
-            Request::LeaseGrant(_) => return without_keys(Class::Ordinary, ROW_WORK_BYTES),
+            Request::LeaseGrant(_) => return Self::without_keys(Class::Ordinary, ROW_WORK_BYTES),
             Request::LeaseRevoke(revoke) => {
-                let keys = view.leases.keys(revoke.id).take((UNKNOWN_WORK_BYTES / ROW_WORK_BYTES) as usize).count();
-                return without_keys(Class::Maintenance, (1 + keys as u64) * ROW_WORK_BYTES);
+                return Self::without_keys(Class::Maintenance, revocation_work_bytes(view, revoke.id));
             }
-            other if other.kind().is_administration() => return without_keys(Class::Maintenance, UNKNOWN_WORK_BYTES),
-            _ => return without_keys(Class::NeverShed, ROW_WORK_BYTES),
+            other if other.kind().is_administration() => {
+                return Self::without_keys(Class::Maintenance, UNKNOWN_WORK_BYTES);
+            }
+            _ => return Self::without_keys(Class::NeverShed, ROW_WORK_BYTES),
         };
-        // The applier will refuse it at once. Its caller must learn nothing about the keys, neither from an error nor
-        // from a delay, and must not use up the budgets of others.
+        // The applier will refuse a write without the permission at once. Its caller must learn nothing about the keys,
+        // neither from an error nor from a delay, and must not use up the budgets of others.
         if !view.is_permitted(logged) {
-            return without_keys(Class::Ordinary, ROW_WORK_BYTES);
+            return Self::without_keys(Class::Ordinary, ROW_WORK_BYTES);
         }
         let cost = match request {
             KeyRequest::Put(put) => Cost::of_put(&view.kv, put),
@@ -64,11 +63,14 @@ impl<'a> Plan<'a> {
             KeyRequest::Txn(txn) => Cost::of_txn(&view.kv, txn),
             KeyRequest::Range(_) => Cost::default(),
         };
-        // If the key is missing, this member may be behind the one through which it was put.
-        let may_be_leased = |key| view.kv.index.get(key, i64::MAX).is_none_or(|row| row.lease_bytes > 0);
-        let releases_lock = class::released_key(request).is_some_and(may_be_leased) && long_work_bytes(&cost).is_none();
-        let class = if releases_lock { Class::NeverShed } else { Class::Ordinary };
+        // A lock whose release is shed would stay locked. A long write gets no such exemption.
+        let is_exempt = may_release_lock(&view.kv, request) && long_work_bytes(&cost).is_none();
+        let class = if is_exempt { Class::NeverShed } else { Class::Ordinary };
         Self { class, keys: Some(request), cost, other_work_bytes: 0 }
+    }
+
+    fn without_keys(class: Class, work_bytes: u64) -> Self {
+        Self { class, keys: None, cost: Cost::default(), other_work_bytes: work_bytes }
     }
 
     /// Returns the applier's work that counts at the gate `proposals`, if the write has this cost.
@@ -83,7 +85,28 @@ impl<'a> Plan<'a> {
 
     /// Returns what the write adds below `prefix`.
     pub(super) fn growth(&self, view: &mvcc::View, prefix: &[u8]) -> Growth {
-        self.keys.map_or_else(Growth::default, |request| request.growth(view, prefix))
+        match self.keys {
+            Some(request) => request.growth(view, prefix),
+            None => Growth::default(),
+        }
+    }
+}
+
+/// Returns the work to delete a lease and its keys.
+fn revocation_work_bytes(view: &View, lease_id: i64) -> u64 {
+    // A lease can have any number of keys, so the count stops early.
+    let counted_keys_max = (UNKNOWN_WORK_BYTES / ROW_WORK_BYTES) as usize;
+    let keys = view.leases.keys(lease_id).take(counted_keys_max).count();
+    (1 + keys as u64) * ROW_WORK_BYTES
+}
+
+/// Returns whether a write only deletes one key, which may have a lease.
+fn may_release_lock(view: &mvcc::View, request: KeyRequest<'_>) -> bool {
+    let Some(key) = class::released_key(request) else { return false };
+    match view.index.get(key, i64::MAX) {
+        Some(row) => row.lease_bytes > 0,
+        // This member may be behind the one through which the key was put.
+        None => true,
     }
 }
 
@@ -96,5 +119,5 @@ pub(super) fn search_bytes(cost: &Cost) -> u64 {
 pub(super) fn long_work_bytes(cost: &Cost) -> Option<usize> {
     let bytes = search_bytes(cost);
     let is_long = bytes > SHORT_SEARCH_BYTES_MAX || cost.read_bytes > SHORT_READ_BYTES_MAX;
-    is_long.then_some((bytes + cost.read_bytes) as usize)
+    if is_long { Some((bytes + cost.read_bytes) as usize) } else { None }
 }

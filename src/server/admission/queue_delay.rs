@@ -1,5 +1,6 @@
 //! The knob `queue_delay` of raft. If an operator has set it, the gate `proposals` admits only as many writes as the
-//! applier can do in that time. The applier's speed does not depend on this limit or on the disk, so this is no loop.
+//! applier can do in that time. The applier's speed does not depend on this limit or on the disk, so there is no
+//! feedback loop.
 
 use std::{
     sync::Arc,
@@ -17,7 +18,7 @@ pub(crate) struct QueueDelay {
     knob: Knob,
     applier: Arc<Stats>,
     last: Totals,
-    /// The applier's time for one entry, when it has last applied any.
+    /// The applier's time for one entry, in the last second in which it has applied any.
     entry_time: Option<Duration>,
 }
 
@@ -49,23 +50,35 @@ impl QueueDelay {
             gate_wait_time: gate.total_wait_time(),
         };
         let old = std::mem::replace(&mut self.last, new);
+
+        // An idle second says nothing about the applier's speed, so the last measurement stays.
         let entries = new.applied_entries - old.applied_entries;
         if entries > 0 {
-            self.entry_time = Some((new.applier_time - old.applier_time).div_f64(entries as f64));
+            let applier_time = new.applier_time - old.applier_time;
+            self.entry_time = Some(applier_time.div_f64(entries as f64));
         }
-        gate.set_window(slots(self.knob.value(), self.entry_time));
+        let window = slots(self.knob.value(), self.entry_time);
+        gate.set_window(window);
 
-        let delay = self.entry_time.unwrap_or_default().mul_f64(gate.slot_usage().used as f64);
+        // The use of `queue_delay` is the time that the applier needs for the writes in progress.
+        let writes_in_progress = gate.slot_usage().used;
+        let delay = self.entry_time.unwrap_or_default().mul_f64(writes_in_progress as f64);
         self.knob.set_used(delay.as_micros() as f64);
-        let waited = new.window_wait - old.window_wait;
-        self.knob.add_wait(now - waited, now);
-        self.knob.set_actor_held(gate.waiting() > 0 && !waited.is_zero(), now);
-        let gate_waits = (new.gate_waits - old.gate_waits).max(1);
-        limits.gate_timeout.set_used((new.gate_wait_time - old.gate_wait_time).as_micros() as f64 / gate_waits as f64);
+        let window_wait = new.window_wait - old.window_wait;
+        self.knob.add_wait(now - window_wait, now);
+        let holds_writes_back = gate.waiting() > 0 && !window_wait.is_zero();
+        self.knob.set_actor_held(holds_writes_back, now);
+
+        // The use of `gate_timeout` is the average wait at the gate.
+        let gate_waits = new.gate_waits - old.gate_waits;
+        let gate_wait_time = new.gate_wait_time - old.gate_wait_time;
+        let average_wait_micros = gate_wait_time.as_micros() as f64 / gate_waits.max(1) as f64;
+        limits.gate_timeout.set_used(average_wait_micros);
     }
 }
 
-/// Never returns more than [`PROPOSALS_MAX`], because the gate may have more slots: earlier releases allowed that.
+/// Returns how many writes the applier can do in the delay. Never returns more than [`PROPOSALS_MAX`], even if the gate
+/// has more slots, which earlier releases allowed.
 fn slots(delay_micros: u64, entry_time: Option<Duration>) -> usize {
     if delay_micros == AUTO {
         return PROPOSALS_MAX;

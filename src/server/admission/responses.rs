@@ -4,7 +4,7 @@
 //! | response | waits |
 //! |---|---|
 //! | small | never |
-//! | up to the size of one row | like a get: only while its connection, or all together, have too many unread responses |
+//! | up to the size of one row | like a get: while its connection, or all together, have too many unread responses |
 //! | longer | like a read-only transaction: at the gate `answers_whole` |
 //!
 //! The estimate can be too low, for example if other writes come first. The response then waits at the gate, and counts
@@ -24,14 +24,17 @@ pub(crate) fn is_long(replica: &Replica, bytes: usize) -> bool {
     bytes > replica.settings().row_bytes_max()
 }
 
-/// Waits for the budget and the memory of a response that may be large. It cannot be refused once its size is known.
+/// Waits for the budget and the memory of a response that may be large. This happens before the write is proposed,
+/// because the write cannot be refused once the size of its response is known.
 pub(super) async fn reserve(
     replica: &Replica,
     caller: &Caller,
     plan: &Plan<'_>,
     request_bytes: usize,
 ) -> Result<Option<Permit>, Error> {
-    budgets::wait(budgets::check_large_response(replica, caller, plan.keys)?).await;
+    let delay = budgets::check_large_response(replica, caller, plan.keys)?;
+    budgets::wait(delay).await;
+
     let mut bytes = plan.cost.response_bytes as usize;
     // If only the other branch has a long response, reserve memory for the branch that will probably run.
     if is_long(replica, bytes)
@@ -44,9 +47,11 @@ pub(super) async fn reserve(
         caller.memory().wait_for_memory().await;
     }
     if is_long(replica, bytes) {
-        Ok(Some(reserve_whole(replica, caller, with_encoding(bytes)).await?))
+        let permit = reserve_whole(replica, caller, with_encoding(bytes)).await?;
+        Ok(Some(permit))
     } else if may_wait {
-        Ok(Some(caller.reserve_unread(bytes).await?))
+        let permit = caller.reserve_unread(bytes).await?;
+        Ok(Some(permit))
     } else {
         Ok(None)
     }
@@ -54,27 +59,37 @@ pub(super) async fn reserve(
 
 /// Returns the permit for a long response that is already in memory, or `None` if there is no room for it.
 pub(crate) async fn reserve_late(replica: &Replica, caller: &Caller, bytes: usize) -> Option<Permit> {
+    // The response uses its memory already, so waiting behind others would save nothing.
     if let Some(permit) = replica.limits().whole_answers.try_enter_ahead_of_queue(bytes) {
         return Some(permit);
     }
-    // At the limit, the connection would be closed, and the client would not learn that its write was applied.
+    // Stay an eighth below the limit of the memory for clients. At the limit, the connection would be closed, and the
+    // client would not learn that its write was applied.
     let clients = caller.memory().all();
-    if clients.memory_used() + bytes >= clients.memory_max() / 8 * 7 {
+    let memory_max = clients.memory_max() / 8 * 7;
+    if clients.memory_used() + bytes >= memory_max {
         return None;
     }
+    // The response counts for its connection while it waits at the gate.
     let _held = caller.memory().hold(bytes);
-    reserve_whole(replica, &caller.with_class(Class::Priority), with_encoding(bytes)).await.ok()
+    let priority_caller = caller.with_class(Class::Priority);
+    reserve_whole(replica, &priority_caller, with_encoding(bytes)).await.ok()
 }
 
 /// Waits at the gate `answers_whole`, at most for the request timeout. Reads use this, too.
 pub(crate) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
     let timeout = replica.settings().request_timeout;
     let gate = &replica.limits().whole_answers;
-    let memory = caller.memory().all().wait_at(gate, gate.enter_from(caller.source(), bytes));
-    Ok(tokio::time::timeout(timeout, memory).await.map_err(|_| Error::TooManyLongResponses { timeout })??)
+    let entering = gate.enter_from(caller.source(), bytes);
+    let waiting = caller.memory().all().wait_at(gate, entering);
+    match tokio::time::timeout(timeout, waiting).await {
+        Ok(entered) => Ok(entered?),
+        Err(_) => Err(Error::TooManyLongResponses { timeout }),
+    }
 }
 
-/// Small rows and their encoded form are in memory at the same time.
+/// Returns the memory that a response needs while it is encoded: its small rows and their encoded form exist at the
+/// same time.
 fn with_encoding(response_bytes: usize) -> usize {
     response_bytes.saturating_mul(2)
 }

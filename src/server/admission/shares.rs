@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use actd_kit::actor::Source;
 
-/// Counts recent calls: in total, and then by owner, by prefix and by connection.
+/// Counts recent calls in a tree. The root has all calls, and its parts are the owners. The parts of an owner are its
+/// prefixes, and the parts of a prefix are its connections.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
     calls: u64,
@@ -18,18 +19,26 @@ impl Shares {
     /// Counts a call, and returns whether its owner, its prefix or its connection is quiet: it has sent at most half of
     /// its fair share. `capacity` is the number of calls that the member has answered in about the same time.
     pub(super) fn count(&mut self, source: Source, capacity: u64) -> bool {
+        let levels = [(source.owner, u64::from(source.weight)), (source.prefix, 1), (source.connection, 1)];
         let mut is_quiet = false;
         let mut whole = self;
         whole.calls += 1;
-        for (id, weight) in [(source.owner, source.weight.into()), (source.prefix, 1), (source.connection, 1)] {
+        for (id, weight) in levels {
             let part = whole.parts.entry(id).or_default();
-            whole.parts_weight = whole.parts_weight + weight - part.weight;
+            // A new part has the weight 0, and an operator can change the weight of an owner.
+            debug_assert!(part.weight <= whole.parts_weight, "the sum of the weights includes each part");
+            whole.parts_weight -= part.weight;
+            whole.parts_weight += weight;
             part.weight = weight;
             part.calls += 1;
-            // A share of what the others send could be more than the member can answer. But while it answers
-            // nothing in time, the quietest clients must still be spared.
+
+            // The parts share only the calls that the member can answer: a share of all calls could be more than that.
+            // But they share at least a quarter, so that the quietest clients are spared while the member answers none.
             let shared_calls = capacity.clamp(whole.calls / 4, whole.calls);
-            is_quiet |= 2 * part.calls * whole.parts_weight <= shared_calls * weight;
+            // The fair share is `shared_calls * weight / parts_weight`. The comparison avoids this division.
+            if 2 * part.calls * whole.parts_weight <= shared_calls * weight {
+                is_quiet = true;
+            }
             whole = part;
         }
         is_quiet
@@ -38,10 +47,10 @@ impl Shares {
     /// Halves all counts so many times, and forgets the parts without calls.
     pub(super) fn halve(&mut self, times: u32) {
         self.calls = self.calls.unbounded_shr(times);
-        self.parts.retain(|_, part| {
+        for part in self.parts.values_mut() {
             part.halve(times);
-            part.calls > 0
-        });
+        }
+        self.parts.retain(|_, part| part.calls > 0);
         self.parts_weight = self.parts.values().map(|part| part.weight).sum();
     }
 }

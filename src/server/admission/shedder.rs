@@ -24,13 +24,17 @@ use actd_kit::actor::{Source, stopwatch::LONG_WAIT};
 
 use super::shares::Shares;
 
-/// A queue that does not move for this time has stalled. For calls with long timeouts, it is a quarter of their timeout.
+/// A queue that does not move for this time has stalled. For calls with long timeouts, it is a quarter of their
+/// timeout.
 const STALL_TIME_MIN: Duration = Duration::from_millis(500);
 /// So many calls must miss their deadlines, and at least this percentage of the slow ones.
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
+/// A queue has collapsed if more than this percentage of its slow calls miss their deadlines.
 const COLLAPSED_PERCENT_MIN: u64 = 80;
+/// Calls are rejected for this time after a miss, or after a wait of two thirds of the timeout.
 const ROUND_TIME: Duration = Duration::from_secs(5);
+/// A miss counts as evidence for this time.
 const EVIDENCE_TIME: Duration = Duration::from_secs(20);
 /// All counts are halved at this interval, so they stand for about the last second.
 const HALF_LIFE: Duration = Duration::from_millis(500);
@@ -60,7 +64,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Returns whether the call needs more than so many thirds of its timeout.
+    /// Returns whether `wait` is longer than so many thirds of the timeout. A wait up to [`LONG_WAIT`] never is.
     fn exceeds_thirds(&self, wait: Duration, thirds: u32) -> bool {
         wait > LONG_WAIT.max(self.timeout * thirds / 3)
     }
@@ -72,26 +76,33 @@ impl Call {
 
 #[derive(Debug)]
 pub(super) struct Shedder {
+    /// The last value of [`Reading::progress`], and when the queue was last seen moving or empty.
     progress: u64,
     last_progress: Instant,
     /// The end of the last stall, or of the last time without slow calls.
     moving_since: Instant,
-    /// The readings at the last two halvings, the older one first.
-    samples: [Reading; 2],
+    /// The readings at the last two halvings.
+    older_sample: Reading,
+    newer_sample: Reading,
+    /// The recent calls that were slow, and those of them that have missed their deadlines.
     slow_calls: u64,
     misses: u64,
+    /// The calls against which there is evidence of an overload.
     evidence: Marks,
+    /// The calls for which a round of shedding is running.
     rounds: Marks,
     shares: Shares,
 }
 
 impl Shedder {
     pub(super) fn new(now: Instant) -> Self {
+        let empty_queue = Reading { now, in_progress: 0, in_service: 0, answers: 0, progress: 0 };
         Self {
             progress: 0,
             last_progress: now,
             moving_since: now,
-            samples: [Reading { now, in_progress: 0, in_service: 0, answers: 0, progress: 0 }; 2],
+            older_sample: empty_queue,
+            newer_sample: empty_queue,
             slow_calls: 0,
             misses: 0,
             evidence: Marks::default(),
@@ -102,19 +113,24 @@ impl Shedder {
 
     /// While this is false, no call is rejected, and arrivals need not be reported.
     pub(super) fn has_evidence(&self) -> bool {
-        !self.evidence.0.is_empty()
+        !self.evidence.is_empty()
     }
 
     /// Notes the end of a call that [was slow](Call::is_slow).
     pub(super) fn on_slow_call(&mut self, reading: Reading, call: Call, has_missed: bool) {
         self.observe(reading, call.timeout);
         self.slow_calls += 1;
+        if !has_missed {
+            return;
+        }
         // Calls that were sent during a stall miss their deadlines even if the load fits.
-        if !has_missed || call.sent_at < self.moving_since {
+        if call.sent_at < self.moving_since {
             return;
         }
         self.misses += 1;
-        if self.misses >= MISSES_MIN && 100 * self.misses >= MISSED_PERCENT_MIN * self.slow_calls {
+        debug_assert!(self.misses <= self.slow_calls, "each miss is also counted as a slow call");
+        let are_misses_frequent = 100 * self.misses >= MISSED_PERCENT_MIN * self.slow_calls;
+        if self.misses >= MISSES_MIN && are_misses_frequent {
             self.evidence.mark(&call, reading.now + EVIDENCE_TIME);
             self.rounds.mark(&call, reading.now + ROUND_TIME);
         }
@@ -129,33 +145,48 @@ impl Shedder {
     /// Notes a new call, and returns whether to reject it.
     pub(super) fn must_reject(&mut self, reading: Reading, call: Call) -> bool {
         let now = reading.now;
-        let is_moving = self.observe(reading, call.timeout);
+        self.observe(reading, call.timeout);
         let answers_per_second = self.answers_per_second(reading);
+        // The call is counted before any return, because the shares must include the calls that pass.
         let is_quiet = self.shares.count(call.source, answers_per_second as u64);
-        if is_quiet || !is_moving || !self.evidence.covers(&call, now) {
+        if is_quiet || !self.evidence.covers(&call, now) {
             return false;
         }
-        // If nearly all calls fail, rejections do no harm. And calls that seem to be in service may be in a queue that we
-        // cannot count, such as that of a thin link.
-        let has_collapsed = 100 * self.misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
-        let waiting = reading.in_progress.saturating_sub(if has_collapsed { 0 } else { reading.in_service });
-        let wait = now - call.sent_at + Duration::from_secs_f64(waiting as f64 / answers_per_second);
-        if call.exceeds_thirds(wait, 2) {
+        // During a stall, calls wait even if the load fits.
+        if self.is_stalled(now, call.timeout) {
+            return false;
+        }
+
+        let age = now - call.sent_at;
+        let calls_ahead = self.calls_ahead(reading);
+        let expected_wait = age + Duration::from_secs_f64(calls_ahead as f64 / answers_per_second);
+        // The overload has returned. Begin another round before calls miss their deadlines again.
+        if call.exceeds_thirds(expected_wait, 2) {
             self.rounds.mark(&call, now + ROUND_TIME);
         }
-        let is_rejected = call.exceeds_thirds(wait, 1) && self.rounds.covers(&call, now);
-        if is_rejected && now - call.sent_at >= call.timeout {
-            // Even the rejection comes too late.
+        if !call.exceeds_thirds(expected_wait, 1) || !self.rounds.covers(&call, now) {
+            return false;
+        }
+        if age >= call.timeout {
+            // Even the rejection comes too late, so the call counts as a miss.
             self.on_slow_call(reading, call, true);
         }
-        is_rejected
+        true
     }
 
-    /// Returns whether the queue is moving.
-    fn observe(&mut self, reading: Reading, timeout: Duration) -> bool {
+    /// Returns the number of calls for which a new call must wait.
+    fn calls_ahead(&self, reading: Reading) -> u64 {
+        // If nearly all calls fail, rejections do no harm. And calls that seem to be in service may be in a queue that
+        // we cannot count, such as that of a slow network link.
+        let has_collapsed = 100 * self.misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
+        if has_collapsed { reading.in_progress } else { reading.in_progress.saturating_sub(reading.in_service) }
+    }
+
+    /// Notes the progress of the queue. `timeout` is that of the call which arrives or ends.
+    fn observe(&mut self, reading: Reading, timeout: Duration) {
         self.forget_old_counts(reading);
-        let stall_time = STALL_TIME_MIN.max(timeout / 4);
-        if reading.now - self.last_progress > stall_time {
+        // This check comes first, because new progress would hide the stall that it ends.
+        if self.is_stalled(reading.now, timeout) {
             self.moving_since = reading.now;
         }
         // A queue that is empty because all calls are rejected has not stalled.
@@ -163,46 +194,65 @@ impl Shedder {
             self.progress = reading.progress;
             self.last_progress = reading.now;
         }
-        reading.now - self.last_progress <= stall_time
     }
 
-    /// Never returns 0.
+    /// Returns whether the queue has made no progress for a time that is long for a call with this timeout.
+    fn is_stalled(&self, now: Instant, timeout: Duration) -> bool {
+        let stall_time = STALL_TIME_MIN.max(timeout / 4);
+        now - self.last_progress > stall_time
+    }
+
+    /// Returns the recent rate of answers. It is never 0, so callers can divide by it.
     fn answers_per_second(&self, reading: Reading) -> f64 {
-        let [older, _] = self.samples;
-        let answers = reading.answers.saturating_sub(older.answers).max(1);
-        answers as f64 / (reading.now - older.now).max(HALF_LIFE).as_secs_f64()
+        let answers = reading.answers.saturating_sub(self.older_sample.answers);
+        let period = reading.now - self.older_sample.now;
+        answers.max(1) as f64 / period.max(HALF_LIFE).as_secs_f64()
     }
 
     fn forget_old_counts(&mut self, reading: Reading) {
-        let [_, newer] = self.samples;
-        let half_lives = (reading.now - newer.now).div_duration_f32(HALF_LIFE) as u32;
+        let since_last_halving = reading.now - self.newer_sample.now;
+        let half_lives = since_last_halving.div_duration_f32(HALF_LIFE) as u32;
         if half_lives == 0 {
             return;
         }
-        self.samples = [newer, reading];
+        self.older_sample = self.newer_sample;
+        self.newer_sample = reading;
         self.slow_calls = self.slow_calls.unbounded_shr(half_lives);
         self.misses = self.misses.unbounded_shr(half_lives);
         self.shares.halve(half_lives);
-        self.evidence.0.retain(|_, until| reading.now < *until);
-        self.rounds.0.retain(|_, until| reading.now < *until);
+        self.evidence.remove_expired(reading.now);
+        self.rounds.remove_expired(reading.now);
     }
 }
 
-/// For an owner and a timeout, the time until which something holds. It also holds for the owner's shorter timeouts.
+/// Marks the calls of an owner for some time. A mark covers the owner's calls with the same timeout or a shorter one.
 #[derive(Debug, Default)]
-struct Marks(BTreeMap<(u64, Duration), Instant>);
+struct Marks {
+    /// When each mark expires, by the id of the owner and the timeout.
+    expiries: BTreeMap<(u64, Duration), Instant>,
+}
 
 impl Marks {
     fn mark(&mut self, call: &Call, until: Instant) {
         // Equal calls arrive with slightly different timeouts, so round up by at most an eighth.
         let millis = call.timeout.as_millis() as u64 + 1;
         let step = 1 << millis.ilog2().saturating_sub(3);
-        self.0.insert((call.source.owner, Duration::from_millis(millis.next_multiple_of(step))), until);
+        let rounded_timeout = Duration::from_millis(millis.next_multiple_of(step));
+        self.expiries.insert((call.source.owner, rounded_timeout), until);
     }
 
     fn covers(&self, call: &Call, now: Instant) -> bool {
         let owner = call.source.owner;
-        self.0.range((owner, call.timeout)..=(owner, Duration::MAX)).any(|(_, until)| now < *until)
+        let same_or_longer_timeouts = (owner, call.timeout)..=(owner, Duration::MAX);
+        self.expiries.range(same_or_longer_timeouts).any(|(_, until)| now < *until)
+    }
+
+    fn remove_expired(&mut self, now: Instant) {
+        self.expiries.retain(|_, until| now < *until);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.expiries.is_empty()
     }
 }
 

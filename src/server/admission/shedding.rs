@@ -61,9 +61,17 @@ struct QueueState {
 pub(crate) struct QueuedCall {
     shedding: Arc<Shedding>,
     queue: Queue,
-    /// For a call whose miss would be evidence: the call, and when its client stops waiting.
-    watched: Option<(Call, Instant)>,
+    /// Set if a missed deadline of this call would be evidence of an overload.
+    watched: Option<WatchedCall>,
     is_answered: bool,
+}
+
+/// A call with a deadline that may be shed.
+#[derive(Clone, Copy)]
+struct WatchedCall {
+    call: Call,
+    /// When its client stops waiting. For a write, the member's own timeout can end `call` earlier.
+    client_deadline: Instant,
 }
 
 impl Shedding {
@@ -96,15 +104,18 @@ impl Shedding {
     /// Adds a call to a queue, unless it is shed.
     pub(crate) fn arrive(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<QueuedCall, Error> {
         let may_be_shed = caller.class.rules().shedding && caller.owner.is_some();
-        let watched = if may_be_shed { self.describe(queue, caller) } else { None };
+        let watched = if may_be_shed { self.watch(queue, caller) } else { None };
+        // `arrive_early` decides for these two queues. A second check would count the call twice in its client's share.
         let was_checked = caller.has_arrived && matches!(queue, Queue::Gets | Queue::Writes);
         if may_be_shed && !was_checked && self.is_overloaded(queue) {
-            match watched {
-                Some((call, _)) if self.ask(queue, |shedder, reading| shedder.must_reject(reading, call)) => {
+            if let Some(WatchedCall { call, .. }) = watched {
+                let is_rejected = self.with_shedder(queue, |shedder, reading| shedder.must_reject(reading, call));
+                if is_rejected {
                     return Err(Error::Shed);
                 }
-                Some(_) => {}
-                None => self.ask(queue, |shedder, reading| shedder.on_call_without_deadline(reading, caller.source())),
+            } else {
+                let source = caller.source();
+                self.with_shedder(queue, |shedder, reading| shedder.on_call_without_deadline(reading, source));
             }
         }
         self.queues[queue as usize].in_progress.fetch_add(1, Relaxed);
@@ -113,14 +124,17 @@ impl Shedding {
 
     /// Like [`Self::arrive`], for a call whose wait in this queue is over when it starts.
     pub(super) fn pass(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<(), Error> {
-        if !caller.waited().is_zero() || self.is_overloaded(queue) {
-            self.arrive(queue, caller)?.finish();
+        // Most calls have not waited and meet no overload. They skip the counters, which all threads share.
+        if caller.waited().is_zero() && !self.is_overloaded(queue) {
+            return Ok(());
         }
+        let queued = self.arrive(queue, caller)?;
+        queued.finish();
         Ok(())
     }
 
     /// Returns `None` for a call without a deadline.
-    fn describe(&self, queue: Queue, caller: &Caller) -> Option<(Call, Instant)> {
+    fn watch(&self, queue: Queue, caller: &Caller) -> Option<WatchedCall> {
         let deadline = caller.deadline?;
         let now = Instant::now();
         // The member's timer starts with the call. The client's has started earlier, with the same timeout.
@@ -131,33 +145,43 @@ impl Shedding {
             Queue::Writes | Queue::LongWrites => client_timeout.min(caller.waited() + self.request_timeout),
             Queue::Gets | Queue::DiskReads | Queue::Searches | Queue::WholeReads => client_timeout,
         };
-        Some((Call { source: caller.source(), sent_at, timeout }, sent_at + client_timeout))
+        let call = Call { source: caller.source(), sent_at, timeout };
+        Some(WatchedCall { call, client_deadline: sent_at + client_timeout })
     }
 
-    fn ask<T>(&self, queue: Queue, question: impl FnOnce(&mut Shedder, Reading) -> T) -> T {
+    /// Locks the shedder of a queue, and passes it to `action` with the current state of the queue.
+    fn with_shedder<T>(&self, queue: Queue, action: impl FnOnce(&mut Shedder, Reading) -> T) -> T {
         let state = &self.queues[queue as usize];
         let mut shedder = state.shedder.lock().unwrap_or_else(PoisonError::into_inner);
         // Read under the lock, so that the shedder never sees the time go backwards.
-        let answer = question(&mut shedder, self.read(queue));
+        let reading = self.read(queue);
+        let result = action(&mut shedder, reading);
         state.is_overloaded.store(shedder.has_evidence(), Relaxed);
-        answer
+        result
     }
 
     fn read(&self, queue: Queue) -> Reading {
         let state = &self.queues[queue as usize];
         let answers = state.answers.load(Relaxed);
-        let applied_index = || self.view.load().applied_index;
-        let of_reader = |kind| (self.reader.gate(kind).slot_usage().used as u64, self.reader.stats.handled_messages());
-        let (in_service, progress) = match queue {
-            Queue::Gets => (0, answers),
-            Queue::Writes => (self.raft_status.proposals_pending.load(Relaxed), applied_index()),
-            Queue::LongWrites => (self.long_writes.slot_usage().used as u64, applied_index()),
-            Queue::DiskReads => of_reader(ReadKind::Short),
-            Queue::Searches => of_reader(ReadKind::Search),
-            Queue::WholeReads => of_reader(ReadKind::List),
+        let in_service = match queue {
+            Queue::Gets => 0,
+            Queue::Writes => self.raft_status.proposals_pending.load(Relaxed),
+            Queue::LongWrites => used_slots(&self.long_writes),
+            Queue::DiskReads => used_slots(self.reader.gate(ReadKind::Short)),
+            Queue::Searches => used_slots(self.reader.gate(ReadKind::Search)),
+            Queue::WholeReads => used_slots(self.reader.gate(ReadKind::List)),
+        };
+        let progress = match queue {
+            Queue::Gets => answers,
+            Queue::Writes | Queue::LongWrites => self.view.load().applied_index,
+            Queue::DiskReads | Queue::Searches | Queue::WholeReads => self.reader.stats.handled_messages(),
         };
         Reading { now: Instant::now(), in_progress: state.in_progress.load(Relaxed), in_service, answers, progress }
     }
+}
+
+fn used_slots(gate: &Gate) -> u64 {
+    gate.slot_usage().used as u64
 }
 
 /// Decides about a call that has just been read from its socket, before it gets a task. Returns `None` if only its
@@ -171,7 +195,8 @@ pub(crate) fn arrive_early(
     let (queue, class) = match request {
         KeyRequest::Range(_) => (Queue::Gets, Class::of_read(request)),
         KeyRequest::Txn(txn) if txn::is_read_only(txn) => (Queue::Gets, Class::of_read(request)),
-        // Its class depends on its key, and the caller may lack the permission to know about that.
+        // This may release a lock. Its class depends on whether its key has a lease, which a caller without the
+        // permission must not learn. Only the handler checks permissions.
         _ if class::released_key(request).is_some() => return Ok(None),
         _ => (Queue::Writes, Class::Ordinary),
     };
@@ -193,15 +218,17 @@ impl Drop for QueuedCall {
     fn drop(&mut self) {
         let state = &self.shedding.queues[self.queue as usize];
         state.answers.fetch_add(self.is_answered.into(), Relaxed);
-        if let Some((call, client_deadline)) = self.watched {
+        if let Some(WatchedCall { call, client_deadline }) = self.watched {
             let now = Instant::now();
-            // A client cancels its call a little before the deadline that it has told us.
-            let deadline = if self.is_answered { client_deadline } else { call.sent_at + call.timeout * 15 / 16 };
             if call.is_slow(now) {
-                self.shedding.ask(self.queue, |shedder, reading| shedder.on_slow_call(reading, call, now >= deadline));
+                // A client cancels its call a little before the deadline that it has told us.
+                let deadline = if self.is_answered { client_deadline } else { call.sent_at + call.timeout * 15 / 16 };
+                let has_missed = now >= deadline;
+                self.shedding
+                    .with_shedder(self.queue, |shedder, reading| shedder.on_slow_call(reading, call, has_missed));
             }
         }
-        // Last, so that the timeouts that empty a stalled queue do not look like progress.
+        // This comes last, so that the timeouts that empty a stalled queue do not look like progress.
         state.in_progress.fetch_sub(1, Relaxed);
     }
 }

@@ -51,17 +51,18 @@ impl Held {
     /// Notes the outcome of the write, even if its client has disconnected.
     pub(crate) fn finish(&mut self, outcome: &Outcome) {
         let has_timed_out = matches!(outcome, Err(request::Error::Timeout | request::Error::DeadlineExceeded));
-        if let Some(queued) = self.queued.take()
-            && !has_timed_out
-        {
+        let Some(queued) = self.queued.take() else { return };
+        // A write that has timed out leaves its queue without an answer, so that load shedding sees the miss.
+        if !has_timed_out {
             queued.finish();
         }
     }
 
+    /// Pauses the prediction of branches if this write has run another branch than the one that it was admitted for.
     pub(crate) fn check_prediction(&self, replica: &Replica, outcome: &Outcome, admitted_at: Instant) {
-        if let Ok(Response::Txn(response)) = outcome
-            && self.predicted_success == Some(!response.succeeded)
-        {
+        let Some(predicted_success) = self.predicted_success else { return };
+        let Ok(Response::Txn(response)) = outcome else { return };
+        if response.succeeded != predicted_success {
             replica.limits().predictions.note_wrong(admitted_at.elapsed());
         }
     }
@@ -78,24 +79,33 @@ pub(crate) async fn admit(
     held: &mut Held,
 ) -> Result<Admitted, Error> {
     let limits = replica.limits();
-    let kind = logged.map_or(RequestKind::MemberChange, |logged| logged.request.kind());
+    let kind = match logged {
+        Some(logged) => logged.request.kind(),
+        None => RequestKind::MemberChange,
+    };
     let mut plan = Plan::of(&replica.view().load(), logged);
     // Operators need administration most when the member is overloaded.
-    if kind.is_administration() && Box::pin(replica.check_permission(caller, |user| user.check_root())).await.is_ok() {
-        plan.class = Class::Priority;
+    if kind.is_administration() {
+        let is_root = Box::pin(replica.check_permission(caller, |user| user.check_root())).await.is_ok();
+        if is_root {
+            plan.class = Class::Priority;
+        }
     }
     let caller = &*classify(replica, Cow::Borrowed(caller), plan.keys, plan.class);
 
-    // Steps 3 and 4.
+    // Steps 3 and 4: the rate limits of the prefixes, and of the owner.
     if let Some(request) = plan.keys {
-        budgets::wait(budgets::take_of_prefixes(replica, caller, request)?).await;
+        let prefix_delay = budgets::take_of_prefixes(replica, caller, request)?;
+        budgets::wait(prefix_delay).await;
         request.for_each_use(Branches::Expected, &mut |operation| operation.count(replica, caller));
     }
     let stored_bytes = entry_bytes + plan.cost.copied_bytes as usize;
-    let had_budget = budgets::has_owner_limits(caller);
-    budgets::wait(budgets::take_of_owner(replica, caller, stored_bytes)?).await;
+    let had_owner_limits = budgets::has_owner_limits(caller);
+    let owner_delay = budgets::take_of_owner(replica, caller, stored_bytes)?;
+    budgets::wait(owner_delay).await;
 
-    // Steps 5 and 6. The lock comes first, so that nobody waits for it with a permit that its holder needs.
+    // Steps 5 and 6: the lock for large writes, and the memory for the response. The lock comes first. Otherwise a
+    // write could wait for the lock while it has the memory that the holder of the lock needs.
     let needs_lock = LargeWriteLock::is_needed(replica, &plan.cost);
     if needs_lock {
         // The proposal for the lock must not change the stage of this call.
@@ -106,47 +116,60 @@ pub(crate) async fn admit(
         held.response = Box::pin(responses::reserve(replica, caller, &plan, entry_bytes)).await?;
     }
     if needs_lock || has_large_response {
-        // A client can prolong these waits, and let the ranges grow meanwhile.
+        // A client can prolong these waits, and add keys to the ranges meanwhile. So the cost is estimated again.
         plan = Plan::of(&replica.view().load(), logged);
     }
 
-    // Step 7. The prediction applies only to time and memory. Space is reserved for both branches.
+    // A transaction may be admitted for the branch that it will probably run. This applies only to time and memory.
+    // Space is reserved for both branches.
     let predicted = branches::predict(replica, &plan);
     held.predicted_success = predicted.map(|branch| branch.succeeded);
-    let likely = predicted.map_or(plan.cost, |branch| branch.cost);
-    let long_work_bytes = plan::long_work_bytes(&likely);
+    let likely_cost = match predicted {
+        Some(branch) => branch.cost,
+        None => plan.cost,
+    };
+
+    // Step 7: load shedding.
+    let long_work_bytes = plan::long_work_bytes(&likely_cost);
     let queue = if long_work_bytes.is_some() { Queue::LongWrites } else { Queue::Writes };
     held.queued = Some(limits.shedding.arrive(queue, caller)?);
 
-    // Step 8.
+    // Step 8: the gates for values that `ignore_value` copies.
     let deadline = caller.deadline_within(replica.settings().request_timeout);
     let waiter = Waiter { replica, caller, deadline };
     if plan.cost.copied_values > 0 {
         Box::pin(waiter.enter_copy_gates(&plan, held)).await?;
     }
 
-    // Step 9.
+    // Step 9: the gate for writes that keep the applier busy.
     if let Some(bytes) = long_work_bytes {
-        held.permits.push(waiter.enter(&limits.long_writes, bytes).await?);
-        // This queue can take seconds, so a budget that an operator has set meanwhile must refuse its part, too. The
-        // delay is skipped, because the write would hold its permit meanwhile.
-        if !had_budget {
+        let permit = waiter.enter(&limits.long_writes, bytes).await?;
+        held.permits.push(permit);
+        // The wait at this gate can take seconds. If an operator has limited the owner meanwhile, that limit must be
+        // able to refuse the write. Its delay is skipped, because the write would block the gate while it sleeps.
+        if !had_owner_limits {
             budgets::take_of_owner(replica, caller, stored_bytes)?;
         }
     }
 
-    // Step 10. The applier cannot refuse a branch that was not predicted, so both must fit.
-    if let Some(logged) = logged.filter(|_| memory::must_reserve(&plan.cost)) {
+    // Step 10: the memory to apply the write. The applier cannot refuse a branch that was not predicted, so both
+    // branches must fit. Only the memory of the predicted one stays reserved.
+    if let Some(logged) = logged
+        && memory::must_reserve(&plan.cost)
+    {
         let reserving = memory::reserve(replica, caller, &logged.request, &plan.cost);
-        let reserving = Box::pin(tokio::time::timeout_at(deadline.into(), reserving));
-        held.memory = reserving.await.map_err(|_| request::Error::DeadlineExceeded)??;
+        held.memory = match Box::pin(tokio::time::timeout_at(deadline.into(), reserving)).await {
+            Ok(reserved) => reserved?,
+            Err(_) => return Err(request::Error::DeadlineExceeded.into()),
+        };
         if predicted.is_some() {
-            held.memory.shrink_to(likely.memory_bytes);
+            held.memory.shrink_to(likely_cost.memory_bytes);
         }
     }
 
-    // Steps 11 to 13. Space is reserved last, so that writes that still wait at a gate do not hold it.
-    let work_bytes = stored_bytes + plan.work_bytes(&likely) as usize;
+    // Steps 11 to 13: the gate for proposals, the quotas of prefixes, and disk space. Space is reserved last, so that
+    // writes that still wait at a gate do not hold it.
+    let work_bytes = stored_bytes + plan.work_bytes(&likely_cost) as usize;
     let permit = if kind == RequestKind::LimitChange {
         // It must reach the other members even if this member's applier is stuck. It may be what ends the overload.
         waiter.enter(&limits.urgent_proposals, entry_bytes).await?
@@ -155,7 +178,9 @@ pub(crate) async fn admit(
     } else {
         waiter.enter(&limits.proposals, work_bytes).await?
     };
-    held.permits.extend(deletions::reserve_tombstones(replica, &plan.cost)?);
+    if let Some(disk_space) = deletions::reserve_tombstones(replica, &plan.cost)? {
+        held.permits.push(disk_space);
+    }
     Ok(Admitted { permit, deadline })
 }
 
@@ -179,11 +204,13 @@ impl Waiter<'_> {
         let knob = &self.replica.limits().gate_timeout;
         let began = Instant::now();
         let gate_timeout = Duration::from_micros(knob.value());
-        let has_gate_timeout = self.caller.class.rules().gate_timeout
-            && knob.value() != AUTO
-            && gate_timeout < self.deadline.saturating_duration_since(began);
+        let time_left = self.deadline.saturating_duration_since(began);
+        let is_knob_set = knob.value() != AUTO;
+        let has_gate_timeout = self.caller.class.rules().gate_timeout && is_knob_set && gate_timeout < time_left;
         let end = if has_gate_timeout { began + gate_timeout } else { self.deadline };
-        match tokio::time::timeout_at(end.into(), gate.enter_from(self.caller.source(), bytes)).await {
+
+        let entering = gate.enter_from(self.caller.source(), bytes);
+        match tokio::time::timeout_at(end.into(), entering).await {
             Ok(entered) => Ok(entered?),
             Err(_) if has_gate_timeout => {
                 knob.add_wait(began, end);
@@ -197,14 +224,18 @@ impl Waiter<'_> {
         Arc::clone(&self.replica.accounts().budgets.current())
     }
 
-    /// A value can grow before it is copied, so each one counts with the largest possible size.
+    /// Enters the gate of each prefix with a quota below which the write copies values.
     async fn enter_copy_gates(&self, plan: &Plan<'_>, held: &mut Held) -> Result<(), Error> {
         let value_bytes_max = self.replica.settings().max_request_bytes;
         for (prefix, gate) in self.budgets().copy_gates() {
-            let values = plan.growth(&self.replica.view().load().kv, prefix.as_bytes()).copied_values as usize;
-            if values > 0 {
-                held.permits.push(self.enter(gate, values.saturating_mul(value_bytes_max)).await?);
+            let growth = plan.growth(&self.replica.view().load().kv, prefix.as_bytes());
+            if growth.copied_values == 0 {
+                continue;
             }
+            // A value can grow before it is copied, so each one counts with the largest possible size.
+            let copied_bytes_max = (growth.copied_values as usize).saturating_mul(value_bytes_max);
+            let permit = self.enter(gate, copied_bytes_max).await?;
+            held.permits.push(permit);
         }
         Ok(())
     }
@@ -224,8 +255,10 @@ impl Waiter<'_> {
                 Err(Shortage::Full { prefix }) => return Err(budgets::full_prefix_error(replica, caller, prefix)),
                 Err(Shortage::Reserved { queue }) => queue,
             };
+            // Other writes have reserved the rest of a quota. Release the permit while waiting for them, or this write
+            // would delay those below other prefixes.
             drop(permit);
-            // Other writes have reserved the rest of a quota. Only the first write in that quota's queue polls.
+            // Only the first write in that quota's queue polls. The others wait for their turn in the queue.
             if first_in_line.is_none() {
                 first_in_line = Some(self.enter(queue, 0).await?);
             } else if Instant::now() < deadline {
