@@ -16,6 +16,7 @@ pub mod failures;
 pub mod leaks;
 mod links;
 pub(crate) mod memory;
+mod observation;
 mod old_revisions;
 pub mod overload;
 pub mod settings;
@@ -28,8 +29,9 @@ use std::time::Duration;
 
 use actd_client::admin::problems::{Details, Problem, ProblemKind, Severity};
 use actd_kit::logs::timestamp;
-pub use detector::{Detector, MemberObservation, Observation};
+pub use detector::Detector;
 use memory::{IndexHistory, LeaderChanges};
+pub use observation::{MemberObservation, Observation};
 
 /// The problems that rules have found, each kind once.
 #[derive(Clone, Debug, Default)]
@@ -49,6 +51,17 @@ impl Found {
 
     pub fn iter(&self) -> impl Iterator<Item = &(&'static ProblemKind, Details)> {
         self.0.iter()
+    }
+
+    /// Adds one text that lists all details, separated by commas. Adds nothing if the list is empty.
+    fn add_list(&mut self, kind: &'static ProblemKind, list: Vec<Details>) {
+        if let Some(details) = Details::join(list, ", ") {
+            self.add(kind, details);
+        }
+    }
+
+    fn contains(&self, kind: &ProblemKind) -> bool {
+        self.iter().any(|(known, _)| known.id == kind.id)
     }
 
     fn details_mut(&mut self, kind: &ProblemKind) -> Option<&mut Details> {

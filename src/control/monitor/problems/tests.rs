@@ -11,11 +11,7 @@ use actd_store::{
     request::stages::{Class, Stage},
 };
 
-use super::{
-    detector::{Detector, MemberObservation, Observation},
-    settings::CommonFlags,
-    silence::Silences,
-};
+use super::{Detector, MemberObservation, Observation, settings::CommonFlags, silence::Silences};
 use crate::{
     guard::{DiskFault, disks::DiskObservation},
     monitor::bottlenecks::{ActorTimes, Greedy, Waits},
