@@ -33,7 +33,7 @@ pub fn run(options: &Options) {
         persist_lease_checkpoints: false,
         quota_bytes: None,
     };
-    let cell = ViewCell::new(apply::Core::open(storage.clone(), settings).expect("read the state").view());
+    let cell = ViewCell::new(apply::Applier::open(storage.clone(), settings).expect("read the state").view());
     println!("{keys} keys, {revisions} revisions, values of {VALUE_BYTES} B");
     let mut table = Table::begin(&[
         Text("watch", 40),

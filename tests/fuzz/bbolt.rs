@@ -15,7 +15,7 @@ use actd_replica::snapshot::{
     import::{ExpectedSnapshot, fill_store},
 };
 use actd_store::{
-    apply::{Core, Settings},
+    apply::{Applier, Settings},
     cluster::Version,
     storage::{Bucket, MemStorage},
 };
@@ -192,7 +192,7 @@ fn load_store(storage: MemStorage) {
         persist_lease_checkpoints: false,
         quota_bytes: None,
     };
-    let mut core = Core::open(Arc::new(storage), settings).expect("an imported store can be opened");
+    let mut core = Applier::open(Arc::new(storage), settings).expect("an imported store can be opened");
     while core.is_cleaning() {
         core.delete_obsolete_rows(10);
         core.commit().expect("the store accepts writes");

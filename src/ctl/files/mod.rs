@@ -206,7 +206,7 @@ async fn status(given: Arguments, format: FormatFlag) -> Result<(), Exit> {
 }
 
 /// Loads the state in a store, without the flags of its member.
-fn open_applier(storage: Arc<dyn Storage>) -> anyhow::Result<apply::Core> {
+fn open_applier(storage: Arc<dyn Storage>) -> anyhow::Result<apply::Applier> {
     let settings = apply::Settings {
         member_id: 1,
         release: ETCD_VERSION.parse()?,
@@ -215,7 +215,7 @@ fn open_applier(storage: Arc<dyn Storage>) -> anyhow::Result<apply::Core> {
         persist_lease_checkpoints: false,
         quota_bytes: None,
     };
-    Ok(apply::Core::open(storage, settings)?)
+    Ok(apply::Applier::open(storage, settings)?)
 }
 
 /// Handles `hashkv`. Imports the database into memory to compute the hash, so the file is not changed.

@@ -414,12 +414,12 @@ pub fn install(
     dir: &StoreDir,
     options: &Options,
     settings: &apply::Settings,
-) -> anyhow::Result<apply::Core> {
+) -> anyhow::Result<apply::Applier> {
     let old_name = dir.current_name()?;
     import::make_current(dir, snapshot.index)?;
     let name = dir.current_name()?.context("the file CURRENT is missing, although it was just written")?;
     let new_store = Arc::new(FjallStorage::open(&dir.path(&name), options)?);
-    let mut core = apply::Core::open(new_store.clone(), settings.clone())?;
+    let mut core = apply::Applier::open(new_store.clone(), settings.clone())?;
     core.members().check_release(settings.release)?;
     ensure!(
         core.applied_index() == snapshot.index,

@@ -97,8 +97,8 @@ impl Membership {
     /// its settings do not count.
     fn learner_limit(&self, members: &Members, replaced_urls: &[String], is_automatic: bool) -> LearnerLimit {
         let replaced = members.with_any_url(replaced_urls).map(|member| member.id);
-        let appliers = self.replica.appliers(members.iter().filter(|member| Some(member.id) != replaced));
-        LearnerLimit::new(self.replica.settings.max_learners, &appliers, is_automatic)
+        let others = self.replica.mark_support(members.iter().filter(|member| Some(member.id) != replaced));
+        LearnerLimit::new(self.replica.settings.max_learners, &others, is_automatic)
     }
 
     pub async fn member_remove(

@@ -25,7 +25,7 @@ use actd_store::{
     cluster::{
         Member, Version,
         ids::RequestIds,
-        learners::{self, Applier},
+        learners::{self, MarkSupport},
         upgrade,
     },
     request,
@@ -242,13 +242,13 @@ impl Replica {
             }
     }
 
-    /// Returns how each of `members` applies entries. Skips this member.
-    pub(super) fn appliers<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Vec<Applier> {
+    /// Returns whether each of `members` understands marks. Skips this member.
+    pub(super) fn mark_support<'a>(&self, members: impl Iterator<Item = &'a Member>) -> Vec<MarkSupport> {
         let others = members.filter(|member| member.id != self.settings.member_id);
-        learners::appliers(others, |id| match self.member_connections.report(id).learners_max {
-            Some(learners_max) => Applier::UsesMarks { learners_max },
-            None if self.connected_since(id).is_some() => Applier::IgnoresMarks,
-            None => Applier::Unknown,
+        learners::mark_support(others, |id| match self.member_connections.report(id).learners_max {
+            Some(learners_max) => MarkSupport::UsesMarks { learners_max },
+            None if self.connected_since(id).is_some() => MarkSupport::IgnoresMarks,
+            None => MarkSupport::Unknown,
         })
     }
 

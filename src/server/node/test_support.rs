@@ -15,7 +15,7 @@ use actd_replica::{
     snapshot::Snapshotter,
 };
 use actd_store::{
-    apply::{self, Core, ViewCell},
+    apply::{self, Applier, ViewCell},
     auth::{Logins, TokenProvider},
     cluster::{Version, ids::RequestIds},
     storage::{CurrentStore, FjallStorage, Options},
@@ -45,7 +45,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftMailbox) {
         persist_lease_checkpoints: false,
         quota_bytes: None,
     };
-    let core = Core::open(storage.clone(), settings).unwrap();
+    let core = Applier::open(storage.clone(), settings).unwrap();
     let (raft, mailbox) = Mailbox::new("raft", 10, 1 << 20);
     let registry = Registry::default();
     let tokens = TokenProvider::new("simple", Duration::from_secs(300), Instant::now(), |_| unreachable!()).unwrap();

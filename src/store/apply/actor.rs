@@ -1,4 +1,4 @@
-//! The applier: the actor that runs [`Core`]. It commits batches, publishes views and sends answers to callers.
+//! The applier: the actor that runs [`Applier`]. It commits batches, publishes views and sends answers to callers.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use actd_kit::{
 };
 
 use super::{
-    AnswerBatch, AnswerQueues, ApplySender, BatchTimes, CommittedEntries, ConfChanged, Control, Core, InstallSnapshot,
+    AnswerBatch, AnswerQueues, ApplySender, BatchTimes, CommittedEntries, ConfChanged, Control, Applier, InstallSnapshot,
     PublishedView, View, ViewCell,
     core::{AppliedRequest, Effects},
 };
@@ -52,7 +52,7 @@ pub trait Outputs: Send {
     fn change_tokens(&self, changes: &[TokenChange]);
 
     /// Opens the store of a snapshot, and returns a core with the state of this store.
-    fn install(&self, snapshot: InstallSnapshot) -> anyhow::Result<Core>;
+    fn install(&self, snapshot: InstallSnapshot) -> anyhow::Result<Applier>;
 
     /// Called with the new member list after each membership change, before raft is notified.
     fn on_members_changed(&self, members: &Members);
@@ -159,13 +159,13 @@ const MAILBOX_BYTES_MAX: usize = 64 << 20;
 pub fn start<M, C>(
     actor_threads: &mut ActorThreads,
     raft: &Sender<M, C>,
-    core: Core,
+    core: Applier,
     wiring: impl FnOnce(&ApplySender) -> Wiring,
 ) -> ApplySender {
     let (sender, mut mailbox) = Mailbox::new("apply", MAILBOX_BATCHES_MAX, buffer_bytes(MAILBOX_BYTES_MAX));
     mailbox.wake_when_free(raft);
     let wiring = wiring(&sender);
-    actor_threads.start(mailbox, (), move || ApplyActor::new(core, wiring));
+    actor_threads.start(mailbox, (), move || ApplierActor::new(core, wiring));
     sender
 }
 
@@ -214,8 +214,8 @@ fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) 
     }
 }
 
-pub struct ApplyActor {
-    core: Core,
+pub struct ApplierActor {
+    core: Applier,
     wiring: Wiring,
     answers: AnswerBatch,
     defragment_waiters: Vec<tokio::sync::oneshot::Sender<()>>,
@@ -286,8 +286,8 @@ fn queue_for_hubs<'a>(
     active.filter(|hub| hub.queue(published.clone(), has_only_key_changes)).collect()
 }
 
-impl ApplyActor {
-    pub fn new(core: Core, wiring: Wiring) -> Self {
+impl ApplierActor {
+    pub fn new(core: Applier, wiring: Wiring) -> Self {
         let answers = wiring.answer_queues.new_batch();
         wiring.metrics.store_blocked.with(&[]);
         Self {
@@ -494,7 +494,7 @@ impl ApplyActor {
     }
 }
 
-impl Actor for ApplyActor {
+impl Actor for ApplierActor {
     type Message = CommittedEntries;
     type Control = Control;
     type Effect = NoEffect;

@@ -61,7 +61,7 @@ pub struct Settings {
     pub quota_bytes: Option<u64>,
 }
 
-/// Work that must follow the commit of a batch, for example sending answers. `ApplyActor` does this work.
+/// Work that must follow the commit of a batch, for example sending answers. `ApplierActor` does this work.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub answers: Vec<(ReplySender, Outcome)>,
@@ -77,7 +77,7 @@ pub struct Effects {
     pub needs_space_alarm: bool,
     /// Numbers of operations in the batch, for metrics.
     pub counts: OperationCounts,
-    /// The rows that were written, if [`Core::commit_and_copy`] was asked for them.
+    /// The rows that were written, if [`Applier::commit_and_copy`] was asked for them.
     pub batch: Option<WriteBatch>,
 }
 
@@ -88,7 +88,7 @@ pub struct AppliedRequest {
     pub succeeded: bool,
 }
 
-pub struct Core {
+pub struct Applier {
     storage: Arc<dyn Storage>,
     store: Store,
     leases: Leases,
@@ -112,11 +112,11 @@ pub struct Core {
     /// its hash. Their permits limit how many can wait.
     compact_waiters: Vec<(ReplySender, Outcome)>,
     /// Whether the hash of a compaction was computed, but is not in a published view yet. If so, the next
-    /// [`Core::commit`] leads to a new view even if no entry was applied.
+    /// [`Applier::commit`] leads to a new view even if no entry was applied.
     has_new_hash: bool,
 }
 
-impl Core {
+impl Applier {
     /// Loads the state of the member from storage. This can take long, because it may read all rows.
     pub fn open(storage: Arc<dyn Storage>, settings: Settings) -> Result<Self, mvcc::Error> {
         Self::open_with_index(storage, settings, None)

@@ -37,12 +37,12 @@ mod rules;
 mod tests;
 mod view;
 
-pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Core, Settings, read_meta_number};
+pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Applier, Settings, read_meta_number};
 
 use std::time::Instant;
 
 use actd_kit::actor::{Mailbox, Message, Sender, placement::StopSignal};
-pub use actor::{ApplyActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
+pub use actor::{ApplierActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
 pub use alarms::Alarms;
 use bytes::Bytes;
 pub use epochs::{Epochs, Link, LogState};

@@ -18,7 +18,7 @@ use prost::Message;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
-    APPLIED_INDEX_KEY, CommittedEntry, Core, Error, ReplySender, Response, Settings, Ticket, read_meta_number,
+    APPLIED_INDEX_KEY, CommittedEntry, Applier, Error, ReplySender, Response, Settings, Ticket, read_meta_number,
 };
 use crate::{
     cluster::Version,
@@ -40,9 +40,9 @@ fn settings() -> Settings {
     }
 }
 
-fn open_core(storage: &Arc<MemStorage>) -> Core {
+fn open_core(storage: &Arc<MemStorage>) -> Applier {
     let storage: Arc<dyn Storage> = storage.clone();
-    Core::open(storage, settings()).unwrap()
+    Applier::open(storage, settings()).unwrap()
 }
 
 fn logged(request: &Request) -> LoggedRequest {
@@ -85,7 +85,7 @@ fn random_request(rng: &mut StdRng, revision: i64) -> Request {
     }
 }
 
-fn finish_compaction(core: &mut Core) {
+fn finish_compaction(core: &mut Applier) {
     core.commit().unwrap();
     while core.is_cleaning() {
         core.delete_obsolete_rows(3);
@@ -214,7 +214,7 @@ fn alarms_survive_a_restart_until_they_are_cleared() {
 #[test]
 fn v2_writes_of_older_releases_need_no_space() {
     let settings = Settings { quota_bytes: Some(1_000), ..settings() };
-    let mut core = Core::open(Arc::new(MemStorage::new()), settings).unwrap();
+    let mut core = Applier::open(Arc::new(MemStorage::new()), settings).unwrap();
     let mut write = v2::Request { method: "PUT".into(), path: "/1/a".into(), ..Default::default() };
     write.value = "v".repeat(1_000);
     core.apply(entry(1, &Box::new(write.clone()).into()));
@@ -329,7 +329,7 @@ fn requests_without_permission_are_rejected() {
 }
 
 /// Applies two puts of one key and a compaction with the flag `physical`, which makes the first put obsolete.
-fn begin_physical_compaction(core: &mut Core) {
+fn begin_physical_compaction(core: &mut Applier) {
     core.apply(entry(1, &put_request("a", 0)));
     core.apply(entry(2, &put_request("a", 0)));
     core.apply(entry_with_caller(3, &CompactionRequest { revision: 3, physical: true }.into()));
@@ -499,7 +499,7 @@ fn only_entries_without_a_mark_depend_on_the_settings_of_the_applier() {
     let stored_lease = |min_lease_ttl, persist_lease_checkpoints, mark| {
         let storage = Arc::new(MemStorage::default());
         let settings = Settings { min_lease_ttl, persist_lease_checkpoints, ..settings() };
-        let mut core = Core::open(storage.clone(), settings).unwrap();
+        let mut core = Applier::open(storage.clone(), settings).unwrap();
         let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 1 }];
         let requests = [LeaseGrantRequest { id: 7, ttl: 3 }.into(), LeaseCheckpointRequest { checkpoints }.into()];
         for (index, request) in (1..).zip(&requests) {

@@ -9,9 +9,9 @@ use super::{Change, Member, Members};
 /// The default of `--max-learners`, and the fixed limit of etcd 3.4.
 const ETCD_LEARNERS_MAX: usize = 1;
 
-/// How another member applies entries, as far as this member knows.
+/// Whether another member understands marks, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applier {
+pub enum MarkSupport {
     /// The member has reported that it understands marks. It uses `learners_max` for entries without a mark.
     UsesMarks { learners_max: usize },
     /// The member is connected, but has not reported that it understands marks. For example, it runs etcd.
@@ -20,19 +20,19 @@ pub enum Applier {
     Unknown,
 }
 
-/// Returns how the other members apply entries. Skips members that have never started, because they cannot be asked
-/// yet, just like members that are added later.
-pub fn appliers<'a>(others: impl Iterator<Item = &'a Member>, applier_of: impl Fn(u64) -> Applier) -> Vec<Applier> {
-    let applier_if_started = |member: &Member| {
-        let applier = applier_of(member.id);
-        (member.is_started() || applier != Applier::Unknown).then_some(applier)
+/// Returns which of the other members understand marks. Skips members that have never started, because they cannot be
+/// asked yet, just like members that are added later.
+pub fn mark_support<'a>(others: impl Iterator<Item = &'a Member>, support_of: impl Fn(u64) -> MarkSupport) -> Vec<MarkSupport> {
+    let support_if_started = |member: &Member| {
+        let support = support_of(member.id);
+        (member.is_started() || support != MarkSupport::Unknown).then_some(support)
     };
-    others.filter_map(applier_if_started).collect()
+    others.filter_map(support_if_started).collect()
 }
 
 /// Returns whether entries may be marked.
-pub fn all_use_marks(appliers: &[Applier]) -> bool {
-    appliers.iter().all(|applier| matches!(applier, Applier::UsesMarks { .. }))
+pub fn all_use_marks(others: &[MarkSupport]) -> bool {
+    others.iter().all(|support| matches!(support, MarkSupport::UsesMarks { .. }))
 }
 
 /// How many learners the cluster may have after an addition that this member proposes.
@@ -47,16 +47,16 @@ pub struct LearnerLimit {
 impl LearnerLimit {
     /// `is_automatic` is false if an operator adds the learner. As in etcd, the operator is then responsible for the
     /// settings of the members that run etcd.
-    pub fn new(own_max: usize, appliers: &[Applier], is_automatic: bool) -> Self {
-        if all_use_marks(appliers) {
+    pub fn new(own_max: usize, others: &[MarkSupport], is_automatic: bool) -> Self {
+        if all_use_marks(others) {
             return Self { max: own_max, is_provisional: false, is_marked: true };
         }
-        let reported = appliers.iter().filter_map(|applier| match applier {
-            Applier::UsesMarks { learners_max } => Some(*learners_max),
-            Applier::IgnoresMarks | Applier::Unknown => None,
+        let reported = others.iter().filter_map(|support| match support {
+            MarkSupport::UsesMarks { learners_max } => Some(*learners_max),
+            MarkSupport::IgnoresMarks | MarkSupport::Unknown => None,
         });
         let known_max = reported.fold(own_max, usize::min);
-        let is_uncertain = is_automatic || appliers.contains(&Applier::Unknown);
+        let is_uncertain = is_automatic || others.contains(&MarkSupport::Unknown);
         let max = if is_uncertain { known_max.min(ETCD_LEARNERS_MAX) } else { known_max };
         Self { max, is_provisional: max < known_max, is_marked: false }
     }
@@ -73,7 +73,7 @@ impl LearnerLimit {
 
 #[cfg(test)]
 mod tests {
-    use super::{Applier::*, *};
+    use super::{MarkSupport::*, *};
     use crate::{cluster::Refusal, storage::WriteBatch};
 
     fn learner(id: u64) -> Member {
@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn an_addition_without_a_mark_stays_within_the_limits_of_all_members() {
         let actd = |learners_max| UsesMarks { learners_max };
-        let max = |appliers: &[Applier], is_automatic| {
-            let limit = LearnerLimit::new(3, appliers, is_automatic);
+        let max = |others: &[MarkSupport], is_automatic| {
+            let limit = LearnerLimit::new(3, others, is_automatic);
             assert_eq!(limit.add(learner(1), &Members::default()), Some(Change::Add(learner(1))));
             (limit.max, limit.is_provisional)
         };
@@ -112,7 +112,7 @@ mod tests {
     fn only_members_that_have_never_run_are_skipped() {
         let members = [learner(1), learner(2), Member { name: "m3".to_owned(), ..learner(3) }];
         assert_eq!(
-            appliers(members.iter(), |id| if id == 2 { IgnoresMarks } else { Unknown }),
+            mark_support(members.iter(), |id| if id == 2 { IgnoresMarks } else { Unknown }),
             [IgnoresMarks, Unknown]
         );
     }

@@ -387,7 +387,7 @@ mod tests {
             persist_lease_checkpoints: false,
             quota_bytes: None,
         };
-        ViewCell::new(apply::Core::open(test_store.storage.clone(), settings).unwrap().view())
+        ViewCell::new(apply::Applier::open(test_store.storage.clone(), settings).unwrap().view())
     }
 
     struct CatchUpResult {

@@ -41,7 +41,7 @@ impl apply::Outputs for ApplierOutputs {
         self.handles.logins.tokens.update(changes, Instant::now());
     }
 
-    fn install(&self, snapshot: InstallSnapshot) -> anyhow::Result<apply::Core> {
+    fn install(&self, snapshot: InstallSnapshot) -> anyhow::Result<apply::Applier> {
         transfer::install(snapshot, &self.handles.storage, &self.stores, &self.store_options, &self.settings)
     }
 

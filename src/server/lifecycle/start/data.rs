@@ -44,7 +44,7 @@ pub(crate) struct OpenedData {
     pub wal: Wal,
     pub recovered: Recovered,
     pub storage: Arc<CurrentStore>,
-    pub apply_core: apply::Core,
+    pub apply_core: apply::Applier,
     pub apply_settings: apply::Settings,
     /// The directory of the stores. It is locked, so that no other process can open them.
     pub stores: StoreDir,
@@ -59,7 +59,7 @@ struct ReadData {
     log: ReadLog,
     storage: Arc<CurrentStore>,
     apply_settings: apply::Settings,
-    apply_core: apply::Core,
+    apply_core: apply::Applier,
 }
 
 /// The steps that a start needs besides opening the log.
@@ -218,7 +218,7 @@ fn read(
         persist_lease_checkpoints: config.feature_gates.enabled("LeaseCheckpointPersist"),
         quota_bytes: config.quota(),
     };
-    let mut apply_core = apply::Core::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
+    let mut apply_core = apply::Applier::open_with_index(storage.clone(), apply_settings.clone(), saved_index)
         .context("cannot read the store")?;
     let applied = apply_core.applied_index().max(storage.load().last_applied());
     stores.check_progress(apply_core.view().progress())?;
@@ -271,7 +271,7 @@ fn write(
     plan: Plan,
     log: ReadLog,
     identity: &mut Identity,
-    apply_core: &apply::Core,
+    apply_core: &apply::Applier,
     member_id: u64,
 ) -> anyhow::Result<(Wal, Recovered)> {
     let (members, applied, learners_max) = (apply_core.members(), apply_core.applied_index(), config.learners_max());
@@ -378,7 +378,7 @@ enum StoreMismatch {
 
 /// Checks that the log matches the store, and applies the entries after the store's last checkpoint up to `last_applied`.
 /// The member is then where it was before a crash, although the log may not say that all these entries are committed.
-fn replay_log(log: &wal::Recovered, core: &mut apply::Core, last_applied: u64) -> anyhow::Result<()> {
+fn replay_log(log: &wal::Recovered, core: &mut apply::Applier, last_applied: u64) -> anyhow::Result<()> {
     let (begin, (last, _), stored) = (log.snapshot.index(), last_entry(log), core.applied_index());
     let applied = last_applied.max(stored);
     ensure!(applied <= last, StoreMismatch::LogLost { applied, last });
@@ -401,7 +401,7 @@ fn replay_log(log: &wal::Recovered, core: &mut apply::Core, last_applied: u64) -
 fn force_new_cluster(
     log: &mut Wal,
     recovered_log: &mut wal::Recovered,
-    apply_core: &apply::Core,
+    apply_core: &apply::Applier,
     changes: impl FnOnce(&Members) -> anyhow::Result<Vec<Change>>,
     renew_identity: impl FnOnce(u64, u64) -> anyhow::Result<()>,
     learners_max: usize,

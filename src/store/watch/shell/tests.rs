@@ -9,7 +9,7 @@ use tokio_stream::Stream as _;
 
 use super::*;
 use crate::{
-    apply::{Core, Hub as _, Settings, View},
+    apply::{Applier, Hub as _, Settings, View},
     cluster::Version,
     storage::MemStorage,
     watch::{
@@ -38,7 +38,7 @@ fn open_view_cell(storage: &Arc<MemStorage>) -> ViewCell {
         persist_lease_checkpoints: false,
         quota_bytes: None,
     };
-    ViewCell::new(Core::open(storage.clone(), settings).unwrap().view())
+    ViewCell::new(Applier::open(storage.clone(), settings).unwrap().view())
 }
 
 #[tokio::test]
