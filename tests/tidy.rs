@@ -352,6 +352,7 @@ const CORES: &[&str] = &[
     "src/store/writer",
     "src/replica/raft",
     "src/store/lease",
+    "src/store/lease_expirer",
     "src/store/cluster",
     "src/control/membership",
     "src/replica/wal",
@@ -409,14 +410,14 @@ fn cores_depend_only_on_their_arguments() {
 #[test]
 fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
     let checked_files = [
-        "raft/snapshots.rs",      // outgoing snapshots: only the smallest index is used
-        "raft/reads.rs",          // contexts of reads: only lookups
-        "lease/state.rs",         // the lease of a key: only lookups
-        "lease/expirer.rs",       // timers: lookups, and a list that is sorted afterwards
-        "lease/checkpoints.rs",   // only lookups
-        "watch/watcher_index.rs", // watchers of a key: only lookups
-        "watch/shell.rs",         // a shell, not a core
-        "lease/actor.rs",         // waiting renewals: all get the same answer
+        "raft/snapshots.rs",            // outgoing snapshots: only the smallest index is used
+        "raft/reads.rs",                // contexts of reads: only lookups
+        "lease/state.rs",               // the lease of a key: only lookups
+        "lease_expirer/core.rs",        // timers: lookups, and a list that is sorted afterwards
+        "lease_expirer/checkpoints.rs", // only lookups
+        "watch/watcher_index.rs",       // watchers of a key: only lookups
+        "watch/shell.rs",               // a shell, not a core
+        "lease_expirer/actor.rs",       // waiting renewals: all get the same answer
     ];
     let found = find_words(CORES, &["HashMap", "HashSet"], &checked_files);
     assert!(found.is_empty(), "hash maps whose order may affect results: {found:#?}");

@@ -3,6 +3,7 @@
 //! - [`apply`] executes committed entries and publishes a [view](apply::View) of all state. Begin here.
 //! - [`request`] lists what an entry can contain, and how it is encoded.
 //! - [`mvcc`] has the keys with their revisions, [`lease`] the leases, [`auth`] users and roles, [`v2`] the keys of the old API.
+//! - [`lease_expirer`] renews leases on the leader, and decides when they expire.
 //! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`limits`] has those of operators.
 //! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files are written.
 //! - [`watch`] sends changes to watchers.
@@ -11,6 +12,7 @@ pub mod apply;
 pub mod auth;
 pub mod cluster;
 pub mod lease;
+pub mod lease_expirer;
 pub mod limits;
 pub mod metrics;
 pub mod mvcc;

@@ -16,7 +16,7 @@
 //!
 //! 1. It appends a proposal that names a term only in that term, and never passes it on. It drops the duplicates
 //!    of a numbered proposal (see `proposals`).
-//! 2. It extends leases by two election timeouts, because its predecessor may still renew them (see the lease expirer).
+//! 2. It extends leases by two election timeouts, because its predecessor may still renew them (see `lease_expirer`).
 //!
 //! A candidate without the announcement gets no early vote. A leader without it is never suspected for its silence,
 //! because etcd sends no heartbeats while it waits for its disk.

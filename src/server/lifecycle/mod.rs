@@ -46,7 +46,7 @@ use actd_replica::{
 use actd_store::{
     apply::{self, AnswerQueues},
     auth::Logins,
-    lease, request, storage,
+    lease_expirer, request, storage,
     writer::StoreWriter,
 };
 use anyhow::{Context, bail};
@@ -309,7 +309,7 @@ fn start_actors(
 ) -> anyhow::Result<Actors> {
     let (membership, membership_mailbox) = actd_control::membership::mailbox();
     let (raft, raft_mailbox) = wiring::raft_mailbox();
-    let (leases, lease_mailbox) = lease::actor::mailbox();
+    let (leases, lease_mailbox) = lease_expirer::mailbox();
     let (snapshotter, snapshotter_mailbox) = Snapshotter::new();
     let (store_writer, store_writer_mailbox) = StoreWriter::new();
     let (monitor, monitor_mailbox) = actd_control::monitor::Handle::new();

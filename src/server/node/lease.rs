@@ -20,10 +20,7 @@ use actd_kit::{
 };
 use actd_replica::raft;
 use actd_store::{
-    lease::{
-        APPLY_TIMEOUT, Backlog,
-        actor::{LeaseMessage, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
-    },
+    lease_expirer::{APPLY_TIMEOUT, Backlog, LeaseMessage, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
     mvcc::txn::LEASE_GRANT_COST,
     request,
     request::stages,
@@ -39,7 +36,7 @@ use crate::admission::{Class, budgets};
 const FAST_APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// After [`FAST_APPLY_TIMEOUT`] has expired once, renewals skip the wait for the applier for this time.
 const NO_WAIT_MS: u64 = 2_000;
-/// Pause before the lease actor is asked again, if it has no deadline for a new lease yet.
+/// Pause before the lease expirer is asked again, if it has no deadline for a new lease yet.
 const REMAINING_TIME_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of one attempt to renew a lease on this member.
@@ -47,7 +44,7 @@ const REMAINING_TIME_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) enum RenewalOutcome {
     /// The lease was renewed. Its time to live is this number of seconds.
     Ttl(i64),
-    /// The lease actor has not received the lease or the change of leadership yet (H-38), or this member no longer
+    /// The lease expirer has not received the lease or the change of leadership yet (H-38), or this member no longer
     /// leads. Retry.
     Retry,
     /// The lease has expired, but is not revoked yet. Retry.

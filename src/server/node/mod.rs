@@ -59,7 +59,7 @@ use actd_store::{
     apply::{ApplySender, ViewCell},
     auth::Logins,
     cluster::ids::RequestIds,
-    lease::actor::LeaseSender,
+    lease_expirer::LeaseSender,
     storage::CurrentStore,
     watch,
     writer::StoreWriter,

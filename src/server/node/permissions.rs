@@ -200,7 +200,7 @@ pub(super) mod tests {
     async fn a_certificate_counts_if_authentication_is_enabled_while_leases_are_listed() {
         let dir = tempfile::tempdir().unwrap();
         let (node, _) = test_node(dir.path());
-        let (expirer, mailbox) = actd_store::lease::actor::mailbox();
+        let (expirer, mailbox) = actd_store::lease_expirer::mailbox();
         let leases = crate::node::lease::Leases::new(node.replica.clone(), expirer);
         let mut caller = Caller::client(1);
         caller.certificate_name = Some(ROOT.into());

@@ -218,7 +218,8 @@ impl Replica {
             Request::ClusterMemberAttrSet(_) => identity::random(),
             _ => self.request_ids.next_id(),
         };
-        let is_marked = request.depends_on_settings() && learners::all_use_marks(&self.mark_support(view.members.iter()));
+        let is_marked =
+            request.depends_on_settings() && learners::all_use_marks(&self.mark_support(view.members.iter()));
         let mark = is_marked.then_some(Mark {
             min_lease_ttl: self.settings.min_lease_ttl,
             persist_lease_checkpoints: self.settings.persist_lease_checkpoints,

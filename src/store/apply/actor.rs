@@ -20,14 +20,14 @@ use actd_kit::{
 };
 
 use super::{
-    AnswerBatch, AnswerQueues, ApplySender, BatchTimes, CommittedEntries, ConfChanged, Control, Applier, InstallSnapshot,
-    PublishedView, View, ViewCell,
+    AnswerBatch, AnswerQueues, Applier, ApplySender, BatchTimes, CommittedEntries, ConfChanged, Control,
+    InstallSnapshot, PublishedView, View, ViewCell,
     core::{AppliedRequest, Effects},
 };
 use crate::{
     auth::TokenChange,
     cluster::Members,
-    lease::LeaseNotice,
+    lease_expirer::LeaseNotice,
     metrics::Metrics,
     mvcc::{
         change::Change,

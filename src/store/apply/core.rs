@@ -15,7 +15,8 @@ use super::{
 use crate::{
     auth::{self, Auth, TokenChange},
     cluster::{Change as MemberChange, Members, Version},
-    lease::{self, LeaseNotice, Leases},
+    lease::{self, Leases},
+    lease_expirer::LeaseNotice,
     limits,
     mvcc::{
         self,

@@ -18,7 +18,7 @@ use prost::Message;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
-    APPLIED_INDEX_KEY, CommittedEntry, Applier, Error, ReplySender, Response, Settings, Ticket, read_meta_number,
+    APPLIED_INDEX_KEY, Applier, CommittedEntry, Error, ReplySender, Response, Settings, Ticket, read_meta_number,
 };
 use crate::{
     cluster::Version,

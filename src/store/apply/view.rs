@@ -64,7 +64,9 @@ impl View {
             persist_lease_checkpoints: false,
             quota_bytes: None,
         };
-        super::Applier::open(Arc::new(crate::storage::MemStorage::new()), settings).expect("an empty store opens").view()
+        super::Applier::open(Arc::new(crate::storage::MemStorage::new()), settings)
+            .expect("an empty store opens")
+            .view()
     }
 }
 

@@ -22,7 +22,10 @@ pub enum MarkSupport {
 
 /// Returns which of the other members understand marks. Skips members that have never started, because they cannot be
 /// asked yet, just like members that are added later.
-pub fn mark_support<'a>(others: impl Iterator<Item = &'a Member>, support_of: impl Fn(u64) -> MarkSupport) -> Vec<MarkSupport> {
+pub fn mark_support<'a>(
+    others: impl Iterator<Item = &'a Member>,
+    support_of: impl Fn(u64) -> MarkSupport,
+) -> Vec<MarkSupport> {
     let support_if_started = |member: &Member| {
         let support = support_of(member.id);
         (member.is_started() || support != MarkSupport::Unknown).then_some(support)

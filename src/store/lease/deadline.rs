@@ -13,23 +13,23 @@ pub struct Deadline(Arc<AtomicU64>);
 impl Deadline {
     /// Enables direct renewals, and sets the deadline unless a direct renewal has already set a later one. Only the
     /// expirer calls this function.
-    pub(super) fn enable_renewals(&self, deadline: u64) {
+    pub(crate) fn enable_renewals(&self, deadline: u64) {
         self.0.fetch_max(deadline, SeqCst);
     }
 
     /// Returns the deadline in milliseconds, or 0 if direct renewals are disabled.
-    pub(super) fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(SeqCst)
     }
 
     /// Disables direct renewals. From then on, only the expirer can renew the lease.
-    pub(super) fn disable_renewals(&self) {
+    pub(crate) fn disable_renewals(&self) {
         self.0.store(0, SeqCst);
     }
 
     /// If the deadline has passed, disables direct renewals and returns true. Otherwise changes nothing and returns
     /// false.
-    pub(super) fn disable_renewals_if_expired(&self, now: u64) -> bool {
+    pub(crate) fn disable_renewals_if_expired(&self, now: u64) -> bool {
         self.0.fetch_update(SeqCst, SeqCst, |deadline| (deadline <= now).then_some(0)).is_ok()
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use imbl::{OrdMap, OrdSet};
 
-use super::{Deadline, expirer::secs_to_ms};
+use super::{Deadline, secs_to_ms};
 
 /// All leases and their keys. The set uses persistent maps: a clone is a cheap snapshot, and a change copies only a few
 /// nodes of a map.
@@ -74,7 +74,7 @@ impl LeaseSet {
     }
 
     /// Returns the shared deadline of a lease, which [`Self::renew`] extends.
-    pub(super) fn deadline(&self, id: i64) -> Option<Deadline> {
+    pub(crate) fn deadline(&self, id: i64) -> Option<Deadline> {
         self.leases.get(&id).map(|lease| lease.deadline.clone())
     }
 

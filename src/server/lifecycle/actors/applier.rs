@@ -8,7 +8,7 @@ use actd_store::{
     apply::{self, ApplyNotice, InstallSnapshot},
     auth::TokenChange,
     cluster::Members,
-    lease::{self, LeaseNotice},
+    lease_expirer::{self, LeaseNotice},
     storage::{self, StoreDir},
 };
 
@@ -30,7 +30,7 @@ impl apply::Outputs for ApplierOutputs {
     }
 
     fn notify_lease_expirer(&self, notices: Vec<LeaseNotice>) {
-        self.handles.leases.control(lease::actor::Control::Notices(notices));
+        self.handles.leases.control(lease_expirer::Control::Notices(notices));
     }
 
     fn request_space_alarm(&self) {

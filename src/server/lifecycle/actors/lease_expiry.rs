@@ -5,9 +5,9 @@ use std::{sync::Arc, time::Duration};
 use actd_client::pb::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest};
 use actd_kit::actor::{Environment, placement::ActorThreads};
 use actd_store::{
-    lease::{
-        Backlog, Expirer, LeaseNotice, LeaseSet,
-        actor::{Control, Host, LeaseActor, LeaseMailbox, LeaseMessage, Revoke},
+    lease::LeaseSet,
+    lease_expirer::{
+        Backlog, Control, Host, LeaseExpirer, LeaseExpirerActor, LeaseMailbox, LeaseMessage, LeaseNotice, Revoke,
     },
     request,
 };
@@ -18,10 +18,11 @@ use futures_util::{
 
 use crate::node::{Error, Node};
 
-pub(crate) fn start(actor_threads: &mut ActorThreads, mailbox: LeaseMailbox, expirer: Expirer, node: &Arc<Node>) {
+pub(crate) fn start(actor_threads: &mut ActorThreads, mailbox: LeaseMailbox, expirer: LeaseExpirer, node: &Arc<Node>) {
     let (host, clock_start) = (NodeHost(node.clone()), node.leases.clock_start);
     let rate = mailbox.stats.knob("revocations_per_second");
-    actor_threads.start(mailbox, NodeHost(node.clone()), move || LeaseActor::new(expirer, rate, host, clock_start));
+    actor_threads
+        .start(mailbox, NodeHost(node.clone()), move || LeaseExpirerActor::new(expirer, rate, host, clock_start));
 }
 
 struct NodeHost(Arc<Node>);
@@ -59,7 +60,7 @@ impl Host for NodeHost {
     }
 }
 
-impl Environment<LeaseActor<NodeHost>> for NodeHost {
+impl Environment<LeaseExpirerActor<NodeHost>> for NodeHost {
     async fn run(&self, Revoke { ids, term }: Revoke) -> LeaseMessage {
         join_all(ids.into_iter().map(|id| revoke(&self.0, id, term))).await;
         LeaseMessage::RevokeEnded

@@ -36,7 +36,8 @@ use actd_store::{
     apply::{self, ApplySender, ViewCell},
     auth::{Logins, TokenProvider},
     cluster::ids::RequestIds,
-    lease::{self, Expirer, actor::LeaseSender},
+    lease,
+    lease_expirer::{self, LeaseExpirer, LeaseSender},
     request::AnswerReceiver,
     storage::StoreDir,
     watch,
@@ -382,10 +383,10 @@ pub(crate) fn store_writer(
     }
 }
 
-pub(crate) fn expirer(config: &Config) -> Expirer {
-    let interval_ms = sim::constant("lease_checkpoint_ms", lease::CHECKPOINT_INTERVAL_MS);
+pub(crate) fn expirer(config: &Config) -> LeaseExpirer {
+    let interval_ms = sim::constant("lease_checkpoint_ms", lease_expirer::CHECKPOINT_INTERVAL_MS);
     let checkpoint_interval_ms = config.feature_gates.enabled("LeaseCheckpoint").then_some(interval_ms);
-    Expirer::new(config.election_timeout_ms, request_timeout(config).as_millis() as u64, checkpoint_interval_ms)
+    LeaseExpirer::new(config.election_timeout_ms, request_timeout(config).as_millis() as u64, checkpoint_interval_ms)
 }
 
 /// Time limit for a proposal, and for a read round, in which the leader asks a quorum whether it still leads.

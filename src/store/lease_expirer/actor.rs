@@ -1,11 +1,7 @@
-//! The lease actor renews leases without a log entry, and proposes to revoke expired leases.
+//! The shell of the lease expirer. It follows the leadership, passes messages and the time to [`LeaseExpirer`], and
+//! proposes revocations and checkpoints.
 //!
-//! The actor owns the [`Expirer`]. The control lane of its mailbox receives notices from the applier. The data lane receives
-//! requests from API handlers, which retry if the lane is full. After a renewal, the handler must check that the current
-//! view still contains the lease, because the lease may have been revoked during the renewal.
-//!
-//! The actor expires leases while this member leads and has applied all entries of earlier terms (L-25). It checks the
-//! deadlines after each turn, and wakes regularly for this and to notice stalls.
+//! It checks the deadlines after each turn. It also wakes regularly, to check them and to notice stalls.
 
 use std::{
     collections::HashMap,
@@ -14,68 +10,18 @@ use std::{
 
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::{
-    actor::{Actor, Knob, Mailbox, Message, Sender, Turn, shell::Flow, timers::QUIET_INTERVAL},
+    actor::{Actor, Knob, Mailbox, Turn, shell::Flow, timers::QUIET_INTERVAL},
     logs::LogRateLimiter,
     sim::{self, Bug},
 };
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::oneshot;
 
-use super::{Backlog, Expirer, LeaseNotice, LeaseSet, REVOKING_MAX, Renewal, stalls::Stalls};
-
-#[derive(Debug)]
-pub enum LeaseMessage {
-    /// Renews a lease. If the lease has already expired, the answer is sent after the lease was revoked.
-    Renew { id: i64, answer: oneshot::Sender<RenewalAnswer> },
-    /// Returns the remaining time in milliseconds, or `None` if this actor has no deadline for the lease.
-    Remaining { id: i64, answer: oneshot::Sender<Option<i64>> },
-    /// Returns the ids of all leases, ordered by remaining time. The list is empty if this member is not the leader.
-    List { answer: oneshot::Sender<Vec<i64>> },
-    /// The result of [`Host::leading_term`] has changed.
-    LeadershipChanged,
-    /// A [`Revoke`] has ended. The actor learns its results as notices.
-    RevokeEnded,
-}
-
-/// The answer to a request to renew a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RenewalAnswer {
-    /// The lease was renewed for `ttl` seconds. If `clear_checkpoint` is set, the replicated checkpoint of the lease is
-    /// outdated. The handler must then remove this checkpoint before it answers the client.
-    Ttl {
-        ttl: i64,
-        clear_checkpoint: bool,
-    },
-    /// The lease had already expired, and is now revoked.
-    Revoked,
-    /// The actor has no deadline for the lease. If the current view contains the lease, it was granted a moment ago,
-    /// and the handler must retry.
-    Unknown,
-    NotLeader,
-}
-
-impl Message for LeaseMessage {
-    const KINDS: &'static [&'static str] = &["renew", "remaining", "list", "leadership_changed", "revoke_ended"];
-
-    fn kind(&self) -> usize {
-        match self {
-            LeaseMessage::Renew { .. } => 0,
-            LeaseMessage::Remaining { .. } => 1,
-            LeaseMessage::List { .. } => 2,
-            LeaseMessage::LeadershipChanged => 3,
-            LeaseMessage::RevokeEnded => 4,
-        }
-    }
-}
-
-pub enum Control {
-    /// Leases that the applier has granted or revoked.
-    Notices(Vec<LeaseNotice>),
-    Stop,
-}
-
-pub type LeaseSender = Sender<LeaseMessage, Control>;
-pub type LeaseMailbox = Mailbox<LeaseMessage, Control>;
+use super::{
+    Backlog, Control, LeaseExpirer, LeaseMailbox, LeaseMessage, LeaseNotice, LeaseSender, REVOKING_MAX, Renewal,
+    RenewalAnswer, stalls::Stalls,
+};
+use crate::lease::LeaseSet;
 
 /// Maximum number of requests in the mailbox. API handlers retry if the mailbox is full.
 const REQUESTS_MAX: usize = 10_000;
@@ -88,7 +34,7 @@ const BATCHES_PER_SECOND: u64 = 200;
 /// Timeout of a [`Revoke`] effect. Its proposals time out earlier, unless the election timeout is very long.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates the mailbox of the lease actor. The mailbox must exist before the actor: the `Node` sends requests to this
+/// Creates the mailbox of the lease expirer. The mailbox must exist before the actor: the `Node` sends requests to this
 /// mailbox, and the actor needs the `Node` for its proposals.
 pub fn mailbox() -> (LeaseSender, LeaseMailbox) {
     Mailbox::new("lease_expirer", REQUESTS_MAX, usize::MAX)
@@ -106,7 +52,7 @@ pub struct Revoke {
     pub term: u64,
 }
 
-/// The member on which the lease actor runs. No function blocks.
+/// The member on which the lease expirer runs. No function blocks.
 pub trait Host: Unpin + 'static {
     /// Returns the leases of the current view.
     fn leases(&self) -> LeaseSet;
@@ -124,8 +70,8 @@ pub trait Host: Unpin + 'static {
     fn record_revocation_delay(&mut self, _delay: Duration) {}
 }
 
-pub struct LeaseActor<H> {
-    expirer: Expirer,
+pub struct LeaseExpirerActor<H> {
+    expirer: LeaseExpirer,
     rate: Knob,
     /// Until this time, expired leases wait for `rate`.
     revoke_at: Option<Instant>,
@@ -142,9 +88,9 @@ pub struct LeaseActor<H> {
     stall_log_limiter: LogRateLimiter,
 }
 
-impl<H: Host> LeaseActor<H> {
+impl<H: Host> LeaseExpirerActor<H> {
     /// All deadlines are in milliseconds since `start`.
-    pub fn new(expirer: Expirer, rate: Knob, host: H, start: Instant) -> Self {
+    pub fn new(expirer: LeaseExpirer, rate: Knob, host: H, start: Instant) -> Self {
         Self {
             expirer,
             rate,
@@ -244,7 +190,7 @@ impl<H: Host> LeaseActor<H> {
     }
 }
 
-impl<H: Host> Actor for LeaseActor<H> {
+impl<H: Host> Actor for LeaseExpirerActor<H> {
     type Message = LeaseMessage;
     type Control = Control;
     type Effect = Revoke;
@@ -374,14 +320,14 @@ mod tests {
         fn checkpoint(&mut self, _: Vec<LeaseCheckpoint>, _: u64) {}
     }
 
-    type TestActor = LeaseActor<TestHost>;
+    type TestActor = LeaseExpirerActor<TestHost>;
 
     /// Returns the actor of a follower whose view has the lease 7.
     fn actor_with_lease(ttl: i64) -> TestActor {
         let mut leases = Leases::new(1);
         leases.grant(7, ttl, &mut WriteBatch::default()).expect("the lease is granted");
-        LeaseActor::new(
-            Expirer::new(100, 7_000, None),
+        LeaseExpirerActor::new(
+            LeaseExpirer::new(100, 7_000, None),
             mailbox().0.stats.knob("revocations_per_second"),
             TestHost { leases, term: None },
             Instant::now(),

@@ -2,11 +2,11 @@
 //! milliseconds.
 //!
 //! The deadlines are not replicated, and only the leader has them. The caller must report all grants and revocations in
-//! the order of the log. It must call [`Expirer::take_expired`] at [`Expirer::next_tick_at`] and after each revocation. Before
+//! the order of the log. It must call [`LeaseExpirer::take_expired`] at [`LeaseExpirer::next_tick_at`] and after each revocation. Before
 //! it proposes a revocation, it must confirm with a quorum that this member is still the leader.
 //!
 //! Invariants:
-//! 1. [`Expirer::take_expired`] returns a lease only at or after its deadline. The deadline is at least one TTL after the last
+//! 1. [`LeaseExpirer::take_expired`] returns a lease only at or after its deadline. The deadline is at least one TTL after the last
 //!    grant or renewal.
 //! 2. Each lease has exactly one entry, either in `queue` or in `revoking`. So renewals need no additional memory.
 //! 3. `revoking` contains at most `revoking_max` leases.
@@ -16,7 +16,7 @@
 //! may be elected at once. A new leader cannot rule this out, because a vote in its own election or the previous one
 //! may have been early. etcd adds only one election timeout, because its election takes the other one.
 //!
-//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`Expirer::take_expired`] returns no
+//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`LeaseExpirer::take_expired`] returns no
 //! leases while more than half of `revoking_max` revocations are in flight.
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,7 +24,8 @@ use std::collections::{BTreeSet, HashMap};
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::sim::{self, Bug};
 
-use super::{Deadline, LeaseSet, LeaseSummary, TTL_MAX, checkpoints::Checkpoints};
+use super::checkpoints::Checkpoints;
+use crate::lease::{Deadline, LeaseSet, LeaseSummary, secs_to_ms};
 
 /// Maximum number of revocations in flight. The server rejects proposals if 5,000 committed entries are not applied
 /// yet. At most a fifth of these entries may be revocations, so that other requests still succeed when many leases
@@ -39,7 +40,7 @@ const SPREAD_LEASES_MIN: usize = 1_000;
 const SPREAD_LEASES_PER_SECOND_MAX: u64 = 750;
 
 #[derive(Debug)]
-pub struct Expirer {
+pub struct LeaseExpirer {
     is_leader: bool,
     timers: HashMap<i64, Timer>,
     /// Contains `(check_at, id)` for each lease that is not being revoked. At `check_at`, `take_expired` checks whether the
@@ -119,7 +120,7 @@ pub enum Renewal {
     NotLeader,
 }
 
-impl Expirer {
+impl LeaseExpirer {
     /// `checkpoint_interval_ms` is the time between two checkpoints of a lease. `None` disables checkpoints.
     pub fn new(election_timeout_ms: u64, request_timeout_ms: u64, checkpoint_interval_ms: Option<u64>) -> Self {
         Self {
@@ -306,7 +307,7 @@ impl Expirer {
         self.checkpoints.next_batch(now, remaining)
     }
 
-    /// Returns the time at which [`Expirer::take_expired`] and [`Expirer::next_checkpoints`] must be called again.
+    /// Returns the time at which [`LeaseExpirer::take_expired`] and [`LeaseExpirer::next_checkpoints`] must be called again.
     pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let retry_at = self.revoking.first().map(|(proposed_at, _)| proposed_at + self.request_timeout_ms);
         let check_at = self.queue.first().map(|(check_at, _)| *check_at);
@@ -358,12 +359,6 @@ impl Expirer {
             self.checkpoints.remove(id);
         }
     }
-}
-
-/// Converts seconds to milliseconds. Stored rows and log entries may contain any number. So the value is limited, and
-/// the result can be added to a time without an overflow.
-pub(super) fn secs_to_ms(seconds: i64) -> u64 {
-    seconds.clamp(0, TTL_MAX).unsigned_abs() * 1000
 }
 
 /// Delays some deadlines so that at most [`SPREAD_LEASES_PER_SECOND_MAX`] leases expire in the same second. No deadline

@@ -1,7 +1,7 @@
 //! Detects stalls: periods in which the leader cannot answer renewals. All times are in milliseconds since the start.
 //!
 //! In a stall, either the process is paused (for example, its machine is suspended), or renewals need the applier and
-//! it is more than a second late. The lease actor extends all leases by the length of the stall, but by at most a
+//! it is more than a second late. The lease expirer extends all leases by the length of the stall, but by at most a
 //! minute, and not beyond their full TTL. A slow disk alone is no stall: with FastLeaseKeepAlive (the default),
 //! renewals of known leases do not wait for an applier that is half a second late.
 

@@ -1,0 +1,37 @@
+//! The lease expirer renews leases without a log entry, and proposes to revoke those that have expired.
+//!
+//! It owns the deadlines of all leases, but only while this member leads and has applied all entries of earlier terms
+//! (L-25). It does not change the [leases](crate::lease) themselves: it proposes a revocation, the applier executes it,
+//! and a notice comes back. The server checks the leadership, and forwards the requests of followers to the leader.
+//!
+//! Senders and limits:
+//! - API handlers send a [`LeaseMessage`] to the data lane, which holds 10,000 of them. If it is full, a renewal is
+//!   retried. After a renewal, the handler must check that the current view still contains the lease, because the lease
+//!   may have been revoked meanwhile.
+//! - The applier sends each [`LeaseNotice`] to the control lane, which has no limit.
+//! - At most [`REVOKING_MAX`] revocations are in flight, and the knob `revocations_per_second` limits their rate.
+//!
+//! Most renewals need no message. After the first one, handlers extend the lease's [`Deadline`](crate::lease::Deadline)
+//! directly.
+//!
+//! Files:
+//! - `messages.rs`: the messages of both lanes.
+//! - `core.rs`: [`LeaseExpirer`], which has the deadlines and decides when leases are revoked.
+//! - `actor.rs`: [`LeaseExpirerActor`], the shell.
+//! - `checkpoints.rs`: decides when the remaining time of a long lease is replicated.
+//! - `stalls.rs`: measures for how long the leader could not answer renewals.
+
+mod actor;
+mod checkpoints;
+mod core;
+mod messages;
+mod stalls;
+#[cfg(test)]
+mod tests;
+
+pub use core::{LeaseExpirer, REVOKING_MAX, Renewal};
+
+pub use actor::{Host, LeaseExpirerActor, Revoke, elapsed_ms_rounded_up, mailbox};
+pub use checkpoints::CHECKPOINT_INTERVAL_MS;
+pub use messages::{Control, LeaseMailbox, LeaseMessage, LeaseNotice, LeaseSender, RenewalAnswer};
+pub use stalls::{APPLY_TIMEOUT, Backlog};
