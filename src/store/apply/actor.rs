@@ -20,8 +20,8 @@ use actd_kit::{
 };
 
 use super::{
-    AnswerBatch, AnswerQueues, Applier, ApplySender, BatchTimes, CommittedEntries, ConfChanged, Control,
-    InstallSnapshot, PublishedView, View, ViewCell,
+    AnswerBatch, AnswerQueues, ApplyNotice, ApplySender, BatchTimes, CommittedEntries, Control, Applier, InstallSnapshot,
+    PublishedView, View, ViewCell,
     core::{AppliedRequest, Effects},
 };
 use crate::{
@@ -138,15 +138,6 @@ pub trait Recorder: Send {
 
     /// Called with each view before it is published. `batch` contains the rows that were written since the last view.
     fn record(&mut self, view: &View, batch: Option<&WriteBatch>);
-}
-
-/// Messages from the applier to raft.
-#[derive(Debug)]
-pub enum ApplyNotice {
-    /// A membership change was applied or rejected. If it was applied, it is in the store.
-    ConfChanged(ConfChanged),
-    /// The applier now uses the snapshot with this log index.
-    Installed(u64),
 }
 
 /// Limits of the applier's mailbox: the number of batches of committed entries, and their total size.

@@ -1,12 +1,14 @@
-//! Applies committed log entries to the state of the member, one at a time and in order.
+//! The applier executes committed log entries on the state of the member, one at a time and in order.
 //!
-//! The actor of this module is called the applier. It owns the key-value store, leases, users, alarms and members, and
-//! makes all writes to storage. It uses neither sockets nor raft-rs.
+//! It owns the key-value store, leases, users, alarms and members, and makes all writes to storage. It uses neither
+//! sockets nor raft-rs.
 //!
-//! Its mailbox contains committed entries from raft and is limited in bytes. While it is full, raft dispatches no further
-//! entries, and new proposals wait. The applier takes all queued entries at once: it applies them, commits one storage
-//! batch that includes the applied index and term, publishes a new view, sends the answers to the callers, and passes
-//! the changes to the watch hubs.
+//! Raft sends [`CommittedEntries`] to the data lane of its mailbox, which holds 1,024 such messages and up to 64 MiB.
+//! While it is full, raft dispatches no further entries, and new proposals wait. The applier also takes no entries
+//! while the store's memory is full. Snapshots, defragmentations and the stop arrive as [`Control`] messages.
+//!
+//! The applier takes all queued entries at once: it applies them, commits one storage batch that includes the applied
+//! index and term, publishes a new view, sends the answers to the callers, and passes the changes to the watch hubs.
 //!
 //! The order matters. The batch is committed before the view is published, because readers of the view need its rows in
 //! the store. The view is published before the answers are sent, so that callers can read their own writes. A panic or
@@ -26,11 +28,20 @@
 //! - **Different revisions after the same entry** (`apply::revisions`), for example after a restore on only some
 //!   members. This is a critical problem. No member ends its process, even if the hashes differ, because the members
 //!   that lack the data can be the majority.
+//!
+//! Files:
+//! - `messages.rs`: the messages of both lanes, and the notices for raft.
+//! - `core.rs`: [`Applier`], which executes entries and collects their effects.
+//! - `actor.rs`: [`ApplierActor`], the shell. It commits, publishes, answers, and paces the work of compactions.
+//! - `view.rs`: the [`View`] that readers get, and the cell in which it is published.
+//! - `rules.rs`: the permission and the space that each request needs. `alarms.rs`: the active alarms.
+//! - `epochs.rs` and `revisions.rs`: numbers that show whether two stores have the same history.
 
 mod actor;
 mod alarms;
 mod core;
 mod epochs;
+mod messages;
 mod revisions;
 mod rules;
 #[cfg(test)]
@@ -39,13 +50,11 @@ mod view;
 
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Applier, Settings, read_meta_number};
 
-use std::time::Instant;
-
-use actd_kit::actor::{Mailbox, Message, Sender, placement::StopSignal};
-pub use actor::{ApplierActor, ApplyNotice, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
+pub use actor::{ApplierActor, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
 pub use alarms::Alarms;
 use bytes::Bytes;
 pub use epochs::{Epochs, Link, LogState};
+pub use messages::{ApplyMailbox, ApplyNotice, ApplySender, CommittedEntries, Control};
 pub use revisions::{RevisionMark, RevisionMarks};
 pub use rules::check_name_length;
 pub use view::{BatchTimes, NextCompaction, PublishedView, View, ViewCell};
@@ -54,10 +63,7 @@ pub use crate::request::{
     AnswerBatch, AnswerQueues, AnswerReceiver, ConfChanged, Error, InstallSnapshot, Outcome, ReplySender, Response,
     Ticket,
 };
-use crate::{
-    mvcc::hash::HashKv,
-    request::{CommittedEntry, LoggedRequest},
-};
+use crate::request::{CommittedEntry, LoggedRequest};
 
 /// Returns whether this version of actd can apply a log entry with this content. A leader rejects a proposal that it
 /// cannot apply, because the committed entry would end the process of every member with this version.
@@ -66,39 +72,3 @@ pub fn can_apply(data: &Bytes) -> bool {
         || LoggedRequest::decode_proposal(data).is_some_and(|logged| rules::check_name_length(&logged.request).is_ok())
 }
 
-/// Committed entries in ascending order without gaps.
-#[derive(Debug)]
-pub struct CommittedEntries {
-    pub entries: Vec<CommittedEntry>,
-    /// When raft has sent them.
-    pub sent_at: Instant,
-}
-
-impl Message for CommittedEntries {
-    const KINDS: &'static [&'static str] = &["committed"];
-
-    fn bytes(&self) -> usize {
-        self.entries.iter().map(CommittedEntry::bytes).sum()
-    }
-}
-
-/// Control messages to the applier. It handles them before queued entries.
-#[derive(Debug)]
-pub enum Control {
-    /// The first step of a defragmentation. The applier first deletes all rows that compactions have made obsolete, and
-    /// then sends a reply.
-    Defragment(tokio::sync::oneshot::Sender<()>),
-    /// Tells the applier to switch to the store of this snapshot. The directory of the store is complete.
-    Install(InstallSnapshot),
-    /// The result of a [`crate::mvcc::hash::CompactionHashJob`] that the applier has started. `None` if the job has
-    /// failed.
-    Hashed(Option<HashKv>),
-    /// The letters of simple tokens that have expired. The applier frees their memory.
-    RemoveTokens(Vec<std::sync::Arc<str>>),
-    /// Tells the applier to stop. Queued entries are applied after the next start, and their callers get an error. The
-    /// applier drops this sender when it has ended, so that the other side can wait for the end.
-    Stop(StopSignal),
-}
-
-pub type ApplySender = Sender<CommittedEntries, Control>;
-pub type ApplyMailbox = Mailbox<CommittedEntries, Control>;
