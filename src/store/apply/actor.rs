@@ -20,8 +20,8 @@ use actd_kit::{
 };
 
 use super::{
-    AnswerBatch, AnswerQueues, ApplyNotice, ApplySender, BatchTimes, CommittedEntries, Control, Applier, InstallSnapshot,
-    PublishedView, View, ViewCell,
+    AnswerBatch, AnswerQueues, Applier, ApplyNotice, ApplySender, BatchTimes, CommittedEntries, Control,
+    InstallSnapshot, PublishedView, View, ViewCell,
     core::{AppliedRequest, Effects},
 };
 use crate::{

@@ -55,4 +55,3 @@ pub enum ApplyNotice {
     /// The applier now uses the snapshot with this log index.
     Installed(u64),
 }
-

@@ -71,4 +71,3 @@ pub fn can_apply(data: &Bytes) -> bool {
     data.is_empty()
         || LoggedRequest::decode_proposal(data).is_some_and(|logged| rules::check_name_length(&logged.request).is_ok())
 }
-
