@@ -1,4 +1,4 @@
-//! The applier: the actor that runs [`Applier`]. It commits batches, publishes views and sends answers to callers.
+//! The shell of the applier. It runs [`Applier`], commits batches, publishes views and sends answers to callers.
 
 use std::{
     sync::{
@@ -34,7 +34,7 @@ use crate::{
         hash::{CompactionHashJob, HashKv},
         large_revision::LargeRevision,
     },
-    request::durations::RequestDurations,
+    request::{CommittedEntry, durations::RequestDurations},
     storage::{Backlog, WriteBatch},
     writer::StoreWriter,
 };
@@ -88,13 +88,14 @@ const BATCH_TIME_MAX: Duration = Duration::from_millis(20);
 /// The computation of a hash checks the knob `compaction_percent` after this much work.
 const HASH_STEP: Duration = Duration::from_millis(1);
 /// After this time, a compaction ignores `compaction_percent`. Its hash must be complete before the next compaction,
-/// which Kubernetes requests every five minutes. And until it is complete, the store cannot free the disk space of old rows.
+/// which Kubernetes requests every five minutes. Until then, the store also cannot free the disk space of old rows.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(180);
 
-/// Returns how much of a compaction's work counts against `compaction_percent`. It falls to 0 in the second half of the time until
-/// the deadline, so that the work does not suddenly take a whole core.
-fn limited_part(age: Duration) -> f64 {
-    (2.0 - 2.0 * age.div_duration_f64(COMPACTION_DEADLINE)).clamp(0.0, 1.0)
+/// Returns the fraction of a compaction's work that counts against `compaction_percent`. It is 1 for the first half of
+/// the time until the deadline, and then falls steadily to 0, so that the work does not suddenly take a whole core.
+fn throttled_fraction(age: Duration) -> f64 {
+    let fraction_of_deadline = age.div_duration_f64(COMPACTION_DEADLINE);
+    (2.0 - 2.0 * fraction_of_deadline).clamp(0.0, 1.0)
 }
 
 /// Set if a compaction must free its space quickly, so that it ignores `compaction_percent`.
@@ -160,8 +161,8 @@ pub fn start<M, C>(
     sender
 }
 
-/// Computes the hash of a compaction on a new thread. Members compare these hashes to detect corrupted data. There is only one
-/// such thread at a time, because the applier waits for a hash before it requests the next one.
+/// Computes the hash of a compaction on a new thread. Members compare these hashes to detect corrupted data. There is
+/// only one such thread at a time, because the applier waits for a hash before it requests the next one.
 fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) {
     /// Sends the hash to the applier when this value is dropped, even after a panic. Otherwise clients that wait for
     /// the end of a compaction could wait forever.
@@ -184,16 +185,18 @@ fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) 
         let mut step_began = Instant::now();
         let mut last_applied = 0;
         let pause = || {
-            if step_began.elapsed() >= HASH_STEP {
-                let index = applied.load(Ordering::Relaxed);
-                let is_applier_busy = index != last_applied;
-                last_applied = index;
-                if is_applier_busy && !is_urgent.load(Ordering::Relaxed) {
-                    share.spend_time(step_began, Instant::now(), limited_part(began.elapsed()));
-                    share.sleep();
-                }
-                step_began = Instant::now();
+            if step_began.elapsed() < HASH_STEP {
+                return;
             }
+            let index = applied.load(Ordering::Relaxed);
+            let is_applier_busy = index != last_applied;
+            last_applied = index;
+            // The knob protects the writes of clients. While there are none, the job runs at full speed.
+            if is_applier_busy && !is_urgent.load(Ordering::Relaxed) {
+                share.spend_time(step_began, Instant::now(), throttled_fraction(began.elapsed()));
+                share.sleep();
+            }
+            step_began = Instant::now();
         };
         match job.run(pause) {
             Ok(hash) => report.hash = Some(hash),
@@ -205,11 +208,14 @@ fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) 
     }
 }
 
+/// The shell of the applier.
 pub struct ApplierActor {
     core: Applier,
     wiring: Wiring,
     answers: AnswerBatch,
+    /// They get a reply when no obsolete rows are left to delete.
     defragment_waiters: Vec<tokio::sync::oneshot::Sender<()>>,
+    /// When the running compaction began.
     compacting_since: Option<Instant>,
     is_urgent: IsUrgent,
     /// Until this time, no obsolete rows are deleted.
@@ -218,12 +224,12 @@ pub struct ApplierActor {
     is_busy: bool,
     /// The time of the last turn, if the store's memory was full then. Entries wait meanwhile.
     store_full_at: Option<Instant>,
-    /// Whether the store has room again since the last turn.
+    /// Whether the last turn found that the store has room again. The queued entries then need another turn.
     has_resumed: bool,
     entry_timer: EntryTimer,
     /// The time that the entries since the last commit have taken.
     batch_time: Duration,
-    /// When raft has sent the first of these entries.
+    /// When raft sent the first of these entries.
     committed_at: Option<Instant>,
     apply_times: RequestDurations,
     /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
@@ -244,7 +250,9 @@ impl EntryTimer {
 
     /// Returns how long the current entry took. `now` is the time at which it ended.
     fn end_entry(&mut self, now: Instant) -> Duration {
-        now.saturating_duration_since(std::mem::replace(&mut self.entry_start, now))
+        let took = now.saturating_duration_since(self.entry_start);
+        self.entry_start = now;
+        took
     }
 }
 
@@ -257,8 +265,8 @@ fn queue_for_hubs<'a>(
     large_revision: Option<Arc<LargeRevision>>,
     committed_at: Option<Instant>,
 ) -> Vec<&'a dyn Hub> {
-    let mut active = hubs.iter().map(Box::as_ref).filter(|hub| hub.is_active()).peekable();
-    if active.peek().is_none() {
+    let mut active_hubs = hubs.iter().filter(|hub| hub.is_active()).peekable();
+    if active_hubs.peek().is_none() {
         return Vec::new();
     }
     let times = committed_at.map(|committed_at| BatchTimes { committed_at, applied_at: Instant::now() });
@@ -274,12 +282,20 @@ fn queue_for_hubs<'a>(
         && view.applied_term == old.applied_term
         && view.kv.compact_revision == old.kv.compact_revision
         && !old.kv.is_cleaning;
-    active.filter(|hub| hub.queue(published.clone(), has_only_key_changes)).collect()
+    let mut hubs_to_wake = Vec::new();
+    for hub in active_hubs {
+        let needs_wake = hub.queue(published.clone(), has_only_key_changes);
+        if needs_wake {
+            hubs_to_wake.push(hub.as_ref());
+        }
+    }
+    hubs_to_wake
 }
 
 impl ApplierActor {
     pub fn new(core: Applier, wiring: Wiring) -> Self {
         let answers = wiring.answer_queues.new_batch();
+        // Creates the series, so that it is exported before the store is full for the first time.
         wiring.metrics.store_blocked.with(&[]);
         Self {
             apply_times: RequestDurations::new(&wiring.metrics.apply_times, "op", Some(("version", "v3"))),
@@ -300,11 +316,69 @@ impl ApplierActor {
         }
     }
 
+    /// Applies one entry to the current batch, and records what it cost. `sent_at` is when raft sent the entry.
+    fn apply(&mut self, mut entry: CommittedEntry, sent_at: Instant) {
+        if self.batch_time >= BATCH_TIME_MAX {
+            self.commit_between_entries();
+        }
+        self.committed_at.get_or_insert(sent_at);
+
+        // The core consumes the entry, so take what is needed afterwards.
+        let index = entry.index;
+        let bytes = entry.data.len();
+        let mut owner = None;
+        let mut changed_keys_flag = None;
+        if let Some(ticket) = &mut entry.ticket {
+            owner = ticket.reply.owner.take();
+            changed_keys_flag = ticket.reply.has_changed_keys.take();
+        }
+
+        let revision_before = self.core.revision();
+        let applied = self.core.apply(entry);
+        let has_changed_keys = self.core.revision() > revision_before;
+        self.wiring.view.revisions.add(self.core.applied_index(), self.core.revision());
+        if let Some(flag) = changed_keys_flag {
+            flag.store(has_changed_keys, Ordering::Relaxed);
+        }
+
+        let took = self.entry_timer.end_entry(Instant::now());
+        self.batch_time += took;
+        if let Some(owner) = owner {
+            owner.usage.add_write(bytes, took);
+        }
+        if let Some(AppliedRequest { kind, succeeded }) = applied {
+            self.apply_times.record(kind, succeeded, took);
+            let expected = self.wiring.slow_apply_threshold;
+            if took > expected && !expected.is_zero() {
+                self.wiring.metrics.slow_applies.increment(1);
+                tracing::warn!(
+                    ?took,
+                    expected_duration = ?expected,
+                    request = ?kind,
+                    index,
+                    bytes,
+                    "apply request took too long"
+                );
+            }
+        }
+
+        // Hubs read a large revision from the view of its batch, so that batch must end before a compaction can follow.
+        if has_changed_keys && self.core.is_newest_revision_large() {
+            self.commit_between_entries();
+        }
+    }
+
+    /// Commits in the middle of a turn. The time of the commit does not count as part of the next entry.
+    fn commit_between_entries(&mut self) {
+        self.commit();
+        self.entry_timer.begin_entry(Instant::now());
+    }
+
     /// Replaces the current state by the state of a snapshot. The old core needs no commit before it is dropped: this
     /// function runs at the beginning of a turn, and the previous turn ended with a commit.
     fn install(&mut self, snapshot: InstallSnapshot) {
         self.wiring.metrics.snapshot_installs_running.set(1);
-        // The new store may lack rows that a list still needs.
+        // A list that is being sent may still need rows that the new store lacks.
         let old_rows = self.core.pin(&self.wiring.view.load());
         let mut core = match self.wiring.outputs.install(snapshot) {
             Ok(core) => core,
@@ -323,9 +397,11 @@ impl ApplierActor {
         // clients must log in again.
         self.wiring.outputs.change_tokens(&[TokenChange::Cleared]);
         self.wiring.outputs.on_members_changed(core.members());
-        for (reply, outcome) in std::mem::replace(&mut self.core, core).into_answers() {
+        let old_core = std::mem::replace(&mut self.core, core);
+        for (reply, outcome) in old_core.into_answers() {
             self.answers.add(reply, outcome);
         }
+
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, None);
         self.wiring.view.revisions.clear();
@@ -333,10 +409,11 @@ impl ApplierActor {
         self.wiring.view.publish_compaction(view.clone(), old_rows);
         self.wiring.applied.store(view.applied_index, Ordering::Release);
         self.answers.send();
+
         // The hubs get the new view without changes, because a snapshot does not contain single changes. Their watchers
         // then read the missed revisions from the new store.
         let published = PublishedView::without_changes(view.kv.clone(), view.applied_term);
-        for hub in self.wiring.hubs.iter().filter(|h| h.is_active()) {
+        for hub in self.wiring.hubs.iter().filter(|hub| hub.is_active()) {
             hub.publish(published.clone());
         }
         self.wiring.metrics.snapshot_installs_running.set(0);
@@ -348,23 +425,23 @@ impl ApplierActor {
         let committed_at = self.committed_at.take();
         self.batch_time = Duration::ZERO;
         let began = Instant::now();
-        let effects = match self.core.commit_and_copy(self.wiring.recorder.needs_rows()) {
-            Ok(Some(effects)) => {
-                // The tokens are updated before the view is published. A caller with a new token waits until the view
-                // has reached the log index of its login, and must then find the token.
-                self.wiring.outputs.change_tokens(&effects.token_changes);
-                effects
-            }
+        let needs_rows = self.wiring.recorder.needs_rows();
+        let effects = match self.core.commit_and_copy(needs_rows) {
+            Ok(Some(effects)) => effects,
             Ok(None) => return,
             // This panic loses no acknowledged write, because the write-ahead log contains all of them. Those that are
             // not in the store are applied again after a restart.
             Err(e) => panic!("cannot write to the store: {e}"),
         };
+        // The tokens are updated before the view is published. A caller with a new token waits until the view has
+        // reached the log index of its login, and must then find the token.
+        self.wiring.outputs.change_tokens(&effects.token_changes);
         self.wiring.metrics.store_commit_times.record(began.elapsed());
         self.update_metrics(&effects);
         if let Some(id) = effects.first_request_id {
             self.wiring.outputs.on_first_request(id);
         }
+
         let view = Arc::new(self.core.view());
         self.wiring.recorder.record(&view, effects.batch.as_ref());
         if let Some(time) = committed_at {
@@ -373,11 +450,13 @@ impl ApplierActor {
         let old_view = self.wiring.view.load_full();
         if view.kv.compact_revision > old_view.kv.compact_revision {
             // The clean-up begins only after this commit, so all rows of the old view still exist.
-            self.wiring.view.publish_compaction(view.clone(), self.core.pin(&old_view));
+            let old_rows = self.core.pin(&old_view);
+            self.wiring.view.publish_compaction(view.clone(), old_rows);
         } else {
             self.wiring.view.publish(view.clone());
         }
         self.wiring.applied.store(view.applied_index, Ordering::Release);
+
         if !effects.lease_notices.is_empty() {
             // These notices must be sent after the view is published: when a lease expirer starts, it reads the leases
             // in the view first, and then needs all later notices. They must be sent before the answers: when a client
@@ -389,13 +468,18 @@ impl ApplierActor {
         }
         let mut large_revision = None;
         if view.kv.revision > old_view.kv.revision && self.core.is_newest_revision_large() {
-            large_revision = Some(Arc::new(LargeRevision::new(view.kv.revision, self.core.pin(&view))));
+            // A large revision is left out of `effects.changes`, so the hubs read it from the rows of this view.
+            let rows = self.core.pin(&view);
+            large_revision = Some(Arc::new(LargeRevision::new(view.kv.revision, rows)));
         }
         // Queue the changes before the answers, so that one wake-up of a runtime serves its callers and its hub.
         let hubs_to_wake =
             queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes, large_revision, committed_at);
         self.answers.send();
-        hubs_to_wake.into_iter().for_each(Hub::wake);
+        for hub in hubs_to_wake {
+            hub.wake();
+        }
+
         if effects.needs_space_alarm {
             self.wiring.outputs.request_space_alarm();
         }
@@ -435,9 +519,11 @@ impl ApplierActor {
             self.clean_up_paused_until = Some(now + FULL_STORE_POLL);
             return;
         }
+        // The key index cannot be saved during a clean-up, so the store writer gets the last view before it.
         if self.core.has_saveable_index() {
             self.wiring.store_writer.before_clean_up(self.wiring.view.load_full());
         }
+
         let began = Instant::now();
         self.core.delete_obsolete_rows(self.wiring.clean_up.keys);
         let is_busy = std::mem::take(&mut self.is_busy);
@@ -448,29 +534,39 @@ impl ApplierActor {
         }
         self.wiring.metrics.compaction_pauses.record(began.elapsed().as_secs_f64() * 1e3);
         self.wiring.metrics.compaction_progress.set(self.core.clean_up_progress());
+
         let CleanUpSettings { pause, share, .. } = &self.wiring.clean_up;
-        let mut until = Some(now + *pause).filter(|_| !pause.is_zero());
+        let mut paused_until = if pause.is_zero() { None } else { Some(now + *pause) };
+        // The knob protects the writes of clients. While there are none, only the minimum pause applies.
         if is_busy && !self.is_urgent.load(Ordering::Relaxed) {
-            let age = self.compacting_since.map_or(Duration::ZERO, |since| since.elapsed());
-            share.spend_time(began, Instant::now(), limited_part(age));
-            until = until.max(share.wait(Instant::now()));
+            let age = match self.compacting_since {
+                Some(since) => since.elapsed(),
+                None => Duration::ZERO,
+            };
+            share.spend_time(began, Instant::now(), throttled_fraction(age));
+            let throttled_until = share.wait(Instant::now());
+            paused_until = paused_until.max(throttled_until);
         }
-        self.clean_up_paused_until = until.filter(|_| self.core.is_cleaning());
+        self.clean_up_paused_until = if self.core.is_cleaning() { paused_until } else { None };
     }
 
     fn can_clean_up(&self) -> bool {
         self.core.is_cleaning() && self.clean_up_paused_until.is_none() && self.store_full_at.is_none()
     }
 
+    /// Wakes the store writer if a checkpoint is due, and stops taking entries while the store's memory is full.
     fn check_backlog(&mut self, now: Instant) {
         let backlog = self.core.backlog();
         if backlog >= Backlog::Due {
             self.wiring.store_writer.wake();
         }
-        let was_full_at = std::mem::replace(&mut self.store_full_at, (backlog == Backlog::Full).then_some(now));
-        self.has_resumed = was_full_at.is_some() && self.store_full_at.is_none();
-        if let Some(at) = was_full_at {
-            self.wiring.metrics.store_blocked.with(&[]).add(0, now - at);
+        // `Overflow` does not stop the applier: the disk is full then, and only a later compaction can free space.
+        let is_full = backlog == Backlog::Full;
+        let was_full_at = self.store_full_at;
+        self.store_full_at = if is_full { Some(now) } else { None };
+        self.has_resumed = was_full_at.is_some() && !is_full;
+        if let Some(last_turn) = was_full_at {
+            self.wiring.metrics.store_blocked.with(&[]).add(0, now - last_turn);
         }
     }
 
@@ -494,72 +590,30 @@ impl Actor for ApplierActor {
         let _rule = gate::forbid_locks();
         self.entry_timer.begin_entry(turn.now);
         self.is_busy = true;
-        for mut entry in committed.entries {
-            if self.batch_time >= BATCH_TIME_MAX {
-                self.commit();
-                self.entry_timer.begin_entry(Instant::now());
-            }
-            self.committed_at.get_or_insert(committed.sent_at);
-            let index = entry.index;
-            let bytes = entry.data.len();
-            let owner = entry.ticket.as_mut().and_then(|ticket| ticket.reply.owner.take());
-            let has_changed_keys = entry.ticket.as_mut().and_then(|ticket| ticket.reply.has_changed_keys.take());
-            let revision_before = self.core.revision();
-            let applied = self.core.apply(entry);
-            self.wiring.view.revisions.add(self.core.applied_index(), self.core.revision());
-            if let Some(has_changed_keys) = has_changed_keys {
-                has_changed_keys.store(self.core.revision() > revision_before, Ordering::Relaxed);
-            }
-            let took = self.entry_timer.end_entry(Instant::now());
-            self.batch_time += took;
-            if let Some(owner) = owner {
-                owner.usage.add_write(bytes, took);
-            }
-            if let Some(AppliedRequest { kind, succeeded }) = applied {
-                self.apply_times.record(kind, succeeded, took);
-                let expected = self.wiring.slow_apply_threshold;
-                if took > expected && !expected.is_zero() {
-                    self.wiring.metrics.slow_applies.increment(1);
-                    tracing::warn!(?took, expected_duration = ?expected, request = ?kind, index, bytes, "apply request took too long");
-                }
-            }
-            // Hubs read a large revision from the view of its batch, so that batch must end before a compaction can follow.
-            if self.core.revision() > revision_before && self.core.is_newest_revision_large() {
-                self.commit();
-                self.entry_timer.begin_entry(Instant::now());
-            }
+        for entry in committed.entries {
+            self.apply(entry, committed.sent_at);
         }
     }
 
     fn on_control(&mut self, message: Control, _: &mut Turn<Self>) -> Flow {
         let _rule = gate::forbid_locks();
         match message {
-            Control::Defragment(waiter) => {
-                self.defragment_waiters.push(waiter);
-                Flow::Continue
-            }
-            Control::Install(snapshot) => {
-                self.install(snapshot);
-                Flow::Continue
-            }
-            Control::RemoveTokens(expired) => {
-                self.wiring.outputs.change_tokens(&[TokenChange::Expired(expired)]);
-                Flow::Continue
-            }
-            Control::Hashed(hash) => {
-                self.core.finish_hash_job(hash);
-                Flow::Continue
-            }
+            Control::Defragment(waiter) => self.defragment_waiters.push(waiter),
+            Control::Install(snapshot) => self.install(snapshot),
+            Control::RemoveTokens(expired) => self.wiring.outputs.change_tokens(&[TokenChange::Expired(expired)]),
+            Control::Hashed(hash) => self.core.finish_hash_job(hash),
             Control::Stop(end_signal) => {
                 self.end_signal = Some(end_signal);
-                Flow::Stop
+                return Flow::Stop;
             }
         }
+        Flow::Continue
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         let _rule = gate::forbid_locks();
         self.commit();
+
         // The hash needs obsolete rows, so its computation must start before `clean_up` deletes them.
         if let Some(job) = self.core.take_hash_job() {
             start_hash_job(&self.wiring, job, self.is_urgent.clone());
@@ -567,9 +621,15 @@ impl Actor for ApplierActor {
         if self.core.is_compacting() {
             self.compacting_since.get_or_insert_with(Instant::now);
             let needs_space_soon = !self.defragment_waiters.is_empty() || self.core.is_nearly_full();
-            self.is_urgent.fetch_or(needs_space_soon, Ordering::Relaxed);
+            // An urgent compaction stays urgent until it ends.
+            if needs_space_soon {
+                self.is_urgent.store(true, Ordering::Relaxed);
+            }
         }
-        if self.clean_up_paused_until.is_some_and(|until| turn.now >= until) {
+
+        if let Some(until) = self.clean_up_paused_until
+            && turn.now >= until
+        {
             self.clean_up_paused_until = None;
         }
         // At most one clean-up step is executed per turn, and only after all received entries were applied. So a write
@@ -577,6 +637,7 @@ impl Actor for ApplierActor {
         if self.can_clean_up() {
             self.clean_up(turn.now);
         }
+
         if !self.core.is_compacting()
             && let Some(began) = self.compacting_since.take()
         {
@@ -600,7 +661,11 @@ impl Actor for ApplierActor {
     }
 
     fn next_wake(&self) -> Option<Instant> {
-        self.store_full_at.map(|at| at + FULL_STORE_POLL).or(self.clean_up_paused_until)
+        // No clean-up step runs while the store is full, so the end of its pause needs no turn.
+        if let Some(last_turn) = self.store_full_at {
+            return Some(last_turn + FULL_STORE_POLL);
+        }
+        self.clean_up_paused_until
     }
 }
 

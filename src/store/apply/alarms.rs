@@ -9,7 +9,9 @@ use crate::storage::{Bucket, Error, Storage, WriteBatch};
 
 /// All active alarms. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Alarms(Arc<BTreeSet<Alarm>>);
+pub struct Alarms {
+    active: Arc<BTreeSet<Alarm>>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Alarm {
@@ -31,7 +33,7 @@ impl Alarms {
             }
             true
         })?;
-        Ok(Self(Arc::new(alarms)))
+        Ok(Self { active: Arc::new(alarms) })
     }
 
     /// Raises an alarm. Returns the alarm, even if it was already active.
@@ -39,7 +41,8 @@ impl Alarms {
         if kind == AlarmType::None as i32 {
             return Vec::new();
         }
-        if Arc::make_mut(&mut self.0).insert(Alarm { member, kind }) {
+        let is_new = Arc::make_mut(&mut self.active).insert(Alarm { member, kind });
+        if is_new {
             batch.put(Bucket::Alarm, row_key(member, kind), Vec::new());
         }
         vec![AlarmMember { member_id: member, alarm: kind }]
@@ -47,7 +50,8 @@ impl Alarms {
 
     /// Clears an alarm. Returns the alarm if it was active.
     pub(crate) fn deactivate(&mut self, member: u64, kind: i32, batch: &mut WriteBatch) -> Vec<AlarmMember> {
-        if !Arc::make_mut(&mut self.0).remove(&Alarm { member, kind }) {
+        let was_active = Arc::make_mut(&mut self.active).remove(&Alarm { member, kind });
+        if !was_active {
             return Vec::new();
         }
         batch.delete(Bucket::Alarm, row_key(member, kind));
@@ -56,7 +60,7 @@ impl Alarms {
 
     /// Lists the active alarms of type `kind`. For the type NONE, lists all active alarms.
     pub fn list(&self, kind: i32) -> Vec<AlarmMember> {
-        self.0
+        self.active
             .iter()
             .filter(|alarm| kind == AlarmType::None as i32 || alarm.kind == kind)
             .map(|alarm| AlarmMember { member_id: alarm.member, alarm: alarm.kind })
@@ -64,11 +68,11 @@ impl Alarms {
     }
 
     pub fn is_active(&self, kind: AlarmType) -> bool {
-        self.0.iter().any(|alarm| alarm.kind == kind as i32)
+        self.active.iter().any(|alarm| alarm.kind == kind as i32)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.active.is_empty()
     }
 }
 
@@ -79,7 +83,8 @@ mod tests {
     #[test]
     fn alarms_are_listed_by_type() {
         let (none, no_space, corrupt) = (AlarmType::None as i32, AlarmType::Nospace as i32, AlarmType::Corrupt as i32);
-        let alarms = Alarms(Arc::new([Alarm { member: 1, kind: no_space }, Alarm { member: 2, kind: corrupt }].into()));
+        let active = [Alarm { member: 1, kind: no_space }, Alarm { member: 2, kind: corrupt }];
+        let alarms = Alarms { active: Arc::new(active.into()) };
         let members = |kind| Vec::from_iter(alarms.list(kind).iter().map(|alarm| alarm.member_id));
         assert_eq!([none, no_space, corrupt].map(members), [vec![1, 2], vec![1], vec![2]]);
     }

@@ -89,6 +89,7 @@ pub struct AppliedRequest {
     pub succeeded: bool,
 }
 
+/// The core of the applier: the replicated state, and the writes and effects of the entries since the last commit.
 pub struct Applier {
     storage: Arc<dyn Storage>,
     store: Store,
@@ -102,6 +103,7 @@ pub struct Applier {
     applied_index: u64,
     applied_term: u64,
     epochs: Epochs,
+    /// See [`View::last_unmarked_index`].
     last_unmarked_index: u64,
     /// The writes for the next commit, except the writes of `store`, which has a batch of its own.
     batch: WriteBatch,
@@ -191,12 +193,12 @@ impl Applier {
         self.store.is_newest_revision_large()
     }
 
-    /// See [`PinnedView::new`].
+    /// Keeps the rows of `view` readable after a compaction or a snapshot. See [`PinnedView::new`].
     pub(super) fn pin(&self, view: &View) -> PinnedView {
         PinnedView::new(view.kv.clone(), self.storage.clone())
     }
 
-    /// See [`mvcc::View::cleaned_revision`].
+    /// Returns whether the key index could be saved now. See [`mvcc::View::cleaned_revision`].
     pub(super) fn has_saveable_index(&self) -> bool {
         self.store.cleaned_revision().is_some()
     }
@@ -212,66 +214,79 @@ impl Applier {
     /// Applies a committed entry. Returns `None` if it is empty, is a membership change, or was applied before.
     pub fn apply(&mut self, entry: CommittedEntry) -> Option<AppliedRequest> {
         // This member's own requests are already decoded, and never nested deeply.
-        if entry.ticket.as_ref().is_some_and(|ticket| ticket.request.is_some()) {
+        if let Some(ticket) = &entry.ticket
+            && ticket.request.is_some()
+        {
             return self.apply_entry(entry);
         }
-        with_enough_stack(&entry.data.clone(), || self.apply_entry(entry))
+        let data = entry.data.clone();
+        with_enough_stack(&data, || self.apply_entry(entry))
     }
 
-    fn apply_entry(&mut self, mut entry: CommittedEntry) -> Option<AppliedRequest> {
+    fn apply_entry(&mut self, entry: CommittedEntry) -> Option<AppliedRequest> {
         if entry.index <= self.applied_index {
-            // After a restart, raft dispatches some entries again that were already applied. They have no effect. But
-            // raft waits for a notice after each membership change, so send it a notice in which `change` is `None`.
-            if entry.is_conf_change {
-                let answer = entry.ticket.map(|ticket| (ticket.reply, Err(Error::Timeout)));
-                self.set_conf_changed(ConfChanged { index: entry.index, change: None, answer });
-            } else if let Some(ticket) = entry.ticket {
-                // This entry was applied as part of a snapshot. The snapshot does not contain the result of the
-                // request, so the caller gets a timeout.
-                self.effects.answers.push((ticket.reply, Err(Error::Timeout)));
-            }
+            self.skip_applied_entry(entry);
             return None;
         }
-        // raft must dispatch the committed entries without gaps.
         assert_eq!(entry.index, self.applied_index + 1, "gap in the committed log");
         assert!(entry.term >= self.applied_term, "the terms of committed entries must not decrease");
-        self.applied_index = entry.index;
-        sim::machine()
-            .inspect(|machine| machine.on_applied(entry.index, entry.term, entry.is_conf_change, &entry.data));
         let is_new_term = entry.term > self.applied_term;
+        self.applied_index = entry.index;
         self.applied_term = entry.term;
+        if let Some(machine) = sim::machine() {
+            machine.on_applied(entry.index, entry.term, entry.is_conf_change, &entry.data);
+        }
 
         if entry.is_conf_change {
             self.epochs.add(&entry, is_new_term, &mut self.batch);
             self.apply_conf_change(entry);
             return None;
         }
+        // Each leader starts its term with an empty entry.
         if entry.data.is_empty() && entry.ticket.is_none() {
             self.epochs.add(&entry, is_new_term, &mut self.batch);
-            return None; // each leader starts its term with an empty entry
+            return None;
         }
-        let (request, caller) = match entry.ticket.take() {
-            Some(ticket) => (ticket.request, Some(ticket.reply)),
-            None => (None, None),
-        };
-        let logged = match request {
+        Some(self.apply_request(entry, is_new_term))
+    }
+
+    /// Handles an entry whose effect is already in the store. Raft dispatches such entries again after a restart, and a
+    /// snapshot can overtake them. The store does not have the result of the request, so a caller gets a timeout.
+    fn skip_applied_entry(&mut self, entry: CommittedEntry) {
+        let answer = entry.ticket.map(|ticket| (ticket.reply, Err(Error::Timeout)));
+        if entry.is_conf_change {
+            // Raft waits for a notice after each membership change, even if nothing has changed.
+            self.set_conf_changed(ConfChanged { index: entry.index, change: None, answer });
+        } else if let Some(answer) = answer {
+            self.effects.answers.push(answer);
+        }
+    }
+
+    /// Executes the request in `entry`, and queues the answer if its caller is on this member.
+    fn apply_request(&mut self, mut entry: CommittedEntry, is_new_term: bool) -> AppliedRequest {
+        let mut own_request = None;
+        let mut caller = None;
+        if let Some(ticket) = entry.ticket.take() {
+            own_request = ticket.request;
+            caller = Some(ticket.reply);
+        }
+        let logged = match own_request {
             Some(logged) => *logged,
-            None => match LoggedRequest::decode(&entry.data) {
-                Ok(logged) if sim::has(Bug::UncheckedTxnRevisions) => without_ranges(logged),
-                Ok(logged) => logged,
-                Err(e) => cannot_apply(entry.index, &e),
-            },
+            None => decode_request(&entry),
         };
         match logged.request {
             Request::ClusterMemberAttrSet(_) => self.epochs.add_published_name(&entry, &mut self.batch),
             _ => self.epochs.add(&entry, is_new_term, &mut self.batch),
         }
+
         let kind = logged.request.kind();
         let is_physical = is_physical_compaction(&logged.request);
-        // A caller that has stopped waiting never waits again, so no client gets a response whose reads were skipped.
+        // Without a waiting caller, the store skips the reads that only the response needs. This is safe, because a
+        // caller that has stopped waiting never waits again.
         let has_caller = caller.as_ref().is_some_and(ReplySender::is_awaited);
         let outcome = self.execute(logged, entry.index, has_caller);
         let succeeded = outcome.is_ok();
+
         if let Some(reply) = caller {
             if is_physical && matches!(outcome, Ok(_) | Err(Error::Compacted)) {
                 // The error `Compacted` means that the revision was already compacted. The caller then waits, too,
@@ -281,7 +296,7 @@ impl Applier {
                 self.effects.answers.push((reply, outcome));
             }
         }
-        Some(AppliedRequest { kind, succeeded })
+        AppliedRequest { kind, succeeded }
     }
 
     /// Checks whether a request is allowed, and executes it. `has_caller` means that a caller waits for the response.
@@ -296,24 +311,31 @@ impl Applier {
             // because actd ignores etcd's v2 keys.
             return request.outcome(Ok::<_, Error>(None));
         }
-        let needs = rules::needs(&request, &self.auth.access_for_entry(&header, self.leases.current_set()));
+
+        let access = self.auth.access_for_entry(&header, self.leases.current_set());
+        let needs = rules::needs(&request, &access);
         needs.permission?;
         self.check_alarms(&needs)?;
         self.request_alarm_if_full(needs.bytes);
         if mark.is_none() && request.depends_on_settings() {
             self.last_unmarked_index = index;
         }
+
         let auth = &mut self.auth;
         let batch = &mut self.batch;
         match request {
             Request::Put(put) => {
-                put.outcome(self.store.put(&put, &mut self.leases, has_caller).map_err(|e| refusal(e, index)))
+                let result = self.store.put(&put, &mut self.leases, has_caller);
+                put.outcome(result.map_err(|e| refusal(e, index)))
             }
             Request::Txn(txn) => {
-                txn.outcome(self.store.txn(&txn, &mut self.leases, has_caller).map_err(|e| refusal(e, index)))
+                let result = self.store.txn(&txn, &mut self.leases, has_caller);
+                txn.outcome(result.map_err(|e| refusal(e, index)))
             }
-            Request::DeleteRange(delete) => delete
-                .outcome(self.store.delete_range(&delete, &mut self.leases, has_caller).map_err(|e| refusal(e, index))),
+            Request::DeleteRange(delete) => {
+                let result = self.store.delete_range(&delete, &mut self.leases, has_caller);
+                delete.outcome(result.map_err(|e| refusal(e, index)))
+            }
             Request::Compaction(compaction) => {
                 let compacted = self.store.compact(compaction.revision).map_err(|e| refusal(e, index));
                 let header = self.response_header();
@@ -327,15 +349,19 @@ impl Applier {
             }
             Request::Alarm(alarm) => alarm.outcome(self.apply_alarm_request(&alarm)),
             Request::ClusterVersionSet(set) => {
-                let result = self.members.set_cluster_version(&set, self.settings.release, batch);
-                result.unwrap_or_else(|e| cannot_apply(index, &e));
+                if let Err(e) = self.members.set_cluster_version(&set, self.settings.release, batch) {
+                    cannot_apply(index, &e);
+                }
                 set.outcome(DONE)
             }
             Request::ClusterMemberAttrSet(set) => {
+                // Check this first: after `set_attributes`, the cluster no longer counts as new.
                 if self.members.is_new() {
                     self.effects.first_request_id.get_or_insert(header.id);
                 }
-                self.members.set_attributes(&set, batch).unwrap_or_else(|e| cannot_apply(index, &e));
+                if let Err(e) = self.members.set_attributes(&set, batch) {
+                    cannot_apply(index, &e);
+                }
                 set.outcome(DONE)
             }
             Request::DowngradeInfoSet(set) => {
@@ -359,11 +385,17 @@ impl Applier {
             Request::AuthUserAdd(add) => add.outcome(auth.add_user(&add, header.id, batch)),
             Request::AuthUserDelete(delete) => {
                 let deleted = auth.delete_user(&delete.name, batch);
-                delete.outcome(deleted.map(|()| self.revoke_tokens(delete.name.clone())))
+                if deleted.is_ok() {
+                    self.revoke_tokens(delete.name.clone());
+                }
+                delete.outcome(deleted)
             }
             Request::AuthUserChangePassword(change) => {
                 let changed = auth.change_password(&change, header.id, batch);
-                change.outcome(changed.map(|()| self.revoke_tokens(change.name.clone())))
+                if changed.is_ok() {
+                    self.revoke_tokens(change.name.clone());
+                }
+                change.outcome(changed)
             }
             Request::AuthUserGrantRole(grant) => grant.outcome(auth.grant_role(&grant, batch)),
             Request::AuthUserRevokeRole(revoke) => revoke.outcome(auth.revoke_role(&revoke, batch)),
@@ -384,6 +416,7 @@ impl Applier {
     }
 
     fn apply_v2(&mut self, request: &v2::Request) -> Result<Option<Arc<v2::Event>>, v2::Error> {
+        // The first write is allowed only if all members support v2 keys. One may have been added since the proposal.
         let is_first = self.v2.index() == 0;
         if is_first && self.members.iter().any(|member| !request.supported_by.contains(&member.id)) {
             return Err(v2::Error::new(v2::ErrorCode::Raft, "the members have changed; try again"));
@@ -395,11 +428,15 @@ impl Applier {
         self.effects.token_changes.push(TokenChange::Revoked { user });
     }
 
-    /// If a lease does not exist anymore, its checkpoint has no effect.
     fn set_lease_checkpoints(&mut self, request: &pb::LeaseCheckpointRequest, mark: Option<Mark>) {
-        let is_requested = mark.map_or(self.settings.persist_lease_checkpoints, |mark| mark.persist_lease_checkpoints);
+        let is_requested = match mark {
+            Some(mark) => mark.persist_lease_checkpoints,
+            None => self.settings.persist_lease_checkpoints,
+        };
+        // A cluster has a storage version from 3.6 on, and then always stores checkpoints.
         let persist = is_requested || self.members.storage_version().is_some();
         for checkpoint in &request.checkpoints {
+            // This fails only if the lease does not exist anymore, and then it needs no checkpoint.
             let _ = self.leases.checkpoint(checkpoint.id, checkpoint.remaining_ttl, persist, &mut self.batch);
         }
     }
@@ -431,7 +468,8 @@ impl Applier {
 
     /// Whether four fifths of the quota are used, so that space must be freed quickly.
     pub(crate) fn is_nearly_full(&self) -> bool {
-        self.settings.quota_bytes.is_some_and(|quota| self.store.sizes().total >= quota / 5 * 4)
+        let Some(quota) = self.settings.quota_bytes else { return false };
+        self.store.sizes().total >= quota / 5 * 4
     }
 
     fn response_header(&self) -> Option<pb::ResponseHeader> {
@@ -444,13 +482,17 @@ impl Applier {
             return Err(auth::Error::NotEnabled);
         }
         let user = self.auth.user(&login.name).ok_or(auth::Error::LoginFailed)?;
-        if user.options.is_some_and(|options| options.no_password) {
+        if let Some(options) = user.options
+            && options.no_password
+        {
             return Err(auth::Error::LoginFailed);
         }
         // All members must create the same token, including those that run etcd. The token ends with a log index: up to
         // etcd 3.4 the index of the login entry, since etcd 3.5 the index of the previous entry.
-        let is_below_3_5 = self.members.cluster_version().is_some_and(|version| version < Version::new(3, 5, 0));
-        let token_index = if is_below_3_5 { index } else { index - 1 };
+        let token_index = match self.members.cluster_version() {
+            Some(version) if version < Version::new(3, 5, 0) => index,
+            _ => index - 1,
+        };
         let token = format!("{}.{token_index}", login.simple_token);
         self.effects.token_changes.push(TokenChange::Issued { token: token.clone(), user: login.name.clone() });
         Ok(NewToken { token, auth_revision: self.auth.revision() })
@@ -461,6 +503,7 @@ impl Applier {
         grant: &pb::LeaseGrantRequest,
         mark: Option<Mark>,
     ) -> Result<pb::LeaseGrantResponse, Error> {
+        // With a mark, all members use the minimum TTL of the proposing member, and so grant the same TTL.
         let granted = match mark {
             Some(mark) => self.leases.grant_exactly(grant.id, grant.ttl.max(mark.min_lease_ttl), &mut self.batch),
             None => self.leases.grant(grant.id, grant.ttl, &mut self.batch),
@@ -495,17 +538,26 @@ impl Applier {
     }
 
     fn apply_conf_change(&mut self, entry: CommittedEntry) {
-        let change = raftpb::ConfChange::decode(entry.data.clone()).unwrap_or_else(|e| cannot_apply(entry.index, &e));
-        let kind = change.r#type();
-        let node_id = change.node_id.unwrap_or(0);
-        let change = MemberChange::decode(&change).unwrap_or_else(|e| cannot_apply(entry.index, &e));
-        if !matches!(change, MemberChange::AddWithLimit { .. }) {
+        let logged = raftpb::ConfChange::decode(entry.data.clone()).unwrap_or_else(|e| cannot_apply(entry.index, &e));
+        let member_change = MemberChange::decode(&logged).unwrap_or_else(|e| cannot_apply(entry.index, &e));
+        let is_marked = matches!(member_change, MemberChange::AddWithLimit { .. });
+        if !is_marked {
             self.last_unmarked_index = entry.index;
         }
-        let result = self.members.apply(change, self.settings.max_learners, &mut self.batch);
-        let change = result.is_ok().then_some((kind, node_id));
-        let outcome = result.map(|()| Response::Members(self.members.clone())).map_err(Error::Member);
-        let mut answer = entry.ticket.map(|t| (t.reply, outcome));
+
+        let result = self.members.apply(member_change, self.settings.max_learners, &mut self.batch);
+        // Raft gets a notice in any case, but must not change its configuration after a refusal.
+        let mut change = None;
+        if result.is_ok() {
+            let node_id = logged.node_id.unwrap_or(0);
+            change = Some((logged.r#type(), node_id));
+        }
+        let outcome = match result {
+            Ok(()) => Ok(Response::Members(self.members.clone())),
+            Err(refusal) => Err(Error::Member(refusal)),
+        };
+        // The answer goes through raft, so that the caller gets it only when raft knows the change.
+        let mut answer = entry.ticket.map(|ticket| (ticket.reply, outcome));
         if sim::has(Bug::MemberChangeAnsweredTooEarly) {
             self.effects.answers.extend(answer.take());
         }
@@ -574,11 +626,16 @@ impl Applier {
     /// Like [`Self::commit`]. If `copies_batch` is set, the effects contain the written rows.
     pub(crate) fn commit_and_copy(&mut self, copies_batch: bool) -> Result<Option<Effects>, crate::storage::Error> {
         let (mut batch, changes) = self.store.take_batch();
-        assert!(
-            changes.last().is_none_or(|newest| newest.revision.main == self.store.revision())
-                || self.store.is_newest_revision_large(),
-            "the newest change must have the revision of the store"
-        );
+        // A large revision is left out of `changes`, so it cannot be checked here.
+        if let Some(newest) = changes.last()
+            && !self.store.is_newest_revision_large()
+        {
+            assert_eq!(
+                newest.revision.main,
+                self.store.revision(),
+                "the newest change must have the revision of the store"
+            );
+        }
         batch.writes.append(&mut self.batch.writes);
         let has_applied = self.applied_index != self.stored_index;
         let has_answers = self.effects.conf_changed.is_some() || !self.effects.answers.is_empty();
@@ -586,6 +643,7 @@ impl Applier {
         if !needs_commit {
             return Ok(None);
         }
+
         if sim::has(Bug::AppliedIndexBeforeData) && has_applied {
             let mut meta = WriteBatch::default();
             meta.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
@@ -593,36 +651,47 @@ impl Applier {
             // This fails while another checkpoint runs.
             let _ = self.storage.checkpoint();
         }
-        if has_applied && !(sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning()) {
-            batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
-            batch.applied_index = self.applied_index;
-            self.epochs.write_state(&mut batch);
-            if self.stored_term != self.applied_term {
-                self.stored_term = self.applied_term;
-                batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));
+        // The applied index is in the same batch as the data. Otherwise a restart could skip or repeat entries.
+        if has_applied {
+            let omits_index = sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning();
+            if !omits_index {
+                self.write_applied_position(&mut batch);
             }
         }
-        self.effects.batch = copies_batch.then(|| batch.clone());
+        self.effects.batch = if copies_batch { Some(batch.clone()) } else { None };
         if !batch.is_empty() {
             self.storage.commit(batch)?;
         }
-        // Raft dispatches a membership change only when it is durable, and nothing after it. A start must not forget it.
+        // A restart must not forget a membership change. Its index may be recorded at once: raft dispatches such a
+        // change only when it is durable, and no later entries with it.
         if self.effects.conf_changed.is_some() && has_applied {
             self.storage.record_applied(self.applied_index)?;
         }
+
         self.stored_index = self.applied_index;
         self.has_new_hash = false;
         self.store.on_batches_committed();
         let mut effects = std::mem::take(&mut self.effects);
         effects.changes = changes;
         effects.counts = self.store.take_counts();
-        // While clients write, the computation of the hash pauses and can take long. So the callers do not wait for the
-        // hash.
+        // While clients write, the computation of the hash pauses and can take long. The callers of a compaction then
+        // wait only until its obsolete rows are deleted.
         let can_answer_without_hash = has_applied && !self.store.is_cleaning();
         if !self.store.is_compacting() || can_answer_without_hash {
             effects.answers.append(&mut self.compact_waiters);
         }
         Ok(Some(effects))
+    }
+
+    /// Adds the applied index to `batch`, with the epoch and the term that belong to it.
+    fn write_applied_position(&mut self, batch: &mut WriteBatch) {
+        batch.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
+        batch.applied_index = self.applied_index;
+        self.epochs.write_state(batch);
+        if self.stored_term != self.applied_term {
+            self.stored_term = self.applied_term;
+            batch.put(Bucket::Meta, APPLIED_TERM_KEY, Bytes::copy_from_slice(&self.applied_term.to_be_bytes()));
+        }
     }
 
     /// Returns a view of the current state. All applied entries must already be in the store, so call [`Self::commit`]
@@ -671,12 +740,20 @@ impl mvcc::store::Leases for Leases {
 /// If the store of this member cannot be read, this is no refusal: the other members have executed the request. So the
 /// process ends, before the entry counts as applied. After a restart, the entry is applied again.
 fn refusal(error: mvcc::Error, index: u64) -> Error {
-    Error::try_from(error).unwrap_or_else(|e| {
-        if sim::has(Bug::FailedReadRefusesWrite) {
-            return Error::Timeout;
-        }
-        cannot_apply(index, &e)
-    })
+    match Error::try_from(error) {
+        Ok(refusal) => refusal,
+        Err(_) if sim::has(Bug::FailedReadRefusesWrite) => Error::Timeout,
+        Err(e) => cannot_apply(index, &e),
+    }
+}
+
+/// Decodes the request in an entry. Ends the process if this fails, because an entry must never be skipped.
+fn decode_request(entry: &CommittedEntry) -> LoggedRequest {
+    match LoggedRequest::decode(&entry.data) {
+        Ok(logged) if sim::has(Bug::UncheckedTxnRevisions) => without_ranges(logged),
+        Ok(logged) => logged,
+        Err(e) => cannot_apply(entry.index, &e),
+    }
 }
 
 /// Ends the process, because this member cannot apply an entry that the other members apply.
@@ -703,14 +780,11 @@ fn without_ranges(mut logged: LoggedRequest) -> LoggedRequest {
 
 /// Reads a number from `Bucket::Meta`. Returns 0 if the row does not exist.
 pub fn read_meta_number(storage: &dyn Storage, key: &[u8]) -> Result<u64, crate::storage::Error> {
-    match storage.get(Bucket::Meta, key)? {
-        None => Ok(0),
-        Some(row) => row.as_ref().try_into().map(u64::from_be_bytes).map_err(|_| {
-            crate::storage::Error::Fatal(format!(
-                "row {} of the bucket meta has {} bytes instead of 8",
-                String::from_utf8_lossy(key),
-                row.len()
-            ))
-        }),
-    }
+    let Some(row) = storage.get(Bucket::Meta, key)? else { return Ok(0) };
+    let Ok(bytes) = <[u8; 8]>::try_from(&row[..]) else {
+        let name = String::from_utf8_lossy(key);
+        let reason = format!("row {name} of the bucket meta has {} bytes instead of 8", row.len());
+        return Err(crate::storage::Error::Fatal(reason));
+    };
+    Ok(u64::from_be_bytes(bytes))
 }

@@ -3,16 +3,17 @@
 //! A second cluster started with the same flags, a cloned disk and an old disk all have the ids, indexes and terms of
 //! the original. So the applier keeps two more numbers. They are equal on all members, and snapshots carry them:
 //!
-//! * A **running hash** of the applied entries. It begins again with each entry in which a member publishes its name. Such
-//!   an entry has a random id, so its hash also identifies the history before it.
-//! * The **epoch**: the hash after the last entry at which a copy of the disk could have diverged. These are a published name,
-//!   the first entry of a term, and a membership change. Each member publishes its name before it serves clients.
+//! * A **running hash** of the applied entries. It begins again with each entry in which a member publishes its name.
+//!   Such an entry has a random id, so its hash also identifies the history before it.
+//! * The **epoch**: the hash after the last entry at which a copy of the disk could have diverged. Such entries are a
+//!   published name, the first entry of a term, and a membership change. Each member publishes its name before it
+//!   serves clients.
 //!
-//! Each epoch has a [`Link`] to the state from which it began. The links of all copies form a tree, in which the continuous
-//! backup finds out whether one state descends from another (`backup::ancestry`).
+//! Each epoch has a [`Link`] to the state from which it began. The links of all copies form a tree, in which the
+//! continuous backup finds out whether one state descends from another (`backup::ancestry`).
 //!
-//! etcd does not update these rows, and a restore changes the index. Both numbers are then unknown until the
-//! next published name. The old row still names an ancestor, so it becomes the parent of the next epoch.
+//! etcd does not update these rows, and a restore changes the index. Both numbers are then unknown until the next
+//! published name. The old row still names an ancestor, so it becomes the parent of the next epoch.
 
 use std::sync::Arc;
 
@@ -38,11 +39,12 @@ pub struct LogState {
 
 impl LogState {
     pub fn decode(row: &[u8]) -> Option<Self> {
-        decode_triples(row).next().map(|[index, epoch, hash]| Self { index, epoch, hash })
+        let [index, epoch, hash] = decode_triples(row).next()?;
+        Some(Self { index, epoch, hash })
     }
 }
 
-/// Says that all states of `epoch` descend from the state of `parent` at `parent_index`. `parent` is 0 if it is unknown.
+/// All states of `epoch` descend from the state of `parent` at `parent_index`. `parent` is 0 if it is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
     pub epoch: u64,
@@ -63,10 +65,12 @@ pub struct Epochs {
 impl Epochs {
     /// Takes the rows [`EPOCH_KEY`] and [`EPOCH_LINKS_KEY`] of a store.
     pub fn decode(state: Option<&[u8]>, links: Option<&[u8]>, applied_index: u64) -> Self {
-        let last = state.and_then(LogState::decode).unwrap_or_default();
+        let last = LogState::decode(state.unwrap_or_default()).unwrap_or_default();
         let links = decode_triples(links.unwrap_or_default());
         let links = links.map(|[epoch, parent, parent_index]| Link { epoch, parent, parent_index }).collect();
-        Self { last, is_current: last.epoch != 0 && last.index == applied_index, links }
+        // The indexes differ if etcd has applied entries to this store, or if the store was restored.
+        let is_current = last.epoch != 0 && last.index == applied_index;
+        Self { last, is_current, links }
     }
 
     /// Returns the state of the store. Its epoch and hash are 0 if they are unknown.
@@ -76,15 +80,19 @@ impl Epochs {
 
     /// Adds an entry in which a member publishes its name.
     pub(super) fn add_published_name(&mut self, entry: &CommittedEntry, batch: &mut WriteBatch) {
-        self.begin_epoch(entry.index, xxh3_64_with_seed(&entry.data, entry.index), batch);
+        // This hash does not depend on the previous one, so members that do not know that one get the same result.
+        let hash = xxh3_64_with_seed(&entry.data, entry.index);
+        self.begin_epoch(entry.index, hash, batch);
     }
 
     /// Adds any other entry.
     pub(super) fn add(&mut self, entry: &CommittedEntry, is_new_term: bool, batch: &mut WriteBatch) {
+        // The running hash stays unknown until the next published name.
         if !self.is_current {
             return;
         }
-        let hash = xxh3_64_with_seed(&entry.data, self.last.hash.wrapping_add(entry.term));
+        let seed = self.last.hash.wrapping_add(entry.term);
+        let hash = xxh3_64_with_seed(&entry.data, seed);
         if is_new_term || entry.is_conf_change {
             self.begin_epoch(entry.index, hash, batch);
         } else {
@@ -93,13 +101,18 @@ impl Epochs {
     }
 
     fn begin_epoch(&mut self, index: u64, hash: u64, batch: &mut WriteBatch) {
-        let link = Link { epoch: hash.max(1), parent: self.last.epoch, parent_index: self.last.index };
-        let kept = &self.links[self.links.len().saturating_sub(LINKS_MAX - 1)..];
+        // The epoch 0 means "unknown".
+        let epoch = hash.max(1);
+        let link = Link { epoch, parent: self.last.epoch, parent_index: self.last.index };
+        let dropped_count = self.links.len().saturating_sub(LINKS_MAX - 1);
+        let kept = &self.links[dropped_count..];
         self.links = kept.iter().copied().chain([link]).collect();
-        self.last = LogState { index, epoch: link.epoch, hash };
+        self.last = LogState { index, epoch, hash };
         self.is_current = true;
+
         let numbers = self.links.iter().flat_map(|link| [link.epoch, link.parent, link.parent_index]);
-        batch.put(Bucket::Meta, EPOCH_LINKS_KEY, numbers.flat_map(u64::to_be_bytes).collect::<Bytes>());
+        let row: Bytes = numbers.flat_map(u64::to_be_bytes).collect();
+        batch.put(Bucket::Meta, EPOCH_LINKS_KEY, row);
     }
 
     /// Must be called for each batch that changes the applied index.
@@ -112,8 +125,9 @@ impl Epochs {
     }
 }
 
+/// Reads a row as groups of three big-endian numbers. An incomplete group at the end is ignored.
 fn decode_triples(row: &[u8]) -> impl Iterator<Item = [u64; 3]> {
-    row.chunks_exact(24).map(|mut triple| [(); 3].map(|()| triple.get_u64()))
+    row.chunks_exact(24).map(|mut triple| [triple.get_u64(), triple.get_u64(), triple.get_u64()])
 }
 
 #[cfg(test)]
@@ -125,9 +139,10 @@ mod tests {
         let (mut batch, mut last_term) = (WriteBatch::default(), 1);
         for (&(term, data), index) in entries.iter().zip(first_index..) {
             let entry = CommittedEntry { index, term, is_conf_change: false, data: data.into(), ticket: None };
-            match data.starts_with("name") {
-                true => epochs.add_published_name(&entry, &mut batch),
-                false => epochs.add(&entry, term > last_term, &mut batch),
+            if data.starts_with("name") {
+                epochs.add_published_name(&entry, &mut batch);
+            } else {
+                epochs.add(&entry, term > last_term, &mut batch);
             }
             last_term = term;
         }

@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug)]
 pub struct CommittedEntries {
     pub entries: Vec<CommittedEntry>,
-    /// When raft has sent them.
+    /// When raft sent them.
     pub sent_at: Instant,
 }
 
@@ -37,7 +37,7 @@ pub enum Control {
     /// The result of a [`crate::mvcc::hash::CompactionHashJob`] that the applier has started. `None` if the job has
     /// failed.
     Hashed(Option<HashKv>),
-    /// The letters of simple tokens that have expired. The applier frees their memory.
+    /// The random parts of simple tokens that have expired. The applier frees their memory.
     RemoveTokens(Vec<Arc<str>>),
     /// Tells the applier to stop. Queued entries are applied after the next start, and their callers get an error. The
     /// applier drops this sender when it has ended, so that the other side can wait for the end.

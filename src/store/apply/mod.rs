@@ -68,6 +68,10 @@ use crate::request::{CommittedEntry, LoggedRequest};
 /// Returns whether this version of actd can apply a log entry with this content. A leader rejects a proposal that it
 /// cannot apply, because the committed entry would end the process of every member with this version.
 pub fn can_apply(data: &Bytes) -> bool {
-    data.is_empty()
-        || LoggedRequest::decode_proposal(data).is_some_and(|logged| rules::check_name_length(&logged.request).is_ok())
+    // Each leader starts its term with an empty entry.
+    if data.is_empty() {
+        return true;
+    }
+    let Some(logged) = LoggedRequest::decode_proposal(data) else { return false };
+    rules::check_name_length(&logged.request).is_ok()
 }

@@ -6,54 +6,131 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// For each ring, the distance between its entries.
-const STEPS: [u64; 3] = [1, 64, 4096];
-const SLOTS: usize = 256;
+/// For each ring, the distance between the indexes of its entries.
+const STEPS: [u64; RINGS] = [1, 64, 4096];
+const RINGS: usize = 3;
+const SLOTS_PER_RING: usize = 256;
 
-/// The index of a log entry, and the lower half of the revision after it.
+/// The index of a log entry, and the lower 32 bits of the revision after it. Members send these pairs to each other.
 pub type RevisionMark = (u64, u32);
 
-/// A slot contains the lower halves of an index and of its revision, so that readers get both at once. 0 means empty.
-pub struct RevisionMarks([[AtomicU64; SLOTS]; STEPS.len()]);
+pub struct RevisionMarks {
+    rings: [[Slot; SLOTS_PER_RING]; RINGS],
+}
 
 impl Default for RevisionMarks {
     fn default() -> Self {
-        Self([const { [const { AtomicU64::new(0) }; SLOTS] }; STEPS.len()])
+        Self { rings: [const { [const { Slot::empty() }; SLOTS_PER_RING] }; RINGS] }
     }
 }
 
 impl RevisionMarks {
-    /// Returns the slots for an index, in the rings that keep it.
-    fn slots(&self, index: u64) -> impl Iterator<Item = &AtomicU64> {
-        let rings = self.0.iter().zip(STEPS).filter(move |(_, step)| index > 0 && index.is_multiple_of(*step));
-        rings.map(move |(ring, step)| &ring[(index / step) as usize % SLOTS])
-    }
-
+    /// Remembers that the store had `revision` after the entry `index`.
     pub(super) fn add(&self, index: u64, revision: i64) {
-        self.slots(index).for_each(|slot| slot.store(index << 32 | u64::from(revision as u32), Relaxed));
+        for ring in 0..RINGS {
+            if let Some(slot) = self.slot(ring, index) {
+                slot.set(index, revision);
+            }
+        }
     }
 
     /// Must be called when another store replaces this member's.
     pub(super) fn clear(&self) {
-        self.0.iter().flatten().for_each(|slot| slot.store(0, Relaxed));
-    }
-
-    fn revision_at(&self, index: u64) -> Option<u32> {
-        let has_index = |slot: &u64| *slot != 0 && (slot >> 32) as u32 == index as u32;
-        let slot = self.slots(index).map(|slot| slot.load(Relaxed)).find(has_index)?;
-        Some(slot as u32)
+        for slot in self.rings.as_flattened() {
+            slot.clear();
+        }
     }
 
     /// Returns the newest mark of each ring up to the index `applied`, the newest first.
     pub fn newest(&self, applied: u64) -> Vec<RevisionMark> {
-        let indexes = STEPS.iter().map(|step| applied - applied % step);
-        indexes.filter_map(|index| Some((index, self.revision_at(index)?))).collect()
+        let mut marks = Vec::new();
+        for step in STEPS {
+            let index = applied - applied % step;
+            if let Some(revision) = self.revision_at(index) {
+                marks.push((index, revision));
+            }
+        }
+        marks
     }
 
     /// Returns another member's revision minus this member's, after the same entry. `marks` is the other's result of
     /// [`Self::newest`]. Returns `None` if this member knows none of these entries.
     pub fn difference(&self, marks: &[RevisionMark]) -> Option<i32> {
-        marks.iter().find_map(|(index, revision)| Some(revision.wrapping_sub(self.revision_at(*index)?) as i32))
+        for &(index, other_revision) in marks {
+            if let Some(own_revision) = self.revision_at(index) {
+                // The lower 32 bits give the right result as long as the revisions are less than 2^31 apart.
+                return Some(other_revision.wrapping_sub(own_revision) as i32);
+            }
+        }
+        None
+    }
+
+    /// Returns the lower 32 bits of the revision after the entry `index`, if a ring still has it.
+    fn revision_at(&self, index: u64) -> Option<u32> {
+        for ring in 0..RINGS {
+            if let Some(slot) = self.slot(ring, index)
+                && let Some(revision) = slot.revision_at(index)
+            {
+                return Some(revision);
+            }
+        }
+        None
+    }
+
+    /// Returns the slot of the entry `index` in a ring, or `None` if the ring skips this entry.
+    fn slot(&self, ring: usize, index: u64) -> Option<&Slot> {
+        let step = STEPS[ring];
+        // The log begins at index 1.
+        if index == 0 || !index.is_multiple_of(step) {
+            return None;
+        }
+        let position = (index / step) as usize % SLOTS_PER_RING;
+        Some(&self.rings[ring][position])
+    }
+}
+
+/// The revision after one entry.
+///
+/// The index and the revision share one atomic word, so that a reader without a lock never gets the index of one entry
+/// with the revision of another. Only the lower 32 bits of each fit:
+///
+/// ```text
+/// bits 63..32: index | bits 31..0: revision
+/// ```
+struct Slot {
+    word: AtomicU64,
+}
+
+impl Slot {
+    const EMPTY_WORD: u64 = 0;
+
+    const fn empty() -> Self {
+        Self { word: AtomicU64::new(Self::EMPTY_WORD) }
+    }
+
+    fn set(&self, index: u64, revision: i64) {
+        let index_bits = u64::from(index as u32);
+        let revision_bits = u64::from(revision as u32);
+        self.word.store((index_bits << 32) | revision_bits, Relaxed);
+    }
+
+    fn clear(&self) {
+        self.word.store(Self::EMPTY_WORD, Relaxed);
+    }
+
+    /// Returns the revision if the slot contains the entry `index`.
+    fn revision_at(&self, index: u64) -> Option<u32> {
+        let word = self.word.load(Relaxed);
+        if word == Self::EMPTY_WORD {
+            return None;
+        }
+        let index_bits = (word >> 32) as u32;
+        let revision_bits = word as u32;
+        // The ring reuses its slots, so this one may contain an earlier or a later entry.
+        if index_bits != index as u32 {
+            return None;
+        }
+        Some(revision_bits)
     }
 }
 

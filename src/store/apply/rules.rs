@@ -20,22 +20,23 @@ pub(crate) struct Needs {
 impl View {
     /// Returns whether the user of a request has the permission for it now.
     pub fn is_permitted(&self, logged: &LoggedRequest) -> bool {
-        needs(&logged.request, &self.auth.access_for_entry(&logged.header, &self.leases)).permission.is_ok()
+        let access = self.auth.access_for_entry(&logged.header, &self.leases);
+        needs(&logged.request, &access).permission.is_ok()
     }
 }
 
 pub(crate) fn needs(request: &Request, access: &Access) -> Needs {
-    let data = |permission, bytes| Needs { permission, bytes, intact_data: true };
-    let other = |permission| Needs { permission, bytes: 0, intact_data: false };
+    let data_request = |permission, bytes| Needs { permission, bytes, intact_data: true };
+    let other_request = |permission| Needs { permission, bytes: 0, intact_data: false };
     match request {
-        Request::Put(put) => data(access.check_put(put), put_cost(put)),
-        Request::Txn(txn) => data(access.check_txn(txn), txn_cost(txn)),
-        Request::DeleteRange(delete) => data(access.check_delete(delete), 0),
-        Request::LeaseRevoke(revoke) => data(access.check_lease(revoke.id), 0),
+        Request::Put(put) => data_request(access.check_put(put), put_cost(put)),
+        Request::Txn(txn) => data_request(access.check_txn(txn), txn_cost(txn)),
+        Request::DeleteRange(delete) => data_request(access.check_delete(delete), 0),
+        Request::LeaseRevoke(revoke) => data_request(access.check_lease(revoke.id), 0),
         // The member that has proposed these requests has checked the permission.
-        Request::LeaseGrant(_) => data(Ok(()), LEASE_GRANT_COST),
-        Request::V2(request) => data(Ok(()), request.cost()),
-        Request::Compaction(_) => data(Ok(()), 0),
+        Request::LeaseGrant(_) => data_request(Ok(()), LEASE_GRANT_COST),
+        Request::V2(request) => data_request(Ok(()), request.cost()),
+        Request::Compaction(_) => data_request(Ok(()), 0),
         Request::LimitChange(_)
         | Request::AuthEnable(_)
         | Request::AuthDisable(_)
@@ -47,7 +48,7 @@ pub(crate) fn needs(request: &Request, access: &Access) -> Needs {
         | Request::AuthRoleAdd(_)
         | Request::AuthRoleDelete(_)
         | Request::AuthRoleGrantPermission(_)
-        | Request::AuthRoleRevokePermission(_) => other(access.check_root()),
+        | Request::AuthRoleRevokePermission(_) => other_request(access.check_root()),
         Request::LeaseCheckpoint(_)
         | Request::Alarm(_)
         | Request::ClusterVersionSet(_)
@@ -60,7 +61,7 @@ pub(crate) fn needs(request: &Request, access: &Access) -> Needs {
         | Request::AuthUserList(_)
         | Request::AuthRoleGet(_)
         | Request::AuthRoleList(_)
-        | Request::DowngradeVersionTest(_) => other(Ok(())),
+        | Request::DowngradeVersionTest(_) => other_request(Ok(())),
     }
 }
 

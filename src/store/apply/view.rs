@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -35,7 +35,7 @@ pub struct View {
     pub applied_index: u64,
     pub applied_term: u64,
     pub epochs: Epochs,
-    /// The last entry of this process whose result may depend on this member's settings, or 0. See [`super::Settings`].
+    /// The last entry since the start whose result may depend on this member's [`super::Settings`], or 0.
     pub last_unmarked_index: u64,
 }
 
@@ -64,9 +64,9 @@ impl View {
             persist_lease_checkpoints: false,
             quota_bytes: None,
         };
-        super::Applier::open(Arc::new(crate::storage::MemStorage::new()), settings)
-            .expect("an empty store opens")
-            .view()
+        let storage = Arc::new(crate::storage::MemStorage::new());
+        let applier = super::Applier::open(storage, settings).expect("an empty store opens");
+        applier.view()
     }
 }
 
@@ -84,8 +84,10 @@ pub struct ViewCell {
     pub last_commit: Arc<LastCommit>,
 }
 
-/// When raft has sent the newest batch that was applied. A read that has waited for this batch has waited for the quorum until then,
-/// and for the applier afterwards.
+/// The time at which raft sent the newest batch that was applied. It divides the wait of a read into two stages: before
+/// this time the read waited for the quorum, and afterwards for the applier.
+///
+/// An `Instant` cannot be atomic, so the time is stored as its distance from the first such time.
 #[derive(Default)]
 pub struct LastCommit {
     first: OnceLock<Instant>,
@@ -94,16 +96,19 @@ pub struct LastCommit {
 
 impl LastCommit {
     pub(super) fn set(&self, time: Instant) {
-        let nanos = time.saturating_duration_since(*self.first.get_or_init(|| time)).as_nanos() as u64;
+        let first = *self.first.get_or_init(|| time);
+        let nanos = time.saturating_duration_since(first).as_nanos() as u64;
         self.nanos_after_first.store(nanos, Ordering::Relaxed);
     }
 
     pub fn get(&self) -> Option<Instant> {
-        Some(*self.first.get()? + Duration::from_nanos(self.nanos_after_first.load(Ordering::Relaxed)))
+        let first = *self.first.get()?;
+        let nanos = self.nanos_after_first.load(Ordering::Relaxed);
+        Some(first + Duration::from_nanos(nanos))
     }
 }
 
-/// Offers the rows that a compaction deletes to the readers that still need them. It lives only while a reader holds it.
+/// Keeps the rows that a compaction deletes, for readers that still need them. It is freed when no reader holds it.
 pub struct Compaction {
     pub revision: i64,
     /// The last view without this compaction.
@@ -111,13 +116,14 @@ pub struct Compaction {
     pub next: NextCompaction,
 }
 
-/// Is set before the view with the compaction is published. From then on, it keeps old rows in memory and on the disk.
+/// A cell for the next compaction. The applier fills it before it publishes the view with that compaction. From then
+/// on, whoever holds the cell keeps the old rows in memory and on the disk.
 pub type NextCompaction = Arc<SetOnce<Compaction>>;
 
 /// The tasks that wait for a new view.
 #[derive(Default)]
 struct Subscribers {
-    count: std::sync::atomic::AtomicUsize,
+    count: AtomicUsize,
     notify: Notify,
 }
 
@@ -150,6 +156,7 @@ impl ViewCell {
         assert_not_older(&old, &view);
         let has_v2_changes = !Arc::ptr_eq(&old.v2, &view.v2);
         let has_new_limits = old.limits.version != view.limits.version;
+        // Store the view first. A task that is woken earlier would find the old view, and wait again.
         self.current.store(view);
         if has_new_limits {
             self.limits_changed.notify_waiters();
@@ -157,7 +164,7 @@ impl ViewCell {
         if has_v2_changes {
             self.v2_changed.notify_waiters();
         }
-        if self.subscribers.count.load(std::sync::atomic::Ordering::SeqCst) > 0 {
+        if self.subscribers.count.load(Ordering::SeqCst) > 0 {
             self.subscribers.notify.notify_waiters();
         }
     }
@@ -167,14 +174,16 @@ impl ViewCell {
         let next = NextCompaction::default();
         let compaction =
             Compaction { revision: view.kv.compact_revision, before: Arc::new(before), next: next.clone() };
-        // IMPORTANT: in this order. A reader that sees the view must find the rows, and one that gets `next` must see the view.
+        // IMPORTANT: keep the order of these three steps. A reader that sees the new view must find the old rows in the
+        // cell that it holds. A reader that gets the empty cell `next` must see the new view.
         let is_first = self.next_compaction.load().set(compaction).is_ok();
         debug_assert!(is_first, "only the applier publishes compactions");
         self.publish(view);
         self.next_compaction.store(next);
     }
 
-    /// Leads to each compaction that a view lacks, if that view is loaded after this call.
+    /// Returns the cell for the next compaction. Call this before loading a view: the cell and its successors then
+    /// receive every compaction that the view lacks.
     pub fn next_compaction(&self) -> NextCompaction {
         self.next_compaction.load_full()
     }
@@ -182,15 +191,18 @@ impl ViewCell {
     /// Returns the current view if `condition` returns true for it. Otherwise waits until a view that meets the
     /// condition is published, and returns this view.
     pub async fn until(&self, condition: impl FnMut(&View) -> bool) -> Arc<View> {
-        use std::sync::atomic::Ordering::SeqCst;
-        struct Subscription<'a>(&'a Subscribers);
+        /// Lowers the count again, also if the caller drops this future.
+        struct Subscription<'a> {
+            count: &'a AtomicUsize,
+        }
         impl Drop for Subscription<'_> {
             fn drop(&mut self) {
-                self.0.count.fetch_sub(1, SeqCst);
+                self.count.fetch_sub(1, Ordering::SeqCst);
             }
         }
-        self.subscribers.count.fetch_add(1, SeqCst);
-        let _subscription = Subscription(&self.subscribers);
+        // Raise the count before the first check, because `publish` wakes nobody while it is 0.
+        self.subscribers.count.fetch_add(1, Ordering::SeqCst);
+        let _subscription = Subscription { count: &self.subscribers.count };
         self.wait(&self.subscribers.notify, condition).await
     }
 
@@ -261,7 +273,7 @@ pub struct BatchTimes {
 }
 
 impl PublishedView {
-    /// Watchers read the revisions that the hub has missed from the store.
+    /// Returns a view that comes without its changes. Watchers read the revisions that they have missed from the store.
     pub fn without_changes(view: Arc<mvcc::View>, raft_term: u64) -> Self {
         Self { view, changes: Arc::from([]), large_revision: None, raft_term, times: None }
     }
