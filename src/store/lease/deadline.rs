@@ -6,36 +6,50 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::SeqCst},
 };
 
-/// A deadline in milliseconds, on the clock of the expirer. It is 0 while direct renewals are disabled.
+/// The value of a deadline while direct renewals are disabled.
+const DISABLED: u64 = 0;
+
+/// A deadline in milliseconds, on the clock of the expirer. At first, direct renewals are disabled.
 #[derive(Clone, Debug, Default)]
-pub struct Deadline(Arc<AtomicU64>);
+pub struct Deadline {
+    at_ms: Arc<AtomicU64>,
+}
 
 impl Deadline {
     /// Enables direct renewals, and sets the deadline unless a direct renewal has already set a later one. Only the
     /// expirer calls this function.
     pub(crate) fn enable_renewals(&self, deadline: u64) {
-        self.0.fetch_max(deadline, SeqCst);
+        self.at_ms.fetch_max(deadline, SeqCst);
     }
 
     /// Returns the deadline in milliseconds, or 0 if direct renewals are disabled.
     pub(crate) fn get(&self) -> u64 {
-        self.0.load(SeqCst)
+        self.at_ms.load(SeqCst)
     }
 
     /// Disables direct renewals. From then on, only the expirer can renew the lease.
     pub(crate) fn disable_renewals(&self) {
-        self.0.store(0, SeqCst);
+        self.at_ms.store(DISABLED, SeqCst);
     }
 
     /// If the deadline has passed, disables direct renewals and returns true. Otherwise changes nothing and returns
     /// false.
     pub(crate) fn disable_renewals_if_expired(&self, now: u64) -> bool {
-        self.0.fetch_update(SeqCst, SeqCst, |deadline| (deadline <= now).then_some(0)).is_ok()
+        let disable_if_expired = |deadline: u64| if deadline <= now { Some(DISABLED) } else { None };
+        self.at_ms.fetch_update(SeqCst, SeqCst, disable_if_expired).is_ok()
     }
 
     /// Renews the lease, so that its deadline is at least `now + ttl_ms`. Returns false if direct renewals are disabled
     /// or the deadline has passed.
     pub(super) fn renew(&self, now: u64, ttl_ms: u64) -> bool {
-        self.0.fetch_update(SeqCst, SeqCst, |deadline| (deadline > now).then(|| deadline.max(now + ttl_ms))).is_ok()
+        let extend = |deadline: u64| {
+            // This includes `DISABLED`, which is never later than `now`.
+            if deadline <= now {
+                return None;
+            }
+            // Another handler, which read the clock later, may already have set a later deadline.
+            Some(deadline.max(now + ttl_ms))
+        };
+        self.at_ms.fetch_update(SeqCst, SeqCst, extend).is_ok()
     }
 }

@@ -22,8 +22,9 @@ pub const TTL_MAX: i64 = 9_000_000_000;
 /// Returns the minimum TTL of leases in seconds. It is one and a half election timeouts, so that a lease does not
 /// expire during an election.
 pub fn min_ttl(election_ticks: u64, heartbeat_ms: u64) -> i64 {
-    let millis = (3 * election_ticks / 2).saturating_mul(heartbeat_ms);
-    i64::try_from(millis.div_ceil(1000)).unwrap_or(TTL_MAX)
+    let ticks = 3 * election_ticks / 2;
+    let seconds = ticks.saturating_mul(heartbeat_ms).div_ceil(1000);
+    i64::try_from(seconds).unwrap_or(TTL_MAX)
 }
 
 /// Converts seconds to milliseconds. Stored rows and log entries may contain any number. So the value is limited, and

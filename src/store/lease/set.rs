@@ -70,7 +70,8 @@ impl LeaseSet {
     /// caller must then ask the expirer. `now` is the time in milliseconds, on the clock of the expirer.
     pub fn renew(&self, id: i64, now: u64) -> Option<i64> {
         let lease = self.leases.get(&id)?;
-        lease.deadline.renew(now, secs_to_ms(lease.ttl)).then_some(lease.ttl)
+        let is_renewed = lease.deadline.renew(now, secs_to_ms(lease.ttl));
+        if is_renewed { Some(lease.ttl) } else { None }
     }
 
     /// Returns the shared deadline of a lease, which [`Self::renew`] extends.
@@ -81,20 +82,27 @@ impl LeaseSet {
     /// Iterates over the keys attached to the lease `id`, in ascending order. There are none if the lease does not
     /// exist.
     pub fn keys(&self, id: i64) -> impl Iterator<Item = &[u8]> {
-        let (one, many) = match self.leases.get(&id).map(|lease| &lease.keys) {
-            None | Some(LeaseKeys::None) => (None, None),
-            Some(LeaseKeys::One(key)) => (Some(&**key), None),
-            Some(LeaseKeys::Many(keys)) => (None, Some(keys)),
-        };
-        one.into_iter().chain(many.into_iter().flatten().map(|key| &**key))
+        // All cases must return the same type of iterator, so it is a chain of two parts that may be empty.
+        let mut only_key = None;
+        let mut key_set = None;
+        match self.leases.get(&id).map(|lease| &lease.keys) {
+            None | Some(LeaseKeys::None) => {}
+            Some(LeaseKeys::One(key)) => only_key = Some(key),
+            Some(LeaseKeys::Many(keys)) => key_set = Some(keys),
+        }
+        let keys_in_set = key_set.into_iter().flatten();
+        only_key.into_iter().chain(keys_in_set).map(|key| &key[..])
     }
 
     /// Returns the first key of the lease `id` that is not lower than `from`.
     pub fn next_key(&self, id: i64, from: &[u8]) -> Option<&[u8]> {
         match &self.leases.get(&id)?.keys {
-            LeaseKeys::None => None,
-            LeaseKeys::One(key) => Some(&**key).filter(|key| *key >= from),
-            LeaseKeys::Many(keys) => keys.range::<_, [u8]>((Included(from), Unbounded)).next().map(|key| &**key),
+            LeaseKeys::One(key) if key[..] >= *from => Some(&key[..]),
+            LeaseKeys::One(_) | LeaseKeys::None => None,
+            LeaseKeys::Many(keys) => {
+                let key = keys.range::<_, [u8]>((Included(from), Unbounded)).next()?;
+                Some(&key[..])
+            }
         }
     }
 
@@ -113,24 +121,26 @@ impl LeaseSet {
     }
 
     pub(super) fn insert(&mut self, id: i64, ttl: i64, remaining: i64) {
-        self.leases.insert(
-            id,
-            Lease { ttl, remaining_at_checkpoint: remaining, keys: LeaseKeys::None, deadline: Deadline::default() },
-        );
+        let lease =
+            Lease { ttl, remaining_at_checkpoint: remaining, keys: LeaseKeys::None, deadline: Deadline::default() };
+        let replaced = self.leases.insert(id, lease);
+        debug_assert!(replaced.is_none(), "a new lease must have an unused id");
     }
 
     /// Removes a lease, and returns its keys in ascending order. Returns `None` if the lease does not exist.
     pub(super) fn remove(&mut self, id: i64) -> Option<Vec<Arc<[u8]>>> {
-        Some(match self.leases.remove(&id)?.keys {
+        let lease = self.leases.remove(&id)?;
+        let keys = match lease.keys {
             LeaseKeys::None => Vec::new(),
             LeaseKeys::One(key) => vec![key],
             LeaseKeys::Many(keys) => keys.iter().cloned().collect(),
-        })
+        };
+        Some(keys)
     }
 
     pub(super) fn set_checkpoint(&mut self, id: i64, remaining: i64) {
-        self.leases.get_mut(&id).expect("the caller has checked that the lease exists").remaining_at_checkpoint =
-            remaining;
+        let lease = self.leases.get_mut(&id).expect("the caller has checked that the lease exists");
+        lease.remaining_at_checkpoint = remaining;
     }
 
     /// Attaches a key to a lease. Returns false if the lease does not exist.
@@ -153,7 +163,10 @@ impl LeaseSet {
         let lease = self.leases.get_mut(&id).expect("keys are attached to leases that exist");
         match &mut lease.keys {
             LeaseKeys::None => {}
-            LeaseKeys::One(_) => lease.keys = LeaseKeys::None,
+            LeaseKeys::One(only_key) => {
+                debug_assert_eq!(&only_key[..], key, "a key is detached only from its own lease");
+                lease.keys = LeaseKeys::None;
+            }
             LeaseKeys::Many(keys) => {
                 keys.remove(key);
                 if keys.len() == 1 {

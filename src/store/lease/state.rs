@@ -84,7 +84,7 @@ impl Leases {
         for key in &keys {
             self.lease_by_key.remove(key);
         }
-        // A hash map never shrinks by itself, and the deletion of the keys needs the memory.
+        // A hash map never shrinks by itself. Free its memory now, because the caller needs memory to delete the keys.
         if self.lease_by_key.len() < self.lease_by_key.capacity() / 8 {
             self.lease_by_key.shrink_to_fit();
         }
@@ -115,7 +115,8 @@ impl Leases {
     /// Panics if the lease does not exist.
     pub fn attach(&mut self, lease: i64, key: &Bytes) {
         if lease == 0 {
-            return self.detach(key);
+            self.detach(key);
+            return;
         }
         assert!(self.set.contains(lease), "cannot attach a key to the unknown lease {lease:x}");
         if self.lease_of(key) == lease {
@@ -144,7 +145,11 @@ fn put_row(batch: &mut WriteBatch, id: i64, ttl: i64, remaining_ttl: i64) {
     batch.put(Bucket::Lease, Bytes::copy_from_slice(&row_key(id)), row.encode_to_vec());
 }
 
+/// Returns `None` if the row is damaged: its value cannot be decoded, or has another id than its key.
 fn decode_row(key: &[u8], value: Bytes) -> Option<leasepb::Lease> {
     let row = leasepb::Lease::decode(value).ok()?;
-    (key == row_key(row.id)).then_some(row)
+    if key != row_key(row.id) {
+        return None;
+    }
+    Some(row)
 }

@@ -27,7 +27,8 @@ use crate::lease::LeaseSet;
 const REQUESTS_MAX: usize = 10_000;
 /// How often the actor wakes while a deadline is near, or while renewals wait for the applier.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// If the next deadline is further away than this, the actor wakes only once a second: a short stall expires no lease.
+/// If the next deadline is further away than this, the actor wakes only once a second. It may then miss a short stall,
+/// but such a stall expires no lease.
 const NEAR_DEADLINE_MS: u64 = 3_000;
 /// With the knob `revocations_per_second`, leases are revoked in this many batches per second.
 const BATCHES_PER_SECOND: u64 = 200;
@@ -64,14 +65,19 @@ pub trait Host: Unpin + 'static {
     /// Waits until [`Self::leading_term`] differs from `known`.
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()>;
     /// Proposes to replicate the remaining times of leases. Does nothing if this member is no longer the leader of
-    /// `term`. Not an effect, because a later renewal clears the checkpoint, and must follow it in the log.
+    /// `term`.
+    ///
+    /// This is not an effect, because effects start later. A renewal that clears the checkpoint must follow it in the
+    /// log.
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
     /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
     fn record_revocation_delay(&mut self, _delay: Duration) {}
 }
 
+/// The shell of the lease expirer.
 pub struct LeaseExpirerActor<H> {
     expirer: LeaseExpirer,
+    /// The knob `revocations_per_second`.
     rate: Knob,
     /// Until this time, expired leases wait for `rate`.
     revoke_at: Option<Instant>,
@@ -105,18 +111,24 @@ impl<H: Host> LeaseExpirerActor<H> {
         }
     }
 
+    /// Acts on a change of the leadership, if there was one, and asks for a message after the next change.
     fn follow_leadership(&mut self, turn: &mut Turn<Self>) {
         let term = self.host.leading_term();
-        if std::mem::replace(&mut self.term, term) != term {
+        if term != self.term {
+            self.term = term;
+            // Even if this member leads again, another one may have renewed leases in between.
             self.expirer.on_demoted();
-            for answer in self.pending_renewals.drain().flat_map(|(_, answers)| answers) {
-                let _ = answer.send(RenewalAnswer::NotLeader);
+            for (_, answers) in self.pending_renewals.drain() {
+                for answer in answers {
+                    let _ = answer.send(RenewalAnswer::NotLeader);
+                }
             }
             if term.is_some() {
+                let now = self.elapsed_ms_rounded_up(turn.now);
                 // IMPORTANT: read the leases here and not earlier. If a lease is granted at the same time, either this
                 // set contains it, or the actor receives the notice about it after this message.
-                let now = self.elapsed_ms_rounded_up(turn.now);
-                self.expirer.on_became_leader(now, &self.host.leases(), self.host.has_other_voters());
+                let leases = self.host.leases();
+                self.expirer.on_became_leader(now, &leases, self.host.has_other_voters());
             }
         }
         turn.when(self.host.leadership_change(term), LeaseMessage::LeadershipChanged);
@@ -126,18 +138,20 @@ impl<H: Host> LeaseExpirerActor<H> {
     fn extend_after_stall(&mut self, now: Instant) {
         let now = self.elapsed_ms(now);
         let stalled_ms = self.stalls.take(now);
-        if stalled_ms > 0 && !self.expirer.is_empty() {
-            if let Some(suppressed) = self.stall_log_limiter.admit() {
-                tracing::warn!(
-                    stalled_ms,
-                    suppressed,
-                    "this member could not answer renewals, so it extends all leases by this time"
-                );
-            }
-            self.expirer.on_stalled(stalled_ms, now);
+        if stalled_ms == 0 || self.expirer.is_empty() {
+            return;
         }
+        if let Some(suppressed) = self.stall_log_limiter.admit() {
+            tracing::warn!(
+                stalled_ms,
+                suppressed,
+                "this member could not answer renewals, so it extends all leases by this time"
+            );
+        }
+        self.expirer.on_stalled(stalled_ms, now);
     }
 
+    /// Returns the time on the expirer's clock. It is rounded down, so that no deadline counts as reached too early.
     fn elapsed_ms(&self, now: Instant) -> u64 {
         now.saturating_duration_since(self.start).as_millis() as u64
     }
@@ -146,9 +160,42 @@ impl<H: Host> LeaseExpirerActor<H> {
         elapsed_ms_rounded_up(self.start, now)
     }
 
+    fn on_renew(&mut self, id: i64, answer: oneshot::Sender<RenewalAnswer>, now: u64) {
+        let result = match self.expirer.on_renew(id, now) {
+            Renewal::Renewed { ttl, clear_checkpoint } => self.finish_renewal(id, ttl, clear_checkpoint),
+            Renewal::Expired => {
+                // The client learns of the expiry only when the lease and its keys are gone.
+                self.pending_renewals.entry(id).or_default().push(answer);
+                return;
+            }
+            Renewal::Unknown => RenewalAnswer::Unknown,
+            Renewal::NotLeader => RenewalAnswer::NotLeader,
+        };
+        let _ = answer.send(result);
+    }
+
+    /// Decides whether the handler must clear the checkpoint of a renewed lease. If not, lets handlers renew the lease
+    /// directly from now on. `had_checkpoint` is whether the core knew of a checkpoint.
+    fn finish_renewal(&mut self, id: i64, ttl: i64, had_checkpoint: bool) -> RenewalAnswer {
+        // The core reports a checkpoint only once. If the view still contains one, clear it again, because an earlier
+        // request to clear it may have failed.
+        let leases = self.host.leases();
+        let view_has_checkpoint = leases.remaining_at_checkpoint(id).unwrap_or(0) > 0;
+        let clear_checkpoint = (had_checkpoint || view_has_checkpoint) && !sim::has(Bug::RenewalKeepsCheckpoint);
+        // A direct renewal clears no checkpoint, so it is allowed only when there is none.
+        if !clear_checkpoint && let Some(deadline) = leases.deadline(id) {
+            self.expirer.let_handlers_renew(id, deadline);
+        }
+        RenewalAnswer::Ttl { ttl, clear_checkpoint }
+    }
+
     fn on_revoked(&mut self, id: i64, now: u64) {
-        if let Some(late) = self.expirer.remaining_ms(id, now).filter(|left| *left < 0) {
-            self.host.record_revocation_delay(Duration::from_millis(late.unsigned_abs()));
+        // A lease that its client revokes before the deadline has no delay.
+        if let Some(remaining_ms) = self.expirer.remaining_ms(id, now)
+            && remaining_ms < 0
+        {
+            let delay = Duration::from_millis(remaining_ms.unsigned_abs());
+            self.host.record_revocation_delay(delay);
         }
         self.expirer.on_revoked(id);
         for answer in self.pending_renewals.remove(&id).unwrap_or_default() {
@@ -166,27 +213,38 @@ impl<H: Host> LeaseExpirerActor<H> {
         });
     }
 
-    fn propose_revocations_and_checkpoints(&mut self, turn: &mut Turn<Self>) {
-        self.revoke_at = None;
-        let Some(term) = self.term else { return };
+    /// Proposes to revoke expired leases in batches, until none is left or a limit is reached.
+    fn propose_revocations(&mut self, term: u64, turn: &mut Turn<Self>) {
         let now = self.elapsed_ms(turn.now);
         loop {
+            // Ask the knob only if a lease waits for it, because it counts the time as a wait.
             self.revoke_at = if self.expirer.has_due_lease(now) { self.rate.wait(turn.now) } else { None };
-            let count = if self.revoke_at.is_some() { 0 } else { self.rate.value().div_ceil(BATCHES_PER_SECOND) };
-            let ids = self.expirer.take_expired(now, count as usize);
+            let is_throttled = self.revoke_at.is_some();
+            // Even with a count of 0, `take_expired` must run: it queues the revocations again that have timed out.
+            let count_max = if is_throttled { 0 } else { self.rate.value().div_ceil(BATCHES_PER_SECOND) };
+            let ids = self.expirer.take_expired(now, count_max as usize);
             if ids.is_empty() {
-                break;
+                return;
             }
             self.rate.spend(ids.len() as f64, turn.now);
             turn.run(Revoke { ids, term }, REVOKE_TIMEOUT, LeaseMessage::RevokeEnded);
         }
+    }
+
+    fn propose_checkpoints(&mut self, term: u64, now: u64) {
         loop {
             let checkpoints = self.expirer.next_checkpoints(now);
             if checkpoints.is_empty() {
-                break;
+                return;
             }
             self.host.checkpoint(checkpoints, term);
         }
+    }
+
+    /// Returns whether the core has work within [`NEAR_DEADLINE_MS`].
+    fn is_deadline_near(&self, now: u64) -> bool {
+        let Some(next_tick_at) = self.expirer.next_tick_at() else { return false };
+        next_tick_at < now + NEAR_DEADLINE_MS
     }
 }
 
@@ -206,37 +264,19 @@ impl<H: Host> Actor for LeaseExpirerActor<H> {
         self.extend_after_stall(turn.now);
         match request {
             LeaseMessage::Renew { id, answer } => {
-                let renewed = match self.expirer.on_renew(id, self.elapsed_ms_rounded_up(turn.now)) {
-                    Renewal::Renewed { ttl, clear_checkpoint } => {
-                        // If the view still contains a checkpoint, clear it again, because an earlier request to clear
-                        // it may have failed.
-                        let leases = self.host.leases();
-                        let has_checkpoint = leases.remaining_at_checkpoint(id).is_some_and(|remaining| remaining > 0);
-                        let clear_checkpoint =
-                            (clear_checkpoint || has_checkpoint) && !sim::has(Bug::RenewalKeepsCheckpoint);
-                        if let Some(deadline) = leases.deadline(id).filter(|_| !clear_checkpoint) {
-                            self.expirer.let_handlers_renew(id, deadline);
-                        }
-                        RenewalAnswer::Ttl { ttl, clear_checkpoint }
-                    }
-                    Renewal::Expired => {
-                        self.pending_renewals.entry(id).or_default().push(answer);
-                        return;
-                    }
-                    Renewal::Unknown => RenewalAnswer::Unknown,
-                    Renewal::NotLeader => RenewalAnswer::NotLeader,
-                };
-                let _ = answer.send(renewed);
+                let now = self.elapsed_ms_rounded_up(turn.now);
+                self.on_renew(id, answer, now);
             }
             LeaseMessage::Remaining { id, answer } => {
-                // Adds 1 ms to the current time, so that the remaining time is always less than the full TTL, as in
-                // etcd.
-                let _ = answer.send(self.expirer.remaining_ms(id, self.elapsed_ms_rounded_up(turn.now) + 1));
+                // With one more millisecond, the remaining time is always less than the full TTL, as in etcd.
+                let now = self.elapsed_ms_rounded_up(turn.now) + 1;
+                let _ = answer.send(self.expirer.remaining_ms(id, now));
             }
             LeaseMessage::List { answer } => {
                 let _ = answer.send(self.expirer.ids_by_remaining_time());
             }
             LeaseMessage::LeadershipChanged => self.follow_leadership(turn),
+            // The results arrive as notices. The core retries failed revocations after the request timeout.
             LeaseMessage::RevokeEnded => {}
         }
     }
@@ -261,29 +301,43 @@ impl<H: Host> Actor for LeaseExpirerActor<H> {
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         let now = self.elapsed_ms(turn.now);
         let is_check_due = turn.now >= self.check_at;
-        let backlog = if is_check_due { self.host.backlog() } else { None };
+        let mut is_applier_behind = false;
         if is_check_due {
+            let backlog = self.host.backlog();
+            is_applier_behind = backlog.is_some();
             self.stalls.check(now, backlog);
             self.remove_renewals_of_disconnected_clients();
         }
+
+        // Extend the leases first. Otherwise those that clients could not renew during a stall would be revoked.
         self.extend_after_stall(turn.now);
-        self.propose_revocations_and_checkpoints(turn);
-        let is_deadline_near = self.expirer.next_tick_at().is_some_and(|at| at < now + NEAR_DEADLINE_MS);
+        self.revoke_at = None;
+        if let Some(term) = self.term {
+            self.propose_revocations(term, turn);
+            self.propose_checkpoints(term, now);
+        }
+
+        let is_deadline_near = self.is_deadline_near(now);
         if !is_check_due {
             // A near deadline ends the long pause between two checks.
-            if is_deadline_near && self.stalls.expected_pause_ms > 0 {
+            let is_in_long_pause = self.stalls.expected_pause_ms > 0;
+            if is_deadline_near && is_in_long_pause {
                 self.check_at = turn.now;
             }
-        } else if is_deadline_near || backlog.is_some() {
+        } else if is_deadline_near || is_applier_behind {
             self.check_at = turn.now + CHECK_INTERVAL;
         } else {
+            // Announce the long pause, or the next check would count it as a stall.
             self.stalls.expected_pause_ms = QUIET_INTERVAL.as_millis() as u64;
             self.check_at = turn.next_tick(QUIET_INTERVAL);
         }
     }
 
     fn next_wake(&self) -> Option<Instant> {
-        Some(self.revoke_at.map_or(self.check_at, |at| at.min(self.check_at)))
+        match self.revoke_at {
+            Some(revoke_at) => Some(revoke_at.min(self.check_at)),
+            None => Some(self.check_at),
+        }
     }
 }
 

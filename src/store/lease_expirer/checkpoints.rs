@@ -86,8 +86,13 @@ impl Checkpoints {
     /// Returns the time at which [`Self::next_batch`] must be called again.
     pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let &(check_at, _) = self.queue.first()?;
-        let limit_reached = self.batches_in_second >= BATCHES_PER_SECOND_MAX && check_at / 1000 <= self.current_second;
-        Some(if limit_reached { (self.current_second + 1) * 1000 } else { check_at })
+        // If the proposals of this second are used up, a checkpoint that is due in it waits for the next second.
+        let is_limit_reached = self.batches_in_second >= BATCHES_PER_SECOND_MAX;
+        let next_second_at = (self.current_second + 1) * 1000;
+        if is_limit_reached && check_at < next_second_at {
+            return Some(next_second_at);
+        }
+        Some(check_at)
     }
 
     /// Returns the leases for the next checkpoint proposal, with their remaining seconds. The function `remaining`
@@ -99,16 +104,19 @@ impl Checkpoints {
             self.current_second = now / 1000;
             self.batches_in_second = 0;
         }
-        let Some(interval) = self.interval_ms.filter(|_| self.batches_in_second < BATCHES_PER_SECOND_MAX) else {
+        let Some(interval) = self.interval_ms else { return batch };
+        if self.batches_in_second >= BATCHES_PER_SECOND_MAX {
             return batch;
-        };
+        }
         while batch.len() < BATCH_LEASES_MAX
             && let Some(&(check_at, id)) = self.queue.first()
             && check_at <= now
         {
             self.queue.pop_first();
             let schedule = self.long_leases.get_mut(&id).expect("`queue` and `long_leases` contain the same leases");
-            if schedule.last_update + interval <= now {
+            // If the lease was renewed since it was queued, its checkpoint is not due yet.
+            let is_due = schedule.last_update + interval <= now;
+            if is_due {
                 schedule.last_update = now;
                 if let Some(remaining_ttl) = remaining(id) {
                     batch.push(LeaseCheckpoint { id, remaining_ttl });
@@ -118,7 +126,9 @@ impl Checkpoints {
             schedule.check_at = schedule.last_update + interval;
             self.queue.insert((schedule.check_at, id));
         }
-        self.batches_in_second += u32::from(!batch.is_empty());
+        if !batch.is_empty() {
+            self.batches_in_second += 1;
+        }
         batch
     }
 }

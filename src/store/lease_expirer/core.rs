@@ -1,13 +1,13 @@
-//! Manages the deadlines of all leases on the leader. This module reads no clock: the caller passes the current time in
-//! milliseconds.
+//! The core of the lease expirer. It manages the deadlines of all leases on the leader, and reads no clock: the caller
+//! passes the current time in milliseconds.
 //!
 //! The deadlines are not replicated, and only the leader has them. The caller must report all grants and revocations in
-//! the order of the log. It must call [`LeaseExpirer::take_expired`] at [`LeaseExpirer::next_tick_at`] and after each revocation. Before
-//! it proposes a revocation, it must confirm with a quorum that this member is still the leader.
+//! the order of the log. It must call [`LeaseExpirer::take_expired`] at [`LeaseExpirer::next_tick_at`] and after each
+//! revocation. Before it proposes a revocation, it must confirm with a quorum that this member is still the leader.
 //!
 //! Invariants:
-//! 1. [`LeaseExpirer::take_expired`] returns a lease only at or after its deadline. The deadline is at least one TTL after the last
-//!    grant or renewal.
+//! 1. [`LeaseExpirer::take_expired`] returns a lease only at or after its deadline. The deadline is at least one TTL
+//!    after the last grant or renewal.
 //! 2. Each lease has exactly one entry, either in `queue` or in `revoking`. So renewals need no additional memory.
 //! 3. `revoking` contains at most `revoking_max` leases.
 //! 4. In a cluster, a new leader ends no lease before its remaining time and two election timeouts have passed.
@@ -16,8 +16,8 @@
 //! may be elected at once. A new leader cannot rule this out, because a vote in its own election or the previous one
 //! may have been early. etcd adds only one election timeout, because its election takes the other one.
 //!
-//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`LeaseExpirer::take_expired`] returns no
-//! leases while more than half of `revoking_max` revocations are in flight.
+//! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`LeaseExpirer::take_expired`]
+//! returns no leases while more than half of `revoking_max` revocations are in flight.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -39,12 +39,13 @@ const SPREAD_LEASES_MIN: usize = 1_000;
 /// When deadlines are spread over time, at most this many leases expire in any one second.
 const SPREAD_LEASES_PER_SECOND_MAX: u64 = 750;
 
+/// The deadlines of all leases. It has none unless this member is the leader.
 #[derive(Debug)]
 pub struct LeaseExpirer {
     is_leader: bool,
     timers: HashMap<i64, Timer>,
-    /// Contains `(check_at, id)` for each lease that is not being revoked. At `check_at`, `take_expired` checks whether the
-    /// lease has expired. If the lease was renewed since it was queued, `take_expired` queues it again with its new deadline.
+    /// Contains `(check_at, id)` for each lease that is not being revoked. At `check_at`, `take_expired` checks whether
+    /// the lease has expired. If the lease was renewed since it was queued, it is queued again with its new deadline.
     queue: BTreeSet<(u64, i64)>,
     /// The leases that are being revoked, as `(proposed_at, id)`.
     revoking: BTreeSet<(u64, i64)>,
@@ -71,20 +72,28 @@ impl Timer {
         Self { deadline, shared_deadline: None, ttl, state: TimerState::Queued(deadline) }
     }
 
+    /// Returns the deadline that is valid, including renewals by API handlers.
     fn deadline(&self) -> u64 {
-        self.shared_deadline.as_ref().map_or(0, Deadline::get).max(self.deadline)
+        match &self.shared_deadline {
+            Some(shared_deadline) => shared_deadline.get().max(self.deadline),
+            None => self.deadline,
+        }
     }
 
     /// Returns whether the deadline of the lease has passed. If so, also prevents API handlers from renewing the lease.
     fn disable_renewals_if_expired(&mut self, now: u64) -> bool {
-        self.deadline <= now
-            && self
-                .shared_deadline
-                .as_ref()
-                .is_none_or(|shared_deadline| shared_deadline.disable_renewals_if_expired(now))
+        if self.deadline > now {
+            return false;
+        }
+        match &self.shared_deadline {
+            // This is one atomic step, so a handler cannot renew the lease between the check and the revocation.
+            Some(shared_deadline) => shared_deadline.disable_renewals_if_expired(now),
+            None => true,
+        }
     }
 }
 
+/// Views outlive the timer. Handlers must not go on renewing the lease in them after a revocation or a demotion.
 impl Drop for Timer {
     fn drop(&mut self) {
         if let Some(shared_deadline) = &self.shared_deadline {
@@ -147,17 +156,26 @@ impl LeaseExpirer {
     pub(crate) fn on_became_leader(&mut self, now: u64, leases: &LeaseSet, has_other_voters: bool) {
         self.on_demoted();
         self.is_leader = true;
+
+        // A former leader may still renew leases for two election timeouts (invariant 4).
         let may_overlap = has_other_voters && !sim::has(Bug::ShortLeaseExtension);
         self.overlap_end = if may_overlap { now + 2 * self.election_timeout_ms } else { 0 };
+        // As in etcd, all leases get at least one more election timeout.
         let start = self.overlap_end.max(now + self.election_timeout_ms);
+
         let mut deadlines: Vec<(u64, i64)> = Vec::with_capacity(leases.len());
         self.timers.reserve(leases.len());
-        for LeaseSummary { id, ttl, remaining_at_checkpoint: remaining } in leases.iter() {
-            let seconds_left = if remaining > 0 && !sim::has(Bug::IgnoredLeaseCheckpoint) { remaining } else { ttl };
+        for LeaseSummary { id, ttl, remaining_at_checkpoint } in leases.iter() {
+            let has_checkpoint = remaining_at_checkpoint > 0;
+            let uses_checkpoint = has_checkpoint && !sim::has(Bug::IgnoredLeaseCheckpoint);
+            let seconds_left = if uses_checkpoint { remaining_at_checkpoint } else { ttl };
             deadlines.push((start + secs_to_ms(seconds_left), id));
+            // The timer gets its deadline below, when the deadlines have been spread.
             self.timers.insert(id, Timer::new(0, ttl));
-            self.checkpoints.insert(id, secs_to_ms(ttl), remaining > 0, now);
+            self.checkpoints.insert(id, secs_to_ms(ttl), has_checkpoint, now);
         }
+
+        // All leases start again at the same time, so those with the same TTL would all expire at once.
         if deadlines.len() >= SPREAD_LEASES_MIN {
             spread_deadlines(&mut deadlines);
         }
@@ -167,6 +185,7 @@ impl LeaseExpirer {
             timer.state = TimerState::Queued(*deadline);
         }
         self.queue = deadlines.into_iter().collect();
+        debug_assert_eq!(self.queue.len(), self.timers.len(), "a new leader queues each lease once");
     }
 
     /// Must be called when this member is no longer the leader. Removes all deadlines.
@@ -180,9 +199,13 @@ impl LeaseExpirer {
 
     /// Must be called when the applier has granted a lease.
     pub(crate) fn on_granted(&mut self, id: i64, ttl: i64, now: u64) {
+        // A follower needs no deadlines. If it becomes the leader, it finds the lease in the view.
+        if !self.is_leader {
+            return;
+        }
         // `on_became_leader` has already set a deadline for each lease that was in the view at that time. Keep that
         // deadline: it includes the election timeout, so a new one could be earlier.
-        if !self.is_leader || self.timers.contains_key(&id) {
+        if self.timers.contains_key(&id) {
             return;
         }
         let deadline = now + secs_to_ms(ttl);
@@ -193,7 +216,14 @@ impl LeaseExpirer {
 
     /// Must be called when a lease was revoked, or when its revocation has failed because the lease does not exist.
     pub(crate) fn on_revoked(&mut self, id: i64) {
-        self.remove(id);
+        // A follower has no timers, and the leader can be told twice.
+        let Some(timer) = self.timers.remove(&id) else { return };
+        let was_listed = match timer.state {
+            TimerState::Queued(check_at) => self.queue.remove(&(check_at, id)),
+            TimerState::Revoking(proposed_at) => self.revoking.remove(&(proposed_at, id)),
+        };
+        debug_assert!(was_listed, "the state of a timer names its entry in `queue` or `revoking`");
+        self.checkpoints.remove(id);
     }
 
     /// Renews a lease for a client.
@@ -202,16 +232,19 @@ impl LeaseExpirer {
             return Renewal::NotLeader;
         }
         let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Unknown };
+        // A revocation that was proposed cannot be withdrawn.
         let TimerState::Queued(check_at) = timer.state else { return Renewal::Expired };
         if timer.deadline() <= now {
-            // The client waits for the revocation, and so do the other leases on its stream.
+            // Revoke this lease first. Its client waits for that, and so do the other renewals on the same stream.
             self.queue.remove(&(check_at, id));
             self.queue_lease(id, AT_ONCE);
             return Renewal::Expired;
         }
+
         // A former leader may renew the lease until `overlap_end`. Keep the part of the deadline that covers this.
-        let promised = timer.deadline.min(self.overlap_end + secs_to_ms(timer.ttl));
-        timer.deadline = promised.max(now + secs_to_ms(timer.ttl));
+        let ttl_ms = secs_to_ms(timer.ttl);
+        let overlap_deadline = timer.deadline.min(self.overlap_end + ttl_ms);
+        timer.deadline = overlap_deadline.max(now + ttl_ms);
         // The old deadline can include the election timeout, which `on_became_leader` adds. So the new deadline can be
         // earlier than the old one. Then the lease must get an earlier place in the queue.
         if timer.deadline < check_at {
@@ -219,7 +252,8 @@ impl LeaseExpirer {
             self.queue.insert((timer.deadline, id));
             timer.state = TimerState::Queued(timer.deadline);
         }
-        Renewal::Renewed { ttl: timer.ttl, clear_checkpoint: self.checkpoints.on_renewed(id, now) }
+        let clear_checkpoint = self.checkpoints.on_renewed(id, now);
+        Renewal::Renewed { ttl: timer.ttl, clear_checkpoint }
     }
 
     /// Allows API handlers to renew a lease without calling the expirer. They change `shared_deadline`, which is part
@@ -227,19 +261,28 @@ impl LeaseExpirer {
     pub(crate) fn let_handlers_renew(&mut self, id: i64, shared_deadline: Deadline) {
         // Leases with a checkpoint schedule are excluded. Each renewal delays their next checkpoint, so the expirer
         // must handle their renewals.
-        if let Some(timer) = self.timers.get_mut(&id).filter(|_| !self.checkpoints.has_schedule(id)) {
-            shared_deadline.enable_renewals(timer.deadline);
-            timer.shared_deadline = Some(shared_deadline);
+        if self.checkpoints.has_schedule(id) {
+            return;
         }
+        let Some(timer) = self.timers.get_mut(&id) else { return };
+        shared_deadline.enable_renewals(timer.deadline);
+        timer.shared_deadline = Some(shared_deadline);
     }
 
     /// Extends all leases that have not been revoked yet. Must be called when this leader could not answer renewals for
-    /// `stalled_ms`, so that clients do not lose leases that they could not renew. No lease gets more than its full TTL.
+    /// `stalled_ms`, so that clients do not lose leases that they could not renew. No lease is extended beyond its TTL.
     pub(crate) fn on_stalled(&mut self, stalled_ms: u64, now: u64) {
-        for timer in self.timers.values_mut().filter(|timer| matches!(timer.state, TimerState::Queued(_))) {
-            let deadline = timer.deadline();
-            let extended = deadline + stalled_ms;
-            timer.deadline = extended.min(now + secs_to_ms(timer.ttl)).max(deadline);
+        for timer in self.timers.values_mut() {
+            // A revocation that was proposed cannot be withdrawn.
+            if matches!(timer.state, TimerState::Revoking(_)) {
+                continue;
+            }
+            let old_deadline = timer.deadline();
+            let full_ttl_deadline = now + secs_to_ms(timer.ttl);
+            let extended = (old_deadline + stalled_ms).min(full_ttl_deadline);
+            // After an election, the old deadline can be more than one TTL away. It must not become earlier. The entry
+            // in `queue` may stay, because `take_expired` checks the deadline again.
+            timer.deadline = extended.max(old_deadline);
             if let Some(shared_deadline) = &timer.shared_deadline {
                 shared_deadline.enable_renewals(timer.deadline);
             }
@@ -249,7 +292,8 @@ impl LeaseExpirer {
     /// Returns the remaining time of a lease in milliseconds. It is 0 or negative if the lease has expired. Returns
     /// `None` if the lease is unknown or this member is not the leader.
     pub(crate) fn remaining_ms(&self, id: i64, now: u64) -> Option<i64> {
-        self.timers.get(&id).map(|timer| timer.deadline() as i64 - now as i64)
+        let timer = self.timers.get(&id)?;
+        Some(timer.deadline() as i64 - now as i64)
     }
 
     /// Returns the ids of all leases, sorted by remaining time. The list is empty if this member is not the leader.
@@ -265,59 +309,87 @@ impl LeaseExpirer {
     }
 
     /// Returns up to `count_max` leases that must be revoked now. Those with the earliest deadlines come first. If a
-    /// revocation is not applied within the request timeout, the lease is returned again, after the other expired leases.
+    /// revocation is not applied within the request timeout, the lease is returned again, after the other expired ones.
     pub(crate) fn take_expired(&mut self, now: u64, count_max: usize) -> Vec<i64> {
-        while let Some(&(proposed_at, id)) = self.revoking.first()
-            && proposed_at + self.request_timeout_ms <= now
-        {
-            self.revoking.pop_first();
-            self.queue_lease(id, now);
-        }
+        self.requeue_timed_out_revocations(now);
         let mut to_revoke = Vec::new();
-        let can_revoke = self.can_revoke();
-        while can_revoke
-            && to_revoke.len() < count_max
-            && self.revoking.len() < self.revoking_max
-            && let Some(&(check_at, id)) = self.queue.first()
-            && check_at <= now
-        {
+        if !self.can_revoke() {
+            return to_revoke;
+        }
+        while to_revoke.len() < count_max && self.revoking.len() < self.revoking_max {
+            let Some(&(check_at, id)) = self.queue.first() else { break };
+            if check_at > now {
+                break;
+            }
             self.queue.pop_first();
             let timer = self.timers.get_mut(&id).expect("every lease in `queue` has a timer");
-            if timer.disable_renewals_if_expired(now) {
+            let has_expired = timer.disable_renewals_if_expired(now);
+            if has_expired {
                 timer.state = TimerState::Revoking(now);
                 self.revoking.insert((now, id));
                 to_revoke.push(id);
             } else {
+                // The lease was renewed or extended since it was queued.
                 let deadline = timer.deadline();
                 self.queue_lease(id, deadline);
             }
         }
+        debug_assert_eq!(
+            self.queue.len() + self.revoking.len(),
+            self.timers.len(),
+            "each lease is either queued or being revoked"
+        );
         to_revoke
+    }
+
+    fn requeue_timed_out_revocations(&mut self, now: u64) {
+        while let Some(&(proposed_at, id)) = self.revoking.first()
+            && proposed_at + self.request_timeout_ms <= now
+        {
+            self.revoking.pop_first();
+            // With `now` instead of its deadline, a lease whose revocation always fails cannot hold up the others.
+            self.queue_lease(id, now);
+        }
     }
 
     /// Returns the checkpoints for the next proposal. Their remaining times are in seconds and rounded up. The list is
     /// empty if no checkpoints are due.
     pub(crate) fn next_checkpoints(&mut self, now: u64) -> Vec<LeaseCheckpoint> {
         let timers = &self.timers;
-        let remaining = |id: i64| {
+        let remaining_seconds = |id: i64| {
             let timer = timers.get(&id)?;
             let seconds = timer.deadline().saturating_sub(now).div_ceil(1000) as i64;
-            (0 < seconds && seconds < timer.ttl).then_some(seconds)
+            // An expired lease gets no checkpoint, because 0 would mean the full TTL. A lease with its full TTL needs
+            // none.
+            if seconds == 0 || seconds >= timer.ttl {
+                return None;
+            }
+            Some(seconds)
         };
-        self.checkpoints.next_batch(now, remaining)
+        self.checkpoints.next_batch(now, remaining_seconds)
     }
 
-    /// Returns the time at which [`LeaseExpirer::take_expired`] and [`LeaseExpirer::next_checkpoints`] must be called again.
+    /// Returns the time at which [`Self::take_expired`] and [`Self::next_checkpoints`] must be called again.
     pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let retry_at = self.revoking.first().map(|(proposed_at, _)| proposed_at + self.request_timeout_ms);
-        let check_at = self.queue.first().map(|(check_at, _)| *check_at);
-        let check_at = check_at.filter(|_| self.can_revoke());
-        [retry_at, check_at, self.checkpoints.next_tick_at()].into_iter().flatten().min()
+        let checkpoint_at = self.checkpoints.next_tick_at();
+        [retry_at, self.next_check_at(), checkpoint_at].into_iter().flatten().min()
     }
 
-    /// Whether the next lease may have expired, and could be revoked now if the rate allows it.
+    /// Returns whether the next lease may have expired, and could be revoked now if the rate allows it. A lease that is
+    /// queued with [`AT_ONCE`] does not count, because it does not wait for the rate.
     pub(crate) fn has_due_lease(&self, now: u64) -> bool {
-        self.can_revoke() && self.queue.first().is_some_and(|(check_at, _)| *check_at != AT_ONCE && *check_at <= now)
+        let Some(check_at) = self.next_check_at() else { return false };
+        check_at != AT_ONCE && check_at <= now
+    }
+
+    /// Returns the `check_at` of the first queued lease, or `None` if there is no room for revocations.
+    fn next_check_at(&self) -> Option<u64> {
+        if !self.can_revoke() {
+            return None;
+        }
+        let &(check_at, _) = self.queue.first()?;
+        Some(check_at)
     }
 
     /// Whether there is room for a new batch of revocations.
@@ -344,20 +416,11 @@ impl LeaseExpirer {
         (self.timers.len(), self.queue.len() + self.revoking.len())
     }
 
+    /// Queues a lease that the caller has removed from `queue` or `revoking`.
     fn queue_lease(&mut self, id: i64, check_at: u64) {
-        self.timers.get_mut(&id).expect("the caller has removed this lease from a queue").state =
-            TimerState::Queued(check_at);
+        let timer = self.timers.get_mut(&id).expect("the caller has removed this lease from a queue");
+        timer.state = TimerState::Queued(check_at);
         self.queue.insert((check_at, id));
-    }
-
-    fn remove(&mut self, id: i64) {
-        if let Some(timer) = self.timers.remove(&id) {
-            match timer.state {
-                TimerState::Queued(check_at) => self.queue.remove(&(check_at, id)),
-                TimerState::Revoking(proposed_at) => self.revoking.remove(&(proposed_at, id)),
-            };
-            self.checkpoints.remove(id);
-        }
     }
 }
 
@@ -365,10 +428,12 @@ impl LeaseExpirer {
 /// becomes earlier.
 fn spread_deadlines(deadlines: &mut [(u64, i64)]) {
     deadlines.sort_unstable();
-    let mut free_at_us = 0;
-    for (deadline, _) in deadlines {
-        let at_us = free_at_us.max(*deadline * 1000);
-        *deadline = at_us.div_ceil(1000);
-        free_at_us = at_us + 1_000_000_u64.div_ceil(SPREAD_LEASES_PER_SECOND_MAX);
+    // The gap is not a whole number of milliseconds, so this function counts in microseconds.
+    let gap_us = 1_000_000_u64.div_ceil(SPREAD_LEASES_PER_SECOND_MAX);
+    let mut earliest_us = 0;
+    for (deadline, _id) in deadlines {
+        let deadline_us = earliest_us.max(*deadline * 1000);
+        *deadline = deadline_us.div_ceil(1000);
+        earliest_us = deadline_us + gap_us;
     }
 }

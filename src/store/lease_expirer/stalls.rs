@@ -48,6 +48,7 @@ impl Stalls {
         if self.is_applier_late(now, backlog) {
             self.count_until(now);
         } else {
+            // 0 would mean that there was no check yet.
             self.checked_at = now.max(1);
             self.counted_ms = 0;
         }
@@ -59,15 +60,20 @@ impl Stalls {
         std::mem::take(&mut self.unreported_ms)
     }
 
+    /// Counts a stall if the last check is too long ago, because the process did not run.
     fn count_late_check(&mut self, now: u64) {
-        if self.checked_at > 0 && now.saturating_sub(self.checked_at) >= self.expected_pause_ms + STALL_MS_MIN {
+        let has_checked = self.checked_at > 0;
+        let pause_ms = now.saturating_sub(self.checked_at);
+        if has_checked && pause_ms >= self.expected_pause_ms + STALL_MS_MIN {
             self.count_until(now);
         }
     }
 
     /// Counts the time since the last check as a stall.
     fn count_until(&mut self, now: u64) {
-        let counted = now.saturating_sub(self.checked_at).min(STALL_MS_MAX - self.counted_ms);
+        let pause_ms = now.saturating_sub(self.checked_at);
+        let allowed_ms = STALL_MS_MAX - self.counted_ms;
+        let counted = pause_ms.min(allowed_ms);
         self.counted_ms += counted;
         self.unreported_ms += counted;
         self.checked_at = now;
@@ -80,15 +86,23 @@ impl Stalls {
             return false;
         };
         self.commits.retain(|seen| seen.index > applied);
-        if self.commits.back().is_none_or(|newest| newest.index < commit) {
+        let is_new_commit = match self.commits.back() {
+            Some(newest) => newest.index < commit,
+            None => true,
+        };
+        if is_new_commit {
             self.commits.push_back(Commit { index: commit, first_seen_at: now });
         }
+
         let is_overdue = |seen: &Commit| now - seen.first_seen_at > APPLY_TIMEOUT.as_millis() as u64;
         // The newest overdue index is applied last, so the older ones are not needed.
-        while self.commits.get(1).is_some_and(is_overdue) {
+        while let Some(second) = self.commits.get(1)
+            && is_overdue(second)
+        {
             self.commits.pop_front();
         }
-        self.commits.front().is_some_and(is_overdue)
+        let Some(oldest) = self.commits.front() else { return false };
+        is_overdue(oldest)
     }
 }
 
