@@ -207,7 +207,7 @@ fn each_lock_has_a_reason() {
 
 #[test]
 fn keys_applier_watches_and_raft_have_no_exception_for_locks() {
-    for dir in ["store/mvcc/", "store/apply/", "store/watch/", "replica/raft/"] {
+    for dir in ["store/mvcc/", "store/apply/", "store/watch_hub/", "replica/raft/"] {
         assert!(root().join("src").join(dir).is_dir(), "{dir} has moved");
         assert!(LOCKS.iter().all(|(file, ..)| !file.starts_with(dir)), "{dir} must not have a lock");
     }
@@ -348,7 +348,7 @@ const CORES: &[&str] = &[
     "src/store/auth",
     "src/replica/backup",
     "src/control/backup",
-    "src/store/watch",
+    "src/store/watch_hub",
     "src/store/writer",
     "src/replica/raft",
     "src/store/lease",
@@ -389,8 +389,8 @@ fn cores_depend_only_on_their_arguments() {
         "backup/object.rs",
         "backup/spill.rs",
         "backup/target.rs",
-        "watch/loader.rs",
-        "watch/shell.rs",
+        "watch_hub/loader.rs",
+        "watch_hub/actor.rs",
         "monitor/files.rs",
         "apply/actor.rs",
         "membership/json_file.rs",
@@ -415,8 +415,8 @@ fn cores_use_hash_maps_only_where_their_order_does_not_matter() {
         "lease/state.rs",               // the lease of a key: only lookups
         "lease_expirer/core.rs",        // timers: lookups, and a list that is sorted afterwards
         "lease_expirer/checkpoints.rs", // only lookups
-        "watch/watcher_index.rs",       // watchers of a key: only lookups
-        "watch/shell.rs",               // a shell, not a core
+        "watch_hub/watcher_index.rs",   // watchers of a key: only lookups
+        "watch_hub/actor.rs",           // a shell, not a core
         "lease_expirer/actor.rs",       // waiting renewals: all get the same answer
     ];
     let found = find_words(CORES, &["HashMap", "HashSet"], &checked_files);

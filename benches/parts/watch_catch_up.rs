@@ -11,7 +11,7 @@ use actd_store::{
     cluster::Version,
     mvcc::{Leases, Store},
     storage::{self, FjallStorage, Storage},
-    watch::{Hub, HubConfig, PublishedView, StoreHistory},
+    watch_hub::{HubConfig, PublishedView, StoreHistory, WatchHub},
 };
 use bytes::Bytes;
 
@@ -99,7 +99,7 @@ fn write_keys(storage: &Arc<FjallStorage>, keys: i64, revisions: i64) {
 /// numbers of a row.
 fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create: &WatchCreateRequest) -> [String; 3] {
     let mut history = StoreHistory::new(cell.clone(), storage.clone(), actd_store::storage::Fetch::Disk);
-    let mut hub = Hub::new(HubConfig::default(), 1);
+    let mut hub = WatchHub::new(HubConfig::default(), 1);
     let view = cell.load().kv.clone();
     let published = PublishedView::without_changes(view.clone(), 1);
     let mut out = Vec::new();
@@ -116,7 +116,7 @@ fn catch_up(cell: &ViewCell, storage: &Arc<FjallStorage>, watchers: u32, create:
         let start = Instant::now();
         hub.catch_up(1, &mut history, &mut out);
         for load in hub.take_loads() {
-            if let actd_store::watch::Load::Events { watcher, events, .. } = load {
+            if let actd_store::watch_hub::Load::Events { watcher, events, .. } = load {
                 hub.on_loaded(watcher, events.encode(&history).map_err(Arc::new), &mut out);
             }
         }

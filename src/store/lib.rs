@@ -6,7 +6,7 @@
 //! - [`lease_expirer`] renews leases on the leader, and decides when they expire.
 //! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`limits`] has those of operators.
 //! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files are written.
-//! - [`watch`] sends changes to watchers.
+//! - [`watch_hub`] sends changes to watchers.
 
 pub mod apply;
 pub mod auth;
@@ -21,7 +21,7 @@ pub mod request;
 pub mod storage;
 pub mod text;
 pub mod v2;
-pub mod watch;
+pub mod watch_hub;
 pub mod writer;
 
 actd_kit::use_small_limits_in_tests!();

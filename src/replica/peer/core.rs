@@ -36,7 +36,7 @@ use actd_kit::{
 };
 use actd_store::{
     cluster::ids::hex,
-    watch::hints::{Hint, PrefixId},
+    watch_hub::hints::{Hint, PrefixId},
 };
 
 #[cfg(test)]

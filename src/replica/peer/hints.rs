@@ -1,4 +1,4 @@
-//! Carries hints for progress notifications between members. [`actd_store::watch::hints`] says what they are for.
+//! Carries hints for progress notifications between members. [`actd_store::watch_hub::hints`] says what they are for.
 //!
 //! Each member announces its watched prefixes on the message stream: when the stream opens, and after changes. The other
 //! member forgets them when the stream ends, and sends hints only for announced prefixes. Announcements go only to streams that
@@ -8,7 +8,7 @@
 //! big-endian numbers of 64 bits.
 
 use actd_client::pb::raftpb::Message;
-use actd_store::watch::hints::{Hint, PrefixId};
+use actd_store::watch_hub::hints::{Hint, PrefixId};
 use bytes::{Buf, BufMut};
 
 use super::codec::link_heartbeat;

@@ -7,7 +7,7 @@ use actd_client::{
     pb::raftpb::{self, MessageType},
 };
 use actd_kit::{actor, go::Url};
-use actd_store::{cluster::identity::Identity, watch::hints::PrefixId};
+use actd_store::{cluster::identity::Identity, watch_hub::hints::PrefixId};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use tokio::sync::oneshot;

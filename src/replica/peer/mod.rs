@@ -90,7 +90,7 @@ use actd_client::{
 use actd_store::{
     apply::RevisionMark,
     cluster::{Member, identity::Identity, version::ACTD_VERSION},
-    watch::hints::{Hint, PrefixId},
+    watch_hub::hints::{Hint, PrefixId},
 };
 use bytes::Bytes;
 pub use hints::ANNOUNCED_PREFIXES_MAX;

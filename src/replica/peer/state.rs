@@ -10,7 +10,7 @@ use actd_client::{
     pb::raftpb,
 };
 use actd_kit::{actor::Sender, go::Url};
-use actd_store::{cluster::ids::hex, watch::hints::HintQueue};
+use actd_store::{cluster::ids::hex, watch_hub::hints::HintQueue};
 use arc_swap::ArcSwap;
 
 use super::{
@@ -29,7 +29,7 @@ pub(super) struct PeerHandle {
     /// Only the peer's core writes this.
     pub state: Arc<ArcSwap<PeerState>>,
     pub metrics: Arc<PeerMetrics>,
-    /// Hints that wait to be sent, so that the member's watchers get early progress notifications (`watch::hints`).
+    /// Hints that wait to be sent, so that the member's watchers get early progress notifications (`watch_hub::hints`).
     pub hints: Arc<HintQueue>,
     /// Whether the member is missing in this member's list.
     pub is_unlisted: bool,

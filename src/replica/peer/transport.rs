@@ -16,7 +16,7 @@ use actd_kit::{
     actor::{Gate, Registry},
     go::Url,
 };
-use actd_store::{cluster::Member, watch::hints::Hint};
+use actd_store::{cluster::Member, watch_hub::hints::Hint};
 
 use super::{
     AddressFault, Latency, MemberConnections, MemberReport, PeerEvents, SnapshotProgress, accept,

@@ -25,7 +25,7 @@ use actd_store::{
         ids::hex,
         version::{ACTD_VERSION, ETCD_VERSION},
     },
-    watch,
+    watch_hub,
 };
 use flate2::{Compression, write::GzEncoder};
 use http::{HeaderValue, header};
@@ -186,7 +186,11 @@ fn update_store_metrics(readings: &Readings, handler: &Handler) {
 }
 
 /// Adds the difference between two reports of a watch hub to the metrics of watches.
-pub(crate) fn update_watch_metrics(metrics: &Metrics, old_stats: &watch::HubStats, new_stats: &watch::HubStats) {
+pub(crate) fn update_watch_metrics(
+    metrics: &Metrics,
+    old_stats: &watch_hub::HubStats,
+    new_stats: &watch_hub::HubStats,
+) {
     for (gauge, old, new) in [
         (&metrics.watch_streams, old_stats.streams, new_stats.streams),
         (&metrics.watchers, old_stats.watchers, new_stats.watchers),

@@ -17,7 +17,7 @@ use std::{
 };
 
 use actd_kit::web::clients::{Client, SMALL_BYTES, attach};
-use actd_store::watch;
+use actd_store::watch_hub;
 use bytes::{Buf, BufMut, Bytes, BytesMut, buf::UninitSlice};
 use flate2::{Compression, write::GzEncoder};
 use futures_util::{Stream, StreamExt, stream, stream::BoxStream};
@@ -184,7 +184,7 @@ impl Encoded {
         Ok(())
     }
 
-    pub(crate) fn push_watch_response(&mut self, response: watch::Response, compress: bool) -> Result<(), Status> {
+    pub(crate) fn push_watch_response(&mut self, response: watch_hub::Response, compress: bool) -> Result<(), Status> {
         if response.long_events.is_empty() {
             return self.push_message(&response.message, compress);
         }
@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn long_events_are_not_compressed() {
-        let response = watch::Response { message: Default::default(), long_events: vec![0; 100_000].into() };
+        let response = watch_hub::Response { message: Default::default(), long_events: vec![0; 100_000].into() };
         let mut encoded = Encoded::default();
         encoded.push_watch_response(response, true).unwrap();
         let sent = frames(encoded).concat();

@@ -14,7 +14,7 @@ use actd_kit::{actor::Owner, web::clients::HeldMemory};
 use actd_store::{
     auth,
     request::{self, stages::Stage},
-    watch::{self, watched_range},
+    watch_hub::{self, watched_range},
 };
 use futures_util::{StreamExt, stream};
 use opentelemetry::KeyValue;
@@ -146,7 +146,7 @@ struct RequestReader {
     origin: Arc<Origin>,
     /// The stream counts as one request of its owner, and so does each watcher after the first.
     has_created: bool,
-    to_hub: watch::Requests,
+    to_hub: watch_hub::Requests,
     /// Passes a copy of each create request to [`WatcherSpans`]. `None` if the stream is not traced.
     create_requests: Option<mpsc::UnboundedSender<WatchCreateRequest>>,
     /// The memory of all watchers of the stream.
@@ -211,7 +211,7 @@ impl RequestReader {
             _ => None,
         };
         let watchers = self.to_hub.send(request, permission_error).await;
-        let watch::StreamUsage { watchers: count, bytes } = watchers.unwrap_or_default();
+        let watch_hub::StreamUsage { watchers: count, bytes } = watchers.unwrap_or_default();
         self.memory.resize(bytes);
         self.watchers.set(self.caller.owner.as_ref(), count);
         watchers.is_some()

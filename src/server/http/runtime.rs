@@ -34,7 +34,7 @@ use actd_store::{
         AnswerReceiver,
         stages::{Class, Stage, Stages},
     },
-    watch,
+    watch_hub,
 };
 use futures_util::{FutureExt, future::join};
 use http::{Request, Response};
@@ -185,8 +185,8 @@ static SHOW_AUTHORITY: LazyLock<bool> =
 /// the mailbox and settings of its watch hub.
 pub(crate) struct RuntimeParts {
     pub answer_receiver: AnswerReceiver,
-    pub hub: watch::HubMailbox,
-    pub hub_config: watch::HubConfig,
+    pub hub: watch_hub::HubMailbox,
+    pub hub_config: watch_hub::HubConfig,
 }
 
 impl Runtimes {
@@ -268,10 +268,10 @@ async fn run(
 ) {
     threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
     let metrics = node.replica.metrics().clone();
-    let reported_stats = Cell::new(watch::HubStats::default());
+    let reported_stats = Cell::new(watch_hub::HubStats::default());
     let watches = node.watches.clone();
     let hub_stats = parts.hub.stats.clone();
-    let hub = watch::run(
+    let hub = watch_hub::run(
         parts.hub_config,
         index as u64,
         parts.hub,

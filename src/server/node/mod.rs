@@ -61,7 +61,7 @@ use actd_store::{
     cluster::ids::RequestIds,
     lease_expirer::LeaseSender,
     storage::CurrentStore,
-    watch,
+    watch_hub,
     writer::StoreWriter,
 };
 pub use answer::{Answer, WholeMemory};
@@ -139,7 +139,7 @@ pub struct Handles {
 pub struct Wiring {
     pub apply: ApplySender,
     /// The watch hub of each RPC runtime.
-    pub hubs: Vec<watch::HubClient>,
+    pub hubs: Vec<watch_hub::HubClient>,
     pub accounts: Arc<Accounts>,
     pub member_connections: Arc<dyn MemberConnections>,
     pub peer_client: Client,

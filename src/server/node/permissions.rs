@@ -10,7 +10,7 @@ use actd_kit::actor::{Owner, timers::unix_time};
 use actd_store::{
     apply::View,
     auth::{self, Access, User},
-    watch::MayRead,
+    watch_hub::MayRead,
 };
 
 use super::{Caller, Error, Replica};

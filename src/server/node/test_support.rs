@@ -19,7 +19,7 @@ use actd_store::{
     auth::{Logins, TokenProvider},
     cluster::{Version, ids::RequestIds},
     storage::{CurrentStore, FjallStorage, Options},
-    watch,
+    watch_hub,
     writer::StoreWriter,
 };
 
@@ -92,7 +92,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftMailbox) {
     };
     let wiring = Wiring {
         apply: Mailbox::new("apply", 1, 1).0,
-        hubs: vec![watch::create_hub_queues("watch_hub-0", 1 << 20, 1).1],
+        hubs: vec![watch_hub::create_hub_queues("watch_hub-0", 1 << 20, 1).1],
         accounts: Arc::new(Accounts::new(Owners::default(), None).0),
         member_connections: Arc::new(NoConnections),
         peer_client: Client::default(),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use actd_client::admin::{load::OTHER_KEYS, problems::Details};
-use actd_store::watch::{
+use actd_store::watch_hub::{
     self,
     hints::{Hint, PrefixId},
 };
@@ -16,13 +16,13 @@ const BEHIND_SECONDS_MIN: u64 = 5;
 pub struct Watches {
     pub(super) replica: Arc<Replica>,
     /// The watch hub of each RPC runtime.
-    pub hubs: Vec<watch::HubClient>,
-    pub loader: Arc<watch::Loader>,
+    pub hubs: Vec<watch_hub::HubClient>,
+    pub loader: Arc<watch_hub::Loader>,
 }
 
 impl Watches {
-    pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch::HubClient>) -> Self {
-        let loader = watch::Loader::new(
+    pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch_hub::HubClient>) -> Self {
+        let loader = watch_hub::Loader::new(
             replica.limits().reader.clone(),
             replica.limits().large_revisions.clone(),
             replica.limits().free_memory.clone(),
@@ -32,9 +32,9 @@ impl Watches {
     }
 
     /// Opens a watch stream in the RPC runtime of the caller. Returns `None` if the member has stopped.
-    pub async fn open(&self, caller: &Caller) -> Option<(watch::Requests, watch::Responses)> {
+    pub async fn open(&self, caller: &Caller) -> Option<(watch_hub::Requests, watch_hub::Responses)> {
         let may_read = self.replica.read_permission(caller).await;
-        let client = watch::StreamClient {
+        let client = watch_hub::StreamClient {
             owner: caller.owner.clone(),
             source: caller.source(),
             memory: caller.memory().clone(),
@@ -44,7 +44,7 @@ impl Watches {
     }
 
     /// Returns the watchers that have been behind longest, with their prefixes: at most one per owner and prefix.
-    pub(crate) fn slowest(&self, shows_keys: bool) -> Vec<(watch::SlowWatcher, String)> {
+    pub(crate) fn slowest(&self, shows_keys: bool) -> Vec<(watch_hub::SlowWatcher, String)> {
         let mut found: Vec<_> = self.hubs.iter().flat_map(|hub| hub.lag().to_vec()).collect();
         found.sort_by_key(|watcher| watcher.since);
         let prefixes = found.iter().map(|watcher| self.replica.accounts.prefixes.name_of(&watcher.key, shows_keys));
@@ -52,13 +52,13 @@ impl Watches {
         let with_prefixes = found.iter().cloned().zip(prefixes);
         with_prefixes
             .filter(|(watcher, prefix)| seen.insert((watcher.owner.clone(), prefix.clone())))
-            .take(watch::SLOWEST_MAX)
+            .take(watch_hub::SLOWEST_MAX)
             .collect()
     }
 
     /// Describes those of the slowest watchers that have been behind for some seconds.
     pub(crate) fn describe_slowest(&self, shows_keys: bool) -> Vec<Details> {
-        let describe = |(watcher, prefix): (watch::SlowWatcher, String)| {
+        let describe = |(watcher, prefix): (watch_hub::SlowWatcher, String)| {
             let prefix = Some(&prefix).filter(|prefix| *prefix != OTHER_KEYS);
             let below = prefix.map_or_else(String::new, |prefix| format!(" below {prefix}"));
             let reason = if watcher.is_blocked { ", because it reads too slowly" } else { "" };
@@ -69,7 +69,7 @@ impl Watches {
         self.slowest(shows_keys).into_iter().filter_map(describe).collect()
     }
 
-    /// Called for each linearizable get of one key, with the revision of its response. See [`watch::hints`].
+    /// Called for each linearizable get of one key, with the revision of its response. See [`watch_hub::hints`].
     pub(super) fn on_get(&self, key: &[u8], revision: i64) {
         let hint = Hint { prefix: PrefixId::of_get(key), revision };
         self.hubs.iter().for_each(|hub| hub.offer_hint(hint));

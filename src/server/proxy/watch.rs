@@ -27,7 +27,7 @@ use actd_kit::{
     actor::Gate,
     web::clients::{self, Clients, SMALL_BYTES, attach},
 };
-use actd_store::watch;
+use actd_store::watch_hub;
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::{
@@ -48,7 +48,7 @@ const LARGE_REVISION_BYTES: usize = 4 << 20;
 /// The queue of responses for one client.
 #[derive(Clone, Debug)]
 struct ResponseQueue {
-    queue: mpsc::Sender<Result<watch::Response, Status>>,
+    queue: mpsc::Sender<Result<watch_hub::Response, Status>>,
     memory: clients::Client,
     /// Notified when the queue is full, to close the stream.
     overflow_notice: Arc<Notify>,
@@ -57,10 +57,10 @@ struct ResponseQueue {
 impl ResponseQueue {
     /// Returns false if the client has disconnected or is too slow.
     fn send(&self, response: Result<WatchResponse, Status>) -> bool {
-        self.send_shared(response.map(watch::Response::from))
+        self.send_shared(response.map(watch_hub::Response::from))
     }
 
-    fn send_shared(&self, response: Result<watch::Response, Status>) -> bool {
+    fn send_shared(&self, response: Result<watch_hub::Response, Status>) -> bool {
         let sent = self.queue.try_send(response);
         if let Err(mpsc::error::TrySendError::Full(_)) = sent {
             self.overflow_notice.notify_one();
@@ -124,11 +124,11 @@ impl Watcher {
         if wanted.is_empty() && !response.canceled && !is_progress {
             return !self.responses.queue.is_closed();
         }
-        let mut own = watch::Response::from(WatchResponse { watch_id: self.id, ..response.clone() });
+        let mut own = watch_hub::Response::from(WatchResponse { watch_id: self.id, ..response.clone() });
         if let Some(gate) = gate {
             let excluded = [0, 1].map(|kind| self.excluded_kinds.contains(&kind));
             let shared = joined.entry((wanted.len(), excluded)).or_insert_with(|| {
-                let encoded = watch::join_events(&wanted);
+                let encoded = watch_hub::join_events(&wanted);
                 let permit = gate.take(encoded.len());
                 attach(encoded, permit)
             });

@@ -38,7 +38,7 @@ use actd_store::{
     apply::{self, ApplySender},
     auth::{Logins, ROOT, TokenProvider},
     cluster::Members,
-    watch::HubClient,
+    watch_hub::HubClient,
 };
 use anyhow::{Context, anyhow};
 use serde_json::{Value, json};

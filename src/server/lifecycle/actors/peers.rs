@@ -19,7 +19,7 @@ use actd_replica::{
 use actd_store::{
     apply::ViewCell,
     cluster::Member,
-    watch::{
+    watch_hub::{
         HubClient,
         hints::{Hint, PrefixId},
     },

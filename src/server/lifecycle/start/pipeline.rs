@@ -13,7 +13,7 @@ use actd_replica::{
 };
 use actd_store::{
     apply::{self, AnswerQueues, ApplySender},
-    storage, watch, writer,
+    storage, watch_hub, writer,
 };
 
 use super::{data::OpenedData, wiring};
@@ -37,7 +37,7 @@ pub(crate) struct Pipeline {
     /// Receives the contacts with other clusters, and the first request of the cluster.
     pub membership: MembershipSender,
     /// Receive the hints of other members.
-    pub hubs: Vec<watch::HubClient>,
+    pub hubs: Vec<watch_hub::HubClient>,
 }
 
 pub(crate) struct StartedPipeline {
@@ -58,7 +58,7 @@ impl Pipeline {
         handles: &Handles,
         opened: OpenedData,
         raft_mailbox: RaftMailbox,
-        hubs: Vec<watch::PublishedViewSender>,
+        hubs: Vec<watch_hub::PublishedViewSender>,
     ) -> anyhow::Result<StartedPipeline> {
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, first_peers, .. } = opened;
         let (stores, members) = (Arc::new(stores), apply_core.members().clone());

@@ -40,7 +40,7 @@ use actd_store::{
     lease_expirer::{self, LeaseExpirer, LeaseSender},
     request::AnswerReceiver,
     storage::StoreDir,
-    watch,
+    watch_hub,
     writer::{self, StoreWriter},
 };
 use anyhow::{Context, anyhow};
@@ -335,7 +335,7 @@ pub(crate) fn applier_wiring(
     handles: &Handles,
     apply: &ApplySender,
     pipeline: &Pipeline,
-    hubs: Vec<watch::PublishedViewSender>,
+    hubs: Vec<watch_hub::PublishedViewSender>,
     outputs: ApplierOutputs,
 ) -> apply::Wiring {
     apply::Wiring {
@@ -397,7 +397,7 @@ fn request_timeout(config: &Config) -> Duration {
 pub(crate) fn node(
     config: &Config,
     handles: &Handles,
-    (apply, hubs): (ApplySender, Vec<watch::HubClient>),
+    (apply, hubs): (ApplySender, Vec<watch_hub::HubClient>),
     member_connections: Arc<Transport>,
     peer_client: Client,
     accounts: Arc<Accounts>,
@@ -439,14 +439,14 @@ pub(crate) fn hubs(
     config: &Config,
     ids: Ids,
     answer_receivers: Vec<AnswerReceiver>,
-) -> (Vec<watch::PublishedViewSender>, Vec<watch::HubClient>, Vec<runtime::RuntimeParts>) {
+) -> (Vec<watch_hub::PublishedViewSender>, Vec<watch_hub::HubClient>, Vec<runtime::RuntimeParts>) {
     let hub_config = hub_config(config, ids);
     let (mut senders, mut clients, mut parts) = (Vec::new(), Vec::new(), Vec::new());
     for (index, answer_receiver) in answer_receivers.into_iter().enumerate() {
         // Names of actors must be `'static`. Leaking them is acceptable, because there is only one hub per runtime.
         let name = Box::leak(format!("watch_hub-{index}").into_boxed_str());
         let (sender, client, hub) =
-            watch::create_hub_queues(name, hub_config.stream_queue_bytes_max, watch::QUEUED_VIEWS_MAX);
+            watch_hub::create_hub_queues(name, hub_config.stream_queue_bytes_max, watch_hub::QUEUED_VIEWS_MAX);
         senders.push(sender);
         clients.push(client);
         parts.push(runtime::RuntimeParts { answer_receiver, hub, hub_config: hub_config.clone() });
@@ -454,13 +454,13 @@ pub(crate) fn hubs(
     (senders, clients, parts)
 }
 
-fn hub_config(config: &Config, ids: Ids) -> watch::HubConfig {
-    watch::HubConfig {
+fn hub_config(config: &Config, ids: Ids) -> watch_hub::HubConfig {
+    watch_hub::HubConfig {
         cluster_id: ids.cluster,
         member_id: ids.member,
         fragment_bytes: config.max_request_bytes as usize + (512 << 10),
         progress_interval_ms: config.watch_progress_interval().as_millis() as u64,
-        ..watch::HubConfig::default()
+        ..watch_hub::HubConfig::default()
     }
 }
 

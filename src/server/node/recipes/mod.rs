@@ -50,7 +50,7 @@ use actd_client::pb::etcdserverpb::{
     TxnResponse, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
 use actd_kit::sim::{self, Bug};
-use actd_store::watch;
+use actd_store::watch_hub;
 use bytes::Bytes;
 use prost::Message;
 use tokio::sync::SetOnce;
@@ -226,7 +226,7 @@ struct Event {
 }
 
 /// The events of a watch.
-struct WatchEvents(watch::Responses);
+struct WatchEvents(watch_hub::Responses);
 
 impl WatchEvents {
     /// Returns the next events. An empty list means that they were compacted, so the caller must read the keys again.

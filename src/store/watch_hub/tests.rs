@@ -10,7 +10,7 @@ use super::{model::*, *};
 
 /// A hub with one stream and a simple store.
 struct HubTest {
-    hub: Hub,
+    hub: WatchHub,
     model: Model,
     stream: StreamId,
     out: Vec<Outgoing>,
@@ -30,7 +30,7 @@ impl HubTest {
     }
 
     fn with_config(config: HubConfig) -> Self {
-        let mut hub = Hub::new(config, 7);
+        let mut hub = WatchHub::new(config, 7);
         let stream = hub.open_stream(0);
         let mut test = Self { hub, model: Model::new(), stream, out: Vec::new(), reads_responses: true };
         test.publish();
@@ -669,7 +669,7 @@ fn progress_is_reported_only_to_watchers_without_events() {
 // Reference: semantics.md W-40
 #[test]
 fn progress_intervals_differ_by_up_to_a_tenth() {
-    let mut hub = Hub::new(HubConfig { progress_interval_ms: 1000, ..config() }, 3);
+    let mut hub = WatchHub::new(HubConfig { progress_interval_ms: 1000, ..config() }, 3);
     let mut intervals = std::collections::BTreeSet::new();
     for _ in 0..200 {
         let id = hub.open_stream(0);

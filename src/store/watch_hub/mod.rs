@@ -1,7 +1,7 @@
 //! Watches: sends changes of keys to the clients that have subscribed to them.
 //!
-//! There is one [`Hub`] for each runtime that serves RPCs. It manages the watchers of all streams of this runtime. The
-//! hub contains only logic: no clock, no locks, and no I/O except reads through [`History`]. The code in `shell.rs`,
+//! There is one [`WatchHub`] for each runtime that serves RPCs. It manages the watchers of all streams of this runtime. The
+//! hub contains only logic: no clock, no locks, and no I/O except reads through [`History`]. The code in `actor.rs`,
 //! called the shell, runs the hub and manages connections, permissions and the final status of streams.
 //!
 //! # Revisions
@@ -20,22 +20,22 @@
 //!
 //! # How the shell uses the hub
 //!
-//! * Call [`Hub::on_published`] for each published view, in order. The first call sets the revision of a new hub. The
+//! * Call [`WatchHub::on_published`] for each published view, in order. The first call sets the revision of a new hub. The
 //!   applier (the actor in `apply`) updates the current view before it sends a published view to the hub, so
 //!   [`History::view`] is never older than the hub. While the queue to the hub is full, the applier drops messages. The
 //!   hub then skips their revisions, and watchers that may need them fall behind. To process a large message in small
-//!   steps, call [`Hub::on_revision`] for each of its revisions, and then [`Hub::on_published`].
-//!   Views without changes of [`Hub::watched_keys`] may be passed later, but before the next request or tick.
-//! * Call [`Hub::open_stream`], [`Hub::on_request`] and [`Hub::close_stream`] for clients. While
-//!   [`Hub::accepts_requests`] returns false, do not read further requests of the stream: its client does not read the
+//!   steps, call [`WatchHub::on_revision`] for each of its revisions, and then [`WatchHub::on_published`].
+//!   Views without changes of [`WatchHub::watched_keys`] may be passed later, but before the next request or tick.
+//! * Call [`WatchHub::open_stream`], [`WatchHub::on_request`] and [`WatchHub::close_stream`] for clients. While
+//!   [`WatchHub::accepts_requests`] returns false, do not read further requests of the stream: its client does not read the
 //!   responses.
-//! * Call [`Hub::on_dequeued`] when the HTTP/2 connection has taken responses from the queue of a stream.
-//! * Call [`Hub::on_tick`] at the time that [`Hub::next_tick`] returns.
-//! * Call [`Hub::on_hint`] for each hint, see [`hints`].
-//! * Call [`Hub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
+//! * Call [`WatchHub::on_dequeued`] when the HTTP/2 connection has taken responses from the queue of a stream.
+//! * Call [`WatchHub::on_tick`] at the time that [`WatchHub::next_tick`] returns.
+//! * Call [`WatchHub::on_hint`] for each hint, see [`hints`].
+//! * Call [`WatchHub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
 //!   keys.
-//! * Call [`Hub::take_loads`] after each call, and [`Hub::on_loaded`] or [`Hub::on_read`] for each load that has ended. See `long_events.rs`.
-//! * Call [`Hub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
+//! * Call [`WatchHub::take_loads`] after each call, and [`WatchHub::on_loaded`] or [`WatchHub::on_read`] for each load that has ended. See `long_events.rs`.
+//! * Call [`WatchHub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
 //!   number of changes for one watcher, so the shell can do other work between two steps.
 //!
 //! The hub appends responses to `out`. The shell must send them in this order. The queues of the shell need no limit,
@@ -59,15 +59,15 @@
 //! Long events count once towards the memory for clients, and a queue of short ones in full, beyond its first 16 KiB. When half
 //! of the memory for responses is used, a stream with such a queue is paused until its connection has taken it.
 
+mod actor;
 mod catch_up;
+mod core;
 pub mod hints;
 mod history;
-mod hub;
 mod loader;
 mod long_events;
 mod queues;
 mod responses;
-mod shell;
 mod stats;
 mod stream;
 mod watcher;
@@ -80,16 +80,16 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 
+pub use self::core::{HubConfig, Outgoing, SLOWEST_MAX, WatchHub};
+pub use actor::{Requests, Responses, run};
 pub use catch_up::{Found, Step};
 pub use history::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
-pub use hub::{Hub, HubConfig, Outgoing, SLOWEST_MAX};
 pub use loader::Loader;
 pub use long_events::{Load, Loaded, LongEvents};
 pub use queues::{
     HubClient, HubMailbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, StreamClient, create_hub_queues,
 };
 pub use responses::{Response, join_events};
-pub use shell::{Requests, Responses, run};
 pub use stats::{HubStats, SlowWatcher, StreamUsage, WatcherSample};
 pub use stream::StreamId;
 pub use watcher::watched_range;

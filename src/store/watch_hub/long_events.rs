@@ -52,9 +52,9 @@ const READ_AHEAD_BYTES_MAX: usize = 384 << 10;
 /// What the hub asks of its shell.
 #[derive(Debug)]
 pub enum Load {
-    /// Pass the encoded events to [`Hub::on_loaded`](super::Hub::on_loaded).
+    /// Pass the encoded events to [`WatchHub::on_loaded`](super::WatchHub::on_loaded).
     Events { watcher: Slot, stream: StreamId, events: Arc<LongEvents> },
-    /// Run the step on a thread that may read the disk, and pass its result to [`Hub::on_read`](super::Hub::on_read).
+    /// Run the step on a thread that may read the disk, and pass its result to [`WatchHub::on_read`](super::WatchHub::on_read).
     Read { watcher: Slot, stream: StreamId, step: Step },
     /// The hub must not get the result of this watcher's load.
     Cancel { watcher: Slot },

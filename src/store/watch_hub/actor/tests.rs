@@ -12,7 +12,7 @@ use crate::{
     apply::{Applier, Hub as _, Settings, View},
     cluster::Version,
     storage::MemStorage,
-    watch::{
+    watch_hub::{
         PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues,
         hints::{Hint, PrefixId},
         model::{Model, create_watch_request, events, progress_request},

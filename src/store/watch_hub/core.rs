@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     mvcc::{KeyRange, KeySet, view::View},
-    watch::history::{History, HistoryError},
+    watch_hub::history::{History, HistoryError},
 };
 
 /// Watch id in responses that belong to no watcher: rejections of create requests, and responses to progress requests.
@@ -90,12 +90,12 @@ impl Default for HubConfig {
 pub struct Outgoing {
     pub stream: StreamId,
     pub response: Response,
-    /// Encoded size of the response. Pass it to [`Hub::on_dequeued`] when the HTTP/2 connection has taken the response.
+    /// Encoded size of the response. Pass it to [`WatchHub::on_dequeued`] when the HTTP/2 connection has taken the response.
     pub bytes: usize,
 }
 
 #[derive(Debug)]
-pub struct Hub {
+pub struct WatchHub {
     config: HubConfig,
     seed: u64,
     /// All changes up to this revision have been sent to the watchers that are not behind.
@@ -140,7 +140,7 @@ pub struct Hub {
     is_memory_used_up: bool,
 }
 
-impl Hub {
+impl WatchHub {
     /// The intervals of progress reports vary between streams; `seed` determines how.
     pub fn new(config: HubConfig, seed: u64) -> Self {
         Self {

@@ -364,7 +364,7 @@ mod tests {
         cluster::Version,
         mvcc::test_support::{CountingStorage, TestStore},
         storage::WriteBatch,
-        watch::{Hub, HubConfig, PublishedView, model},
+        watch_hub::{HubConfig, PublishedView, WatchHub, model},
     };
 
     /// Creates a store with `keys` keys, and changes each of them `rounds` times.
@@ -410,7 +410,7 @@ mod tests {
     ) -> CatchUpResult {
         let storage = Arc::new(CountingStorage::new(test_store.storage.clone()));
         let mut history = StoreHistory::new(cell.clone(), storage.clone(), Fetch::Disk);
-        let mut hub = Hub::new(HubConfig { catch_up_bytes: 500, ..HubConfig::default() }, 1);
+        let mut hub = WatchHub::new(HubConfig { catch_up_bytes: 500, ..HubConfig::default() }, 1);
         let mut out = Vec::new();
         let view = history.current_view().clone();
         let published = PublishedView::without_changes(view.clone(), 1);

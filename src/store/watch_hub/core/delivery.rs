@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use actd_client::pb::etcdserverpb::WatchResponse;
 use actd_kit::web::clients::SMALL_BYTES;
 
-use super::{Hub, Outgoing};
+use super::{Outgoing, WatchHub};
 use crate::{
     mvcc::{change::Change, large_revision::LargeRevision},
-    watch::{
+    watch_hub::{
         History, PublishedView,
         long_events::{LongEvents, Selection},
         responses,
@@ -28,7 +28,7 @@ pub(super) struct Match {
     change_index: usize,
 }
 
-impl Hub {
+impl WatchHub {
     /// Handles a new view and its changes. Ignores revisions that were already passed to [`Self::on_revision`].
     pub fn on_published(&mut self, published: &PublishedView, history: &mut dyn History, out: &mut Vec<Outgoing>) {
         let newest = published.changes.last().map_or(0, |change| change.revision.main);

@@ -12,7 +12,7 @@ use prost::{
 
 use crate::{
     mvcc::{self, change::Change},
-    watch::history::History,
+    watch_hub::history::History,
 };
 
 /// Field number of `WatchResponse.events`.

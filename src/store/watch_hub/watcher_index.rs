@@ -175,7 +175,7 @@ impl RangeTree {
         self.insertions += 1;
         let node = Node {
             max_end: range.end.clone(),
-            priority: super::hub::splitmix64(self.insertions),
+            priority: super::core::splitmix64(self.insertions),
             left: NONE,
             right: NONE,
             slots: Slots::One(slot),

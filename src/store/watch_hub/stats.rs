@@ -34,7 +34,7 @@ pub struct WatcherSample {
     pub keys: Vec<Arc<[u8]>>,
     /// Number of watchers that each key stands for.
     pub weight: f64,
-    /// The result of `Hub::watcher_changes` when the sample was taken.
+    /// The result of `WatchHub::watcher_changes` when the sample was taken.
     pub(super) changes: u64,
 }
 

@@ -28,10 +28,10 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 use super::{
-    Found, HistoryError, Hub, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, Response, StoreHistory,
-    StreamClient, StreamId, StreamUsage,
+    Found, HistoryError, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, Response, StoreHistory,
+    StreamClient, StreamId, StreamUsage, WatchHub,
+    core::PERMISSION_DENIED,
     hints::PrefixChange,
-    hub::PERMISSION_DENIED,
     loader,
     queues::{HubClient, HubMailbox, HubRequest, QueuedResponse, ResponseSender},
     watched_range,
@@ -70,8 +70,8 @@ const RESPONSE_OVERHEAD_BYTES: usize = 256;
 /// Interval at which the lag of the slowest watcher is computed.
 const LAG_INTERVAL_MS: u64 = 500;
 
-struct Shell {
-    hub: Hub,
+struct WatchHubActor {
+    hub: WatchHub,
     history: StoreHistory,
     loader: Arc<Loader>,
     /// The loads that wait for memory or for another thread.
@@ -136,9 +136,9 @@ pub async fn run(
     report_stats: impl Fn(&super::HubStats),
 ) {
     let share = mailbox.stats.knob("catch_up_percent");
-    let mut shell = Shell {
+    let mut shell = WatchHubActor {
         auth: cell.load().auth.clone(),
-        hub: Hub::new(config, seed),
+        hub: WatchHub::new(config, seed),
         history: StoreHistory::new(cell, storage, Fetch::Memory),
         loader,
         loads: FuturesUnordered::new(),
@@ -222,7 +222,7 @@ async fn sleep_until(deadline: Option<Instant>) {
     }
 }
 
-impl Shell {
+impl WatchHubActor {
     fn now_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }

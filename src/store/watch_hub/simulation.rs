@@ -46,7 +46,7 @@ struct Client {
 
 struct HubSimulation {
     rng: StdRng,
-    hub: Hub,
+    hub: WatchHub,
     model: Model,
     clients: BTreeMap<StreamId, Client>,
     now_ms: u64,
@@ -94,7 +94,7 @@ impl HubSimulation {
         };
         Self {
             rng: StdRng::seed_from_u64(seed),
-            hub: Hub::new(config, seed),
+            hub: WatchHub::new(config, seed),
             model: Model::new(),
             clients: BTreeMap::new(),
             now_ms: 0,
