@@ -6,34 +6,31 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    convert::Infallible,
     sync::{Arc, atomic::Ordering},
-    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
-use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
+use actd_client::pb::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
 use actd_kit::{
     actor::{Source, stopwatch::Reason},
     sim::{self, Bug},
     web::clients::Clients,
 };
-use futures_channel::mpsc;
 use futures_util::{
     FutureExt, StreamExt,
     future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abortable},
     stream::FuturesUnordered,
 };
 use tokio::sync::oneshot;
-use tonic::Status;
 
 use super::{
-    Found, HistoryError, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, Response, StoreHistory,
-    StreamClient, StreamId, StreamUsage, WatchHub,
+    Found, HistoryError, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, StoreHistory, StreamClient,
+    StreamId, StreamUsage, WatchHub,
     core::PERMISSION_DENIED,
     hints::PrefixChange,
     loader,
-    queues::{HubClient, HubMailbox, HubRequest, QueuedResponse, ResponseSender},
+    messages::{HubRequest, QueuedResponse, ResponseSender},
+    queues::HubMailbox,
     watched_range,
     watcher::Slot,
 };
@@ -634,106 +631,6 @@ impl WatchHubActor {
 async fn wait_for_memory(clients: Clients, source: Source, bytes: usize) {
     let gate = clients.response_gate();
     clients.wait_at(gate, loader::enter(gate, source, bytes)).await;
-}
-
-/// A response, and its stages if they are measured.
-type MeasuredResponse = (Response, Option<Arc<Stages>>);
-
-/// The response stream of a Watch call.
-pub struct Responses {
-    queue: mpsc::UnboundedReceiver<Result<Box<QueuedResponse>, Box<Status>>>,
-    /// Size of the responses that the connection has taken since the last report to the hub.
-    unreported_bytes: usize,
-    stream: StreamId,
-    hub: HubClient,
-    /// Dropped together with the responses, when the client has disconnected. [`Requests::poll_closed`] detects this.
-    _disconnect_tx: oneshot::Sender<Infallible>,
-}
-
-impl HubClient {
-    /// Opens a stream. Returns `None` if the hub has stopped.
-    pub async fn open(&self, client: StreamClient) -> Option<(Requests, Responses)> {
-        let (responses, queue) = mpsc::unbounded();
-        let (stream_id_tx, stream_id) = oneshot::channel();
-        // If the hub has stopped, the request is dropped, which closes the channel for the answer.
-        self.sender.control(HubRequest::Open { client, responses: responses.clone(), stream_id_tx });
-        let stream = stream_id.await.ok()?;
-        let (disconnect_tx, disconnect) = oneshot::channel();
-        let requests = Requests { stream, hub: self.clone(), responses, disconnect };
-        let responses =
-            Responses { queue, unreported_bytes: 0, stream, hub: self.clone(), _disconnect_tx: disconnect_tx };
-        Some((requests, responses))
-    }
-
-    /// Ends all open streams with an error status.
-    pub fn end_streams(&self, status: Status) {
-        self.sender.control(HubRequest::EndStreams(Box::new(status)));
-    }
-}
-
-/// Sends the requests of a watch stream to the hub.
-pub struct Requests {
-    stream: StreamId,
-    hub: HubClient,
-    responses: ResponseSender,
-    disconnect: oneshot::Receiver<Infallible>,
-}
-
-impl Requests {
-    /// Sends a request to the hub and waits until the handler may read the next one. `permission_error` is the error
-    /// message if the client lacks the permission. Returns `None` if the hub has stopped or has closed the stream.
-    pub async fn send(&self, request: WatchRequest, permission_error: Option<String>) -> Option<StreamUsage> {
-        let (continue_tx, wait) = oneshot::channel();
-        let request = HubRequest::Request { stream: self.stream, request, permission_error, continue_tx };
-        self.hub.sender.control(request);
-        wait.await.ok()
-    }
-
-    /// Ends the stream with an error status.
-    pub fn end(&self, status: Status) {
-        let _ = self.responses.unbounded_send(Err(Box::new(status)));
-    }
-
-    /// Polls whether the client has disconnected. Must not be called again after it has returned `Ready`.
-    pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.disconnect.poll_unpin(cx).map(|_| ())
-    }
-}
-
-impl tokio_stream::Stream for Responses {
-    type Item = Result<WatchResponse, Status>;
-
-    fn poll_next(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_response(cx).map_ok(|(response, _)| response.into_message())
-    }
-}
-
-impl Responses {
-    /// Like `poll_next`, but long events stay in one piece.
-    pub fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<MeasuredResponse, Status>>> {
-        match self.queue.poll_next_unpin(cx) {
-            Poll::Ready(Some(Ok(queued))) => {
-                self.unreported_bytes += queued.bytes;
-                if self.unreported_bytes >= self.hub.report_threshold_bytes {
-                    let bytes = std::mem::take(&mut self.unreported_bytes);
-                    self.hub.sender.control(HubRequest::Dequeued { stream: self.stream, bytes });
-                }
-                if queued.resumes {
-                    self.hub.sender.control(HubRequest::Resume { stream: self.stream });
-                }
-                Poll::Ready(Some(Ok((queued.response, queued.stages))))
-            }
-            Poll::Ready(Some(Err(status))) => Poll::Ready(Some(Err(*status))),
-            Poll::Ready(None) => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
-        }
-    }
-}
-
-impl Drop for Responses {
-    fn drop(&mut self) {
-        self.hub.sender.control(HubRequest::Close { stream: self.stream });
-    }
 }
 
 #[cfg(test)]

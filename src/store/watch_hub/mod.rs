@@ -61,11 +61,13 @@
 
 mod actor;
 mod catch_up;
+mod client;
 mod core;
 pub mod hints;
 mod history;
 mod loader;
 mod long_events;
+mod messages;
 mod queues;
 mod responses;
 mod stats;
@@ -81,14 +83,14 @@ mod simulation;
 mod tests;
 
 pub use self::core::{HubConfig, Outgoing, SLOWEST_MAX, WatchHub};
-pub use actor::{Requests, Responses, run};
+pub use actor::run;
 pub use catch_up::{Found, Step};
+pub use client::{HubClient, Requests, Responses};
 pub use history::{History, HistoryError, HistoryLimit, HistoryPage, StoreHistory};
 pub use loader::Loader;
 pub use long_events::{Load, Loaded, LongEvents};
-pub use queues::{
-    HubClient, HubMailbox, MayRead, PublishedViewSender, QUEUED_VIEWS_MAX, StreamClient, create_hub_queues,
-};
+pub use messages::{MayRead, StreamClient};
+pub use queues::{HubMailbox, PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues};
 pub use responses::{Response, join_events};
 pub use stats::{HubStats, SlowWatcher, StreamUsage, WatcherSample};
 pub use stream::StreamId;

@@ -17,25 +17,15 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use actd_client::pb::etcdserverpb::WatchRequest;
-use actd_kit::{
-    actor::{Mailbox, Message, Owner, Permit, Sender, Source, Stats, mailbox::Refused},
-    web::clients::{Claim, Client},
-};
+use actd_kit::actor::{Mailbox, Stats, mailbox::Refused};
 use arc_swap::{ArcSwap, ArcSwapOption};
-use futures_channel::mpsc;
-use tokio::sync::oneshot;
-use tonic::Status;
 
 use super::{
-    PublishedView, Response, SlowWatcher, StreamUsage, WatcherSample,
-    hints::{Hint, HintQueue, PrefixId},
+    HubClient, PublishedView, SlowWatcher, WatcherSample,
+    hints::HintQueue,
+    messages::{HubLanes, HubSender},
 };
-use crate::{
-    apply,
-    mvcc::{KeyRange, KeySet},
-    request::stages::Stages,
-};
+use crate::{apply, mvcc::KeySet};
 
 /// Maximum number of queued messages from the applier. It sends about one message per millisecond, so the queue covers
 /// a quarter of a second.
@@ -45,12 +35,6 @@ pub const QUEUED_VIEWS_MAX: usize = 256;
 /// would stay in memory while the hub sleeps.
 const UNWATCHED_CHANGES_MAX: usize = 16;
 const UNWATCHED_BYTES_MAX: usize = 64 << 10;
-
-impl Message for PublishedView {
-    const KINDS: &'static [&'static str] = &["changes"];
-}
-
-pub(super) type HubSender = Sender<PublishedView, HubRequest>;
 
 #[derive(Clone)]
 pub struct PublishedViewSender {
@@ -106,111 +90,6 @@ impl apply::Hub for PublishedViewSender {
     }
 }
 
-/// Returns whether the client of a stream may read a key range, according to the users and roles in the given view.
-pub type MayRead = Box<dyn Fn(&apply::View, KeyRange<'_>) -> bool + Send>;
-
-/// The client of a stream.
-pub struct StreamClient {
-    pub owner: Option<Owner>,
-    /// Its place in the queue of a gate.
-    pub source: Source,
-    /// Counts the memory of its responses.
-    pub memory: Client,
-    /// The hub cancels a watcher when this returns false for the watcher's range.
-    pub may_read: MayRead,
-}
-
-/// Sends the responses of one stream. Each response is in a box, which keeps the elements of the channel small: even an
-/// empty channel reserves memory for one element.
-pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse>, Box<Status>>>;
-
-/// Messages from RPC handlers to the hub.
-pub(super) enum HubRequest {
-    Open {
-        client: StreamClient,
-        responses: ResponseSender,
-        stream_id_tx: oneshot::Sender<super::StreamId>,
-    },
-    Request {
-        stream: super::StreamId,
-        request: WatchRequest,
-        permission_error: Option<String>,
-        /// Tells the RPC handler that it may read the client's next request.
-        continue_tx: oneshot::Sender<StreamUsage>,
-    },
-    /// The connection has taken responses with a total size of `bytes` from the queue of the stream.
-    Dequeued {
-        stream: super::StreamId,
-        bytes: usize,
-    },
-    /// See [`QueuedResponse::resumes`].
-    Resume {
-        stream: super::StreamId,
-    },
-    Close {
-        stream: super::StreamId,
-    },
-    EndStreams(Box<tonic::Status>),
-    /// [`HubMailbox::hints`] has a hint for this prefix.
-    Hint(PrefixId),
-    SampleWatchers,
-}
-
-/// A response with its encoded size.
-pub(super) struct QueuedResponse {
-    pub response: Response,
-    pub bytes: usize,
-    /// Counts this response and some earlier ones.
-    pub _memory: Option<Box<(Permit, Claim)>>,
-    /// Whether the stream is paused until the connection takes this response.
-    pub resumes: bool,
-    pub stages: Option<Arc<Stages>>,
-}
-
-/// Sends messages of RPC handlers to the hub.
-#[derive(Clone)]
-pub struct HubClient {
-    pub(super) sender: HubSender,
-    /// Each time the connection of a stream has taken responses of this total size, the stream reports them to the hub.
-    pub(super) report_threshold_bytes: usize,
-    hints: Arc<HintQueue>,
-    report: Arc<Report>,
-}
-
-impl HubClient {
-    /// Passes the hint to the hub if it has a watcher to which the hint applies.
-    pub fn offer_hint(&self, hint: Hint) {
-        if self.hints.offer(hint) {
-            self.sender.control(HubRequest::Hint(hint.prefix));
-        }
-    }
-
-    /// Returns up to `limit` of the prefixes for which the hub accepts hints.
-    pub fn watched_prefixes(&self, limit: usize) -> Vec<PrefixId> {
-        self.hints.prefixes(limit)
-    }
-
-    /// Computed at most twice per second.
-    pub fn lag(&self) -> Arc<Vec<SlowWatcher>> {
-        self.report.lag.load_full()
-    }
-
-    /// Returns the hub's last sample of its watchers. If they have changed since, also asks the hub for a new one.
-    pub fn watcher_sample(&self) -> Arc<WatcherSample> {
-        let sample = self.report.watcher_sample.load_full();
-        if sample.changes != self.report.watcher_changes.load(Ordering::Relaxed) {
-            self.sender.control(HubRequest::SampleWatchers);
-        }
-        sample
-    }
-
-    /// Returns a function that wakes the hub. The registry of actors calls it after a change of the hub's settings.
-    pub fn wake_callback(&self) -> impl Fn() + Send + Sync + 'static {
-        let sender = self.sender.clone();
-        move || sender.wake()
-    }
-}
-
 /// How far watchers are behind, and what they watch, for metrics.
 #[derive(Debug, Default)]
 pub(super) struct Report {
@@ -228,7 +107,7 @@ pub struct HubMailbox {
     /// Only changes of these keys wake the hub. `None` if all changes do.
     pub(super) watched_keys: Arc<ArcSwapOption<KeySet>>,
     pub(super) dropped_messages: Arc<AtomicU64>,
-    pub(super) lanes: Mailbox<PublishedView, HubRequest>,
+    pub(super) lanes: HubLanes,
 }
 
 impl HubMailbox {

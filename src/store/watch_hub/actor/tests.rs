@@ -1,10 +1,11 @@
 //! Tests of the shell, with a real runtime.
 
-use actd_client::pb::etcdserverpb::WatchCreateRequest;
+use actd_client::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use actd_kit::{
     actor::{Gate, Reader, mailbox::UNCOUNTED_MESSAGES_MAX, tuning::ActorState},
     web::clients::Client,
 };
+use futures_channel::mpsc;
 use tokio_stream::Stream as _;
 
 use super::*;
@@ -13,10 +14,10 @@ use crate::{
     cluster::Version,
     storage::MemStorage,
     watch_hub::{
-        PublishedViewSender, QUEUED_VIEWS_MAX, create_hub_queues,
+        HubClient, PublishedViewSender, QUEUED_VIEWS_MAX, Requests, Responses, create_hub_queues,
         hints::{Hint, PrefixId},
+        messages::HubSender,
         model::{Model, create_watch_request, events, progress_request},
-        queues::HubSender,
     },
 };
 

@@ -1,0 +1,84 @@
+//! The messages of a watch hub. The data lane carries a [`PublishedView`] from the applier for each batch of writes.
+//! The control lane carries a [`HubRequest`].
+
+use std::sync::Arc;
+
+use actd_client::pb::etcdserverpb::WatchRequest;
+use actd_kit::{
+    actor::{Mailbox, Message, Owner, Permit, Sender, Source},
+    web::clients::{Claim, Client},
+};
+use futures_channel::mpsc;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::{PublishedView, Response, StreamId, StreamUsage, hints::PrefixId};
+use crate::{apply, mvcc::KeyRange, request::stages::Stages};
+
+pub(super) type HubSender = Sender<PublishedView, HubRequest>;
+pub(super) type HubLanes = Mailbox<PublishedView, HubRequest>;
+
+impl Message for PublishedView {
+    const KINDS: &'static [&'static str] = &["changes"];
+}
+
+/// Messages from RPC handlers to the hub.
+pub(super) enum HubRequest {
+    Open {
+        client: StreamClient,
+        responses: ResponseSender,
+        stream_id_tx: oneshot::Sender<StreamId>,
+    },
+    Request {
+        stream: StreamId,
+        request: WatchRequest,
+        permission_error: Option<String>,
+        /// Tells the RPC handler that it may read the client's next request.
+        continue_tx: oneshot::Sender<StreamUsage>,
+    },
+    /// The connection has taken responses with a total size of `bytes` from the queue of the stream.
+    Dequeued {
+        stream: StreamId,
+        bytes: usize,
+    },
+    /// See [`QueuedResponse::resumes`].
+    Resume {
+        stream: StreamId,
+    },
+    Close {
+        stream: StreamId,
+    },
+    EndStreams(Box<Status>),
+    /// [`HubMailbox::hints`](super::HubMailbox::hints) has a hint for this prefix.
+    Hint(PrefixId),
+    SampleWatchers,
+}
+
+/// Returns whether the client of a stream may read a key range, according to the users and roles in the given view.
+pub type MayRead = Box<dyn Fn(&apply::View, KeyRange<'_>) -> bool + Send>;
+
+/// The client of a stream.
+pub struct StreamClient {
+    pub owner: Option<Owner>,
+    /// Its place in the queue of a gate.
+    pub source: Source,
+    /// Counts the memory of its responses.
+    pub memory: Client,
+    /// The hub cancels a watcher when this returns false for the watcher's range.
+    pub may_read: MayRead,
+}
+
+/// Sends the responses of one stream. Each response is in a box, which keeps the elements of the channel small: even an
+/// empty channel reserves memory for one element.
+pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse>, Box<Status>>>;
+
+/// A response with its encoded size.
+pub(super) struct QueuedResponse {
+    pub response: Response,
+    pub bytes: usize,
+    /// Counts this response and some earlier ones.
+    pub _memory: Option<Box<(Permit, Claim)>>,
+    /// Whether the stream is paused until the connection takes this response.
+    pub resumes: bool,
+    pub stages: Option<Arc<Stages>>,
+}
