@@ -24,10 +24,10 @@ use futures_util::{
 use tokio::sync::oneshot;
 
 use super::{
-    Found, HistoryError, HubConfig, Load, Loaded, Loader, Outgoing, PublishedView, StoreHistory, StreamClient,
-    StreamId, StreamUsage, WatchHub,
+    Found, HistoryError, HubConfig, Load, Loaded, Loader, LongEvents, Outgoing, PublishedView, StoreHistory,
+    StreamClient, StreamId, StreamUsage, WatchHub,
     core::PERMISSION_DENIED,
-    hints::PrefixChange,
+    hints::{PrefixChange, PrefixId},
     loader,
     messages::{HubRequest, QueuedResponse, ResponseSender},
     queues::HubMailbox,
@@ -67,6 +67,7 @@ const RESPONSE_OVERHEAD_BYTES: usize = 256;
 /// Interval at which the lag of the slowest watcher is computed.
 const LAG_INTERVAL_MS: u64 = 500;
 
+/// The shell of a [`WatchHub`].
 struct WatchHubActor {
     hub: WatchHub,
     history: StoreHistory,
@@ -75,7 +76,7 @@ struct WatchHubActor {
     loads: FuturesUnordered<Abortable<BoxFuture<'static, (Slot, LoadResult)>>>,
     /// Cancels the load of a watcher.
     load_handles: HashMap<Slot, AbortHandle>,
-    /// Set while the memory for responses is used up. It closes the connections that do not read.
+    /// Set while the memory for responses is used up. While this future waits, it closes connections that do not read.
     memory_wait: Option<BoxFuture<'static, ()>>,
     streams: HashMap<StreamId, Stream>,
     /// The users and roles that were current when the permissions of all watchers were last checked.
@@ -83,6 +84,7 @@ struct WatchHubActor {
     /// Streams whose next request must wait, because their clients do not read responses. Sending on the channel lets
     /// the RPC handler continue.
     blocked_requests: HashMap<StreamId, oneshot::Sender<StreamUsage>>,
+    /// The responses of the hub that [`Self::forward`] has not handled yet.
     out: Vec<Outgoing>,
     /// Responses that must wait, because many others were sent just now.
     unsent: HashMap<StreamId, Vec<Outgoing>>,
@@ -91,7 +93,8 @@ struct WatchHubActor {
     /// Number of times that the hub still yields before it sends more of `unsent`.
     pause_turns: usize,
     mailbox: HubMailbox,
-    /// Whether [`HubMailbox::watched_keys`] is set, so that messages may be queued although they have not woken the hub.
+    /// Whether [`HubMailbox::watched_keys`] is set, so that messages may be queued although they have not woken the
+    /// hub.
     has_watched_keys: bool,
     /// Value of [`HubMailbox::dropped_messages`] at the last check.
     dropped_messages_seen: u64,
@@ -100,12 +103,18 @@ struct WatchHubActor {
     lag_updated_ms: u64,
     /// Units of work since the hub last yielded.
     work: usize,
-    /// Of the message in progress, until one of its responses is chosen for `measured`.
+    /// When the message in progress was committed and applied. `None` once one of its responses is measured.
     batch_times: Option<BatchTimes>,
-    /// The stages of one response of each batch are measured. It is the next one that is sent to this stream.
-    measured: Option<(StreamId, Arc<Stages>)>,
+    /// The stages of at most one response of each batch are measured.
+    measured: Option<Measurement>,
     /// The number of responses that were measured.
     measured_count: usize,
+}
+
+/// The stages of the next response that is sent to `stream`.
+struct Measurement {
+    stream: StreamId,
+    stages: Arc<Stages>,
 }
 
 enum LoadResult {
@@ -132,8 +141,8 @@ pub async fn run(
     loader: Arc<Loader>,
     report_stats: impl Fn(&super::HubStats),
 ) {
-    let share = mailbox.stats.knob("catch_up_percent");
-    let mut shell = WatchHubActor {
+    let catch_up_share = mailbox.stats.knob("catch_up_percent");
+    let mut actor = WatchHubActor {
         auth: cell.load().auth.clone(),
         hub: WatchHub::new(config, seed),
         history: StoreHistory::new(cell, storage, Fetch::Memory),
@@ -158,57 +167,52 @@ pub async fn run(
         measured_count: 0,
     };
     loop {
-        if shell.streams.is_empty() {
-            shell.history.release_view();
+        // Without streams the hub gets no new views, and its old one would keep deleted keys in memory.
+        if actor.streams.is_empty() {
+            actor.history.release_view();
         }
-        let next_tick = shell.hub.next_tick().map(|ms| shell.start + Duration::from_millis(ms));
+        let next_tick = actor.hub.next_tick().map(|ms| actor.start + Duration::from_millis(ms));
         // While an operator has paused the hub, its watchers receive no events and fall behind.
-        let can_catch_up = shell.batch_max() > 0 && shell.hub.can_catch_up();
-        let catch_up_at = if can_catch_up { share.wait(Instant::now()) } else { None };
-        // Other threads read for the hub, and the connections send its events while it yields.
-        let has_work = can_catch_up || !shell.loads.is_empty() || !shell.unsent_streams.is_empty();
-        shell.mailbox.stats.set_busy(Reason::Job, has_work, Instant::now);
+        let can_catch_up = actor.batch_max() > 0 && actor.hub.can_catch_up();
+        let catch_up_at = if can_catch_up { catch_up_share.wait(Instant::now()) } else { None };
+        let may_catch_up_now = can_catch_up && catch_up_at.is_none();
+        let has_loads = !actor.loads.is_empty();
+        let has_unsent = !actor.unsent_streams.is_empty();
+        // The hub also counts as busy while other threads read for it, and while connections send its events.
+        let has_work = can_catch_up || has_loads || has_unsent;
+        actor.mailbox.stats.set_busy(Reason::Job, has_work, Instant::now);
+
         // `select!` polls the branches in random order, and each branch handles only messages that are already queued.
         // So no branch can starve the others.
         tokio::select! {
-            message = shell.mailbox.lanes.recv() => {
-                if let Some(message) = message {
-                    let events_sent = shell.hub.stats().events_sent;
-                    shell.on_batch(message).await;
-                    if shell.hub.stats().events_sent == events_sent {
-                        shell.wake_only_for_watched_keys();
-                    }
-                }
-                shell.read_requests().await;
-            }
-            () = sleep_until(next_tick), if next_tick.is_some() => {
-                shell.read_unwatched_changes().await;
-                shell.release_cached_changes();
-                let now = shell.now_ms();
-                shell.hub.on_tick(now, &mut shell.out);
-                shell.forward();
-            }
-            Some(ended) = shell.loads.next(), if !shell.loads.is_empty() => {
+            message = actor.mailbox.lanes.recv() => actor.on_wake_up(message).await,
+            () = sleep_until(next_tick), if next_tick.is_some() => actor.on_tick().await,
+            Some(ended) = actor.loads.next(), if has_loads => {
+                // A canceled load ends with an error.
                 if let Ok((watcher, result)) = ended {
-                    shell.on_load_ended(watcher, result);
+                    actor.on_load_ended(watcher, result);
                 }
             }
-            Some(()) = OptionFuture::from(shell.memory_wait.as_mut()) => shell.memory_wait = None,
+            Some(()) = OptionFuture::from(actor.memory_wait.as_mut()) => actor.memory_wait = None,
             () = sleep_until(catch_up_at), if catch_up_at.is_some() => {}
-            () = std::future::ready(()), if can_catch_up && catch_up_at.is_none() => {
+            () = std::future::ready(()), if may_catch_up_now => {
                 let began = Instant::now();
-                shell.catch_up();
-                // Most of the work is to encode and send the events, which their connections do while the hub yields.
-                shell.work += if share.value() < 100 { WORK_MAX } else { 0 };
-                shell.yield_if_busy().await;
-                share.spend_time(began, Instant::now(), 1.0);
+                actor.catch_up();
+                if catch_up_share.value() < 100 {
+                    // Most of the work is to encode and send the events, which their connections do while the hub
+                    // yields. So yield now, and count that time towards the share, too.
+                    actor.work += WORK_MAX;
+                }
+                actor.yield_if_busy().await;
+                catch_up_share.spend_time(began, Instant::now(), 1.0);
             }
-            () = std::future::ready(()), if !shell.unsent_streams.is_empty() => shell.continue_forwarding(),
+            () = std::future::ready(()), if has_unsent => actor.continue_forwarding(),
         }
-        shell.publish_prefixes();
-        report_stats(&shell.hub.stats());
-        shell.update_lag();
-        shell.yield_if_busy().await;
+
+        actor.publish_prefixes();
+        report_stats(&actor.hub.stats());
+        actor.update_report();
+        actor.yield_if_busy().await;
     }
 }
 
@@ -220,6 +224,26 @@ async fn sleep_until(deadline: Option<Instant>) {
 }
 
 impl WatchHubActor {
+    /// Reads both lanes of the mailbox. `message` is the first one of the data lane, if there is any.
+    async fn on_wake_up(&mut self, message: Option<PublishedView>) {
+        if let Some(message) = message {
+            let events_sent_before = self.hub.stats().events_sent;
+            self.on_batch(message).await;
+            let has_sent_events = self.hub.stats().events_sent != events_sent_before;
+            if !has_sent_events {
+                self.wake_only_for_watched_keys();
+            }
+        }
+        self.read_requests().await;
+    }
+
+    async fn on_tick(&mut self) {
+        self.read_unwatched_changes().await;
+        self.release_cached_changes();
+        self.hub.on_tick(self.now_ms(), &mut self.out);
+        self.forward();
+    }
+
     fn now_ms(&self) -> u64 {
         self.start.elapsed().as_millis() as u64
     }
@@ -230,19 +254,28 @@ impl WatchHubActor {
         }
     }
 
-    fn update_lag(&mut self) {
+    /// Publishes which watchers are the slowest, and whether the sample of the watchers is outdated.
+    fn update_report(&mut self) {
         let report = &self.mailbox.report;
-        let now = self.now_ms();
-        let is_behind = self.hub.stats().behind > 0;
+        let now_ms = self.now_ms();
         report.watcher_changes.store(self.hub.watcher_changes(), Ordering::Relaxed);
-        if is_behind && now >= self.lag_updated_ms + LAG_INTERVAL_MS {
-            self.lag_updated_ms = now;
-            let owner_of =
-                |id| self.streams[&id].client.owner.as_ref().map(|owner| owner.name.clone()).unwrap_or_default();
-            report.lag.store(Arc::new(self.hub.lag(Instant::now(), owner_of)));
-        } else if !is_behind && !report.lag.load().is_empty() {
-            report.lag.store(Arc::default());
+        if self.hub.stats().behind == 0 {
+            if !report.lag.load().is_empty() {
+                report.lag.store(Arc::default());
+            }
+            return;
         }
+        // Computing the lag visits all watchers that are behind, which is too slow for each turn.
+        if now_ms < self.lag_updated_ms + LAG_INTERVAL_MS {
+            return;
+        }
+        self.lag_updated_ms = now_ms;
+        let owner_of = |id| match &self.streams[&id].client.owner {
+            Some(owner) => owner.name.clone(),
+            None => String::new(),
+        };
+        let slowest = self.hub.lag(Instant::now(), owner_of);
+        report.lag.store(Arc::new(slowest));
     }
 
     /// Switches to the newest view. If users or roles have changed, also cancels the watchers whose clients have lost
@@ -265,7 +298,7 @@ impl WatchHubActor {
         let Some(RequestUnion::CreateRequest(create)) = &request.request_union else { return None };
         let may_read = &self.streams.get(&stream)?.client.may_read;
         let is_allowed = may_read(&self.history.view_cell.load(), watched_range(create));
-        (!is_allowed).then(|| PERMISSION_DENIED.to_owned())
+        if is_allowed { None } else { Some(PERMISSION_DENIED.to_owned()) }
     }
 
     /// Maximum number of messages from the applier in one batch. 0 while the hub is paused.
@@ -275,10 +308,14 @@ impl WatchHubActor {
 
     /// Handles the requests that are queued now. Later ones wake the hub again.
     async fn read_requests(&mut self) {
-        let requests: Vec<_> = std::iter::from_fn(|| self.mailbox.lanes.try_recv_control()).collect();
-        if !requests.is_empty() {
-            self.read_unwatched_changes().await;
+        let mut requests = Vec::new();
+        while let Some(request) = self.mailbox.lanes.try_recv_control() {
+            requests.push(request);
         }
+        if requests.is_empty() {
+            return;
+        }
+        self.read_unwatched_changes().await;
         for request in requests {
             self.on_request(request);
             self.yield_if_busy().await;
@@ -288,47 +325,52 @@ impl WatchHubActor {
     /// Handles a message from the applier, and those that are queued behind it: at most [`Self::batch_max`] in total.
     async fn on_batch(&mut self, first: PublishedView) {
         let began = Instant::now();
-        let queued = self.mailbox.lanes.queued_count().min(self.batch_max().saturating_sub(1));
+        // Messages that arrive while the hub yields are left for the next batch, so that they cannot starve requests.
+        let further_count = self.mailbox.lanes.queued_count().min(self.batch_max().saturating_sub(1));
         self.on_published(first).await;
-        let mut handled = 1;
-        while handled <= queued
-            && let Some(message) = self.mailbox.try_recv_published()
-        {
+        let mut handled_count = 1;
+        for _ in 0..further_count {
+            let Some(message) = self.mailbox.try_recv_published() else { break };
             self.on_published(message).await;
-            handled += 1;
+            handled_count += 1;
         }
-        self.mailbox.lanes.record_handled(0, handled, began.elapsed());
+        self.mailbox.lanes.record_handled(0, handled_count, began.elapsed());
+        // Skip only when the queue is empty. Otherwise watchers would read changes from the store that are queued here.
         if !self.mailbox.has_published_views() {
             self.skip_dropped_messages();
         }
         self.release_cached_changes();
     }
 
-    /// Tells the applier which keys are watched. Called after a wake-up without events, so a hub that needs all changes never
-    /// spends time on this.
+    /// Tells the applier which keys are watched. Called after a wake-up without events, so a hub that needs all changes
+    /// never spends time on this.
     fn wake_only_for_watched_keys(&mut self) {
-        // The applier would never wake a hub without streams, so its queue would keep old views in memory.
-        if !self.has_watched_keys
-            && !self.streams.is_empty()
-            && let Some(keys) = self.hub.watched_keys()
-        {
-            self.mailbox.watched_keys.store(Some(Arc::new(keys)));
-            self.has_watched_keys = true;
+        if self.has_watched_keys {
+            return;
         }
+        // The applier would never wake a hub without streams, so its queue would keep old views in memory.
+        if self.streams.is_empty() {
+            return;
+        }
+        let Some(keys) = self.hub.watched_keys() else { return };
+        self.mailbox.watched_keys.store(Some(Arc::new(keys)));
+        self.has_watched_keys = true;
     }
 
     fn wake_for_all_changes(&mut self) {
-        if std::mem::take(&mut self.has_watched_keys) {
+        if self.has_watched_keys {
+            self.has_watched_keys = false;
             self.mailbox.watched_keys.store(None);
         }
     }
 
     /// Handles the messages that were queued without a wake-up, so that the hub reports the newest revision.
     async fn read_unwatched_changes(&mut self) {
-        if self.has_watched_keys
-            && self.batch_max() > 0
-            && let Some(message) = self.mailbox.try_recv_published()
-        {
+        let is_paused = self.batch_max() == 0;
+        if !self.has_watched_keys || is_paused {
+            return;
+        }
+        if let Some(message) = self.mailbox.try_recv_published() {
             self.on_batch(message).await;
         }
     }
@@ -372,61 +414,97 @@ impl WatchHubActor {
 
     fn on_request(&mut self, request: HubRequest) {
         match request {
-            HubRequest::Open { client, responses, stream_id_tx } => {
-                self.mailbox.set_active(true);
-                self.refresh_for_request();
-                let stream = self.hub.open_stream(self.now_ms());
-                self.streams.insert(stream, Stream { client, responses, uncounted_bytes: 0 });
-                if stream_id_tx.send(stream).is_err() {
-                    self.close_stream(stream);
-                }
-            }
+            HubRequest::Open { client, responses, stream_id_tx } => self.open_stream(client, responses, stream_id_tx),
             HubRequest::Request { stream, request, permission_error, continue_tx } => {
-                self.refresh_for_request();
-                // The permission may have changed since the RPC handler checked it.
-                let permission_error = permission_error.or_else(|| self.permission_error(stream, &request));
-                let view = self.history.current_view().clone();
-                let is_progress_request = matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)));
-                self.hub.on_request(stream, request, permission_error, &view, &mut self.out);
-                // Kubernetes often requests the progress. Usually the hub has answered at once.
-                if !is_progress_request || self.hub.waits_for_revision() {
-                    self.wake_for_all_changes();
-                }
-                // The client may send a get as soon as it knows that its watcher exists.
-                self.publish_prefixes();
-                self.forward();
-                if self.hub.accepts_requests(stream) {
-                    let _ = continue_tx.send(self.hub.usage_of(stream));
-                } else if self.streams.contains_key(&stream) {
-                    self.blocked_requests.insert(stream, continue_tx);
-                }
+                self.on_watch_request(stream, request, permission_error, continue_tx);
             }
-            HubRequest::Dequeued { stream, bytes } => {
-                self.hub.on_dequeued(stream, bytes, &mut self.out);
-                self.forward();
-                if self.hub.accepts_requests(stream)
-                    && let Some(continue_tx) = self.blocked_requests.remove(&stream)
-                {
-                    let _ = continue_tx.send(self.hub.usage_of(stream));
-                }
-            }
+            HubRequest::Dequeued { stream, bytes } => self.on_dequeued(stream, bytes),
             HubRequest::Resume { stream } => self.hub.set_paused(stream, false),
             HubRequest::Close { stream } => self.close_stream(stream),
             HubRequest::EndStreams(status) => {
-                self.streams.values().for_each(|stream| _ = stream.responses.unbounded_send(Err(status.clone())));
-            }
-            HubRequest::Hint(prefix) => {
-                let Some(hint) = self.mailbox.hints.take(prefix) else { return };
-                self.hub.on_hint(hint, &mut self.out);
-                if self.hub.waits_for_revision() {
-                    self.wake_for_all_changes();
+                for stream in self.streams.values() {
+                    let _ = stream.responses.unbounded_send(Err(status.clone()));
                 }
-                self.forward();
             }
+            HubRequest::Hint(prefix) => self.on_hint(prefix),
             HubRequest::SampleWatchers => {
-                self.mailbox.report.watcher_sample.store(Arc::new(self.hub.sample_watchers()))
+                let sample = self.hub.sample_watchers();
+                self.mailbox.report.watcher_sample.store(Arc::new(sample));
             }
         }
+    }
+
+    fn open_stream(
+        &mut self,
+        client: StreamClient,
+        responses: ResponseSender,
+        stream_id_tx: oneshot::Sender<StreamId>,
+    ) {
+        // IMPORTANT: in the other order, the hub would miss a view that the applier publishes between these two steps.
+        self.mailbox.set_active(true);
+        self.refresh_for_request();
+
+        let stream = self.hub.open_stream(self.now_ms());
+        self.streams.insert(stream, Stream { client, responses, uncounted_bytes: 0 });
+        let sent = stream_id_tx.send(stream);
+        if sent.is_err() {
+            // The call was canceled before it got the id, so nobody else can close the stream.
+            self.close_stream(stream);
+        }
+    }
+
+    fn on_watch_request(
+        &mut self,
+        stream: StreamId,
+        request: WatchRequest,
+        permission_error: Option<String>,
+        continue_tx: oneshot::Sender<StreamUsage>,
+    ) {
+        self.refresh_for_request();
+        // The permission may have changed since the RPC handler checked it.
+        let permission_error = permission_error.or_else(|| self.permission_error(stream, &request));
+        let view = self.history.current_view().clone();
+        let is_progress_request = matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)));
+        self.hub.on_request(stream, request, permission_error, &view, &mut self.out);
+
+        // Other requests may change the watched keys. A progress request does not, and Kubernetes sends many of them.
+        // So keep the set of keys if the hub could answer at once.
+        if !is_progress_request || self.hub.waits_for_revision() {
+            self.wake_for_all_changes();
+        }
+        // Publish the prefix first. The client may send a get as soon as it knows that its watcher exists, and the
+        // hint of this get would be lost.
+        self.publish_prefixes();
+        self.forward();
+
+        // If the stream is closed, `continue_tx` is dropped, which tells the RPC handler so.
+        if self.hub.accepts_requests(stream) {
+            let _ = continue_tx.send(self.hub.usage_of(stream));
+        } else if self.streams.contains_key(&stream) {
+            self.blocked_requests.insert(stream, continue_tx);
+        }
+    }
+
+    fn on_dequeued(&mut self, stream: StreamId, bytes: usize) {
+        self.hub.on_dequeued(stream, bytes, &mut self.out);
+        self.forward();
+        if !self.hub.accepts_requests(stream) {
+            return;
+        }
+        if let Some(continue_tx) = self.blocked_requests.remove(&stream) {
+            let _ = continue_tx.send(self.hub.usage_of(stream));
+        }
+    }
+
+    fn on_hint(&mut self, prefix: PrefixId) {
+        // The prefix may have lost its last watcher since the hint was offered.
+        let Some(hint) = self.mailbox.hints.take(prefix) else { return };
+        self.hub.on_hint(hint, &mut self.out);
+        // The awaited revision may change no watched key, and would then not wake the hub.
+        if self.hub.waits_for_revision() {
+            self.wake_for_all_changes();
+        }
+        self.forward();
     }
 
     /// Switches to the newest view before a request is handled. The applier sends no messages to a hub without streams,
@@ -449,11 +527,12 @@ impl WatchHubActor {
     /// for the next message, because there may be none for a long time.
     fn skip_dropped_messages(&mut self) {
         let dropped_messages = self.mailbox.dropped_messages();
-        if dropped_messages != self.dropped_messages_seen && !sim::has(Bug::HubIgnoresDroppedViews) {
-            self.dropped_messages_seen = dropped_messages;
-            self.refresh();
-            self.skip_to_current_view();
+        if dropped_messages == self.dropped_messages_seen || sim::has(Bug::HubIgnoresDroppedViews) {
+            return;
         }
+        self.dropped_messages_seen = dropped_messages;
+        self.refresh();
+        self.skip_to_current_view();
     }
 
     fn raft_term(&self) -> u64 {
@@ -462,6 +541,7 @@ impl WatchHubActor {
 
     fn close_stream(&mut self, stream: StreamId) {
         self.hub.close_stream(stream);
+        // This cancels the loads of the stream's watchers.
         self.run_loads();
         self.wake_for_all_changes();
         self.streams.remove(&stream);
@@ -476,24 +556,32 @@ impl WatchHubActor {
         let mut loads = VecDeque::from(self.hub.take_loads());
         while let Some(load) = loads.pop_front() {
             match load {
-                Load::Events { watcher, stream, events } => {
-                    let next =
-                        if events.needs_batch(&self.history) { self.hub.next_events(watcher) } else { Vec::new() };
-                    let client = &self.streams[&stream].client;
-                    let mut load =
-                        self.loader.load(events, next, client.memory.clone(), client.source, &self.history).boxed();
-                    match (&mut load).now_or_never() {
-                        Some(loaded) => self.hub.on_loaded(watcher, loaded, &mut self.out),
-                        None => self.add_load(watcher, load.map(LoadResult::Events)),
-                    }
-                }
+                Load::Events { watcher, stream, events } => self.load_events(watcher, stream, events),
                 Load::Read { watcher, stream, step } => {
-                    let read = self.loader.read(step, self.streams[&stream].client.source, &self.history);
+                    let source = self.streams[&stream].client.source;
+                    let read = self.loader.read(step, source, &self.history);
                     self.add_load(watcher, read.map(LoadResult::Read));
                 }
-                Load::Cancel { watcher } => self.load_handles.remove(&watcher).iter().for_each(AbortHandle::abort),
+                Load::Cancel { watcher } => {
+                    // There is no handle if the load has ended, and its error is the reason for the cancellation.
+                    if let Some(handle) = self.load_handles.remove(&watcher) {
+                        handle.abort();
+                    }
+                }
             }
+            // If the load has ended at once, the hub may have asked for the watcher's next one.
             loads.extend(self.hub.take_loads());
+        }
+    }
+
+    fn load_events(&mut self, watcher: Slot, stream: StreamId, events: Arc<LongEvents>) {
+        // A load that needs the disk also reads the rows of the events that wait behind it.
+        let next_events = if events.needs_batch(&self.history) { self.hub.next_events(watcher) } else { Vec::new() };
+        let StreamClient { memory, source, .. } = &self.streams[&stream].client;
+        let mut load = self.loader.load(events, next_events, memory.clone(), *source, &self.history).boxed();
+        match (&mut load).now_or_never() {
+            Some(loaded) => self.hub.on_loaded(watcher, loaded, &mut self.out),
+            None => self.add_load(watcher, load.map(LoadResult::Events)),
         }
     }
 
@@ -506,7 +594,8 @@ impl WatchHubActor {
     fn on_load_ended(&mut self, watcher: Slot, result: LoadResult) {
         // The load may have read a newer view, in which its client has lost the permission. That cancels the load.
         self.refresh();
-        if self.load_handles.remove(&watcher).is_none() {
+        let was_canceled = self.load_handles.remove(&watcher).is_none();
+        if was_canceled {
             return;
         }
         match result {
@@ -515,10 +604,14 @@ impl WatchHubActor {
                 self.forward();
             }
             LoadResult::Read(result) => {
-                let found = result.map(|(found, history)| {
-                    self.history.merge(history);
-                    found
-                });
+                let found = match result {
+                    Ok((found, history)) => {
+                        // Other watchers may need the same changes.
+                        self.history.merge(history);
+                        Ok(found)
+                    }
+                    Err(error) => Err(error),
+                };
                 self.hub.on_read(watcher, found, self.history.current_view(), &mut self.out);
                 self.finish_step();
             }
@@ -531,12 +624,17 @@ impl WatchHubActor {
         self.run_loads();
         self.work += self.out.len();
         self.begin_measurement();
+
+        // New responses must not overtake those that already wait in `unsent`.
         if self.out.len() <= STREAMS_PER_BURST_MAX && self.unsent_streams.is_empty() {
             let mut out = std::mem::take(&mut self.out);
-            out.drain(..).for_each(|outgoing| self.send(outgoing));
+            for outgoing in out.drain(..) {
+                self.send(outgoing);
+            }
             self.out = out;
             return;
         }
+
         for outgoing in self.out.drain(..) {
             let unsent = self.unsent.entry(outgoing.stream).or_default();
             if unsent.is_empty() {
@@ -549,27 +647,40 @@ impl WatchHubActor {
         }
     }
 
-    /// Chooses a response with events of the current batch. The responses take turns, because the last ones wait longest.
+    /// Chooses a response with events of the current batch, and begins to measure its stages.
     fn begin_measurement(&mut self) {
         if self.measured.is_some() || self.out.is_empty() {
             return;
         }
-        let Outgoing { stream, response, .. } = &self.out[self.measured_count % self.out.len()];
+        // The positions take turns, because the last responses wait longest.
+        let position = self.measured_count % self.out.len();
+        let Outgoing { stream, response, .. } = &self.out[position];
         let has_events = !response.message.events.is_empty() || !response.long_events.is_empty();
-        if let Some(BatchTimes { committed_at, applied_at }) = self.batch_times.take_if(|_| has_events) {
-            let stages = Stages::new(Class::Event, Stage::Apply, committed_at);
-            stages.enter(Stage::Hub, applied_at);
-            self.measured = Some((*stream, stages));
-            self.measured_count += 1;
+        if !has_events {
+            return;
         }
+        let Some(BatchTimes { committed_at, applied_at }) = self.batch_times.take() else { return };
+        let stages = Stages::new(Class::Event, Stage::Apply, committed_at);
+        stages.enter(Stage::Hub, applied_at);
+        self.measured = Some(Measurement { stream: *stream, stages });
+        self.measured_count += 1;
+    }
+
+    /// Returns the stages of a response of `bytes` bytes for `stream`, if it is the measured one.
+    fn take_stages(&mut self, stream: StreamId, bytes: usize) -> Option<Arc<Stages>> {
+        let Measurement { stages, .. } = self.measured.take_if(|measured| measured.stream == stream)?;
+        stages.enter(Stage::Respond, Instant::now());
+        stages.response_bytes.store(bytes as u64, Ordering::Relaxed);
+        Some(stages)
     }
 
     /// Sends the next responses if the hub has yielded often enough since the last ones. After each call the hub yields
     /// again, so that the tasks that it has woken can run.
     fn continue_forwarding(&mut self) {
-        match self.pause_turns.checked_sub(1) {
-            Some(turns) => self.pause_turns = turns,
-            None => self.send_unsent(),
+        if self.pause_turns > 0 {
+            self.pause_turns -= 1;
+        } else {
+            self.send_unsent();
         }
         self.work = WORK_MAX;
     }
@@ -578,7 +689,10 @@ impl WatchHubActor {
     fn send_unsent(&mut self) {
         for _ in 0..STREAMS_PER_BURST_MAX {
             let Some(stream) = self.unsent_streams.pop_front() else { break };
-            self.unsent.remove(&stream).into_iter().flatten().for_each(|outgoing| self.send(outgoing));
+            let responses = self.unsent.remove(&stream).unwrap_or_default();
+            for outgoing in responses {
+                self.send(outgoing);
+            }
         }
         self.pause_turns = if self.unsent_streams.is_empty() { 0 } else { PAUSE_TURNS };
     }
@@ -590,6 +704,7 @@ impl WatchHubActor {
         self.finish_step();
     }
 
+    /// Forwards the responses of a catch-up step, and frees a large cache when no further step is possible.
     fn finish_step(&mut self) {
         if !self.hub.is_catching_up() && self.history.cached_page_bytes() > IDLE_CACHE_BYTES_MAX {
             self.history.clear_pages();
@@ -598,36 +713,48 @@ impl WatchHubActor {
         self.forward();
     }
 
-    /// Adds a response to the queue of its stream. If the queue grows, counts its memory. While that is short, the stream is then
-    /// paused until its connection has taken this response.
+    /// Adds a response to the queue of its stream, and counts the memory of a queue that grows. If the memory for
+    /// responses is scarce, pauses the stream until its connection has taken this response.
     fn send(&mut self, Outgoing { stream: id, response, bytes }: Outgoing) {
-        let stages = self.measured.take_if(|(stream, _)| *stream == id).map(|(_, stages)| stages);
-        if let Some(stages) = &stages {
-            stages.enter(Stage::Respond, Instant::now());
-            stages.response_bytes.store(bytes as u64, Ordering::Relaxed);
-        }
+        let stages = self.take_stages(id, bytes);
+        // The stream may have been closed while the response waited in `unsent`.
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let earlier_bytes = if stream.responses.is_empty() { 0 } else { stream.uncounted_bytes };
-        stream.uncounted_bytes = earlier_bytes + RESPONSE_OVERHEAD_BYTES + bytes - response.long_events.len();
+
+        // The connection has taken all earlier responses, so they need no memory any more.
+        if stream.responses.is_empty() {
+            stream.uncounted_bytes = 0;
+        }
+        // Long events are left out, because their load counts them.
+        stream.uncounted_bytes += RESPONSE_OVERHEAD_BYTES + bytes - response.long_events.len();
+
         let mut queued = QueuedResponse { response, bytes, _memory: None, resumes: false, stages };
         if stream.uncounted_bytes >= COUNTED_BYTES_MIN {
-            let bytes = std::mem::take(&mut stream.uncounted_bytes);
+            let uncounted_bytes = std::mem::take(&mut stream.uncounted_bytes);
             let StreamClient { memory, source, .. } = &stream.client;
-            let gate = memory.all().response_gate();
-            queued._memory = gate.try_enter(bytes).map(|permit| Box::new((permit, memory.claim(gate, bytes))));
-            if queued._memory.is_none() && self.memory_wait.is_none() {
-                self.memory_wait = Some(wait_for_memory(memory.all().clone(), *source, bytes).boxed());
-            }
-            if queued._memory.is_none() || memory.all().spare_response_bytes() == 0 {
+            let clients = memory.all();
+            let gate = clients.response_gate();
+            if let Some(permit) = gate.try_enter(uncounted_bytes) {
+                let claim = memory.claim(gate, uncounted_bytes);
+                queued._memory = Some(Box::new((permit, claim)));
+                queued.resumes = clients.spare_response_bytes() == 0;
+            } else {
+                // The response is queued without a permit: the hub regards it as sent, so dropping it would lose
+                // events.
                 queued.resumes = true;
-                self.hub.set_paused(id, true);
+                if self.memory_wait.is_none() {
+                    self.memory_wait = Some(wait_for_memory(clients.clone(), *source, uncounted_bytes).boxed());
+                }
             }
+        }
+        if queued.resumes {
+            self.hub.set_paused(id, true);
         }
         // Sending fails if the client has disconnected. In this case the stream will be closed soon.
         let _ = stream.responses.unbounded_send(Ok(Box::new(queued)));
     }
 }
 
+/// Waits until the memory for responses has room for `bytes`, but does not keep it.
 async fn wait_for_memory(clients: Clients, source: Source, bytes: usize) {
     let gate = clients.response_gate();
     clients.wait_at(gate, loader::enter(gate, source, bytes)).await;

@@ -1,12 +1,12 @@
-//! One step of a watcher that is behind. The hub first tries it with the rows in memory. If that fails, the same step runs on a
-//! thread that may read the disk.
+//! One step of a watcher that is behind. The hub first tries it with the rows in memory. If that fails, the same step
+//! runs on a thread that may read the disk.
 
 use std::sync::Arc;
 
 use actd_client::pb::record::RawEvent;
 
 use super::{
-    History, HistoryError, HistoryLimit, LongEvents,
+    History, HistoryError, HistoryLimit, HistoryPage, LongEvents,
     long_events::Selection,
     responses,
     watcher::{Options, SharedRange},
@@ -18,6 +18,7 @@ const REVISIONS_MAX: usize = 1000;
 /// Multiplies the size of a read that runs on another thread. Larger reads need fewer thread switches.
 pub(super) const READ_SIZE_FACTOR: usize = 4;
 
+/// Reads the next events of one watcher, from `first_revision` on.
 #[derive(Debug)]
 pub struct Step {
     pub(super) range: SharedRange,
@@ -28,6 +29,7 @@ pub struct Step {
     pub(super) long_events_bytes: usize,
 }
 
+/// The result of a [`Step`]. Before the previous records are read, `E` is a change instead of an event.
 #[derive(Debug)]
 pub enum Found<E = RawEvent> {
     /// All events of the watcher below `next_revision`. There may be none.
@@ -42,7 +44,7 @@ impl Step {
         self.to_events(changes, history)
     }
 
-    /// Reads no previous records.
+    /// The first half of [`Self::run`]: finds the changes, but reads no previous records.
     pub(super) fn find_changes(&self, history: &mut dyn History) -> Result<Found<Arc<Change>>, HistoryError> {
         let Self { first_revision, options, .. } = *self;
         let compact_revision = history.view().compact_revision;
@@ -59,42 +61,52 @@ impl Step {
         if let Some(large) = page.large_revision {
             return Ok(Found::Long(Arc::new(LongEvents::of_large_revision(large, &self.range, options))));
         }
+        Ok(self.select_changes(page, history))
+    }
+
+    /// Returns the first revisions of `page` that fit into one response, without the changes that the watcher filters.
+    fn select_changes(&self, page: HistoryPage, history: &dyn History) -> Found<Arc<Change>> {
+        let options = self.options;
         let mut changes = page.changes;
         changes.retain(|change| options.lets_pass(change));
-        let mut next_revision = page.next_from;
-        let mut last_revision = first_revision;
-        let mut taken_changes = 0;
-        let mut taken_bytes = 0;
+
         // Limit the size again: previous records make the events larger, and a cached page may come from a larger step.
-        let taken_bytes_max = self.bytes_max.saturating_mul(if options.prev_kv { 1 } else { READ_SIZE_FACTOR });
-        for changes in changes.chunk_by(|a, b| a.revision.main == b.revision.main) {
-            let revision = changes[0].revision.main;
-            let changes = changes.iter().map(Arc::as_ref);
-            let bytes = responses::event_bytes_max(changes.clone(), options.prev_kv);
+        let taken_bytes_max =
+            if options.prev_kv { self.bytes_max } else { self.bytes_max.saturating_mul(READ_SIZE_FACTOR) };
+        let mut taken_bytes = 0;
+        let mut taken_count = 0;
+        let mut last_revision = self.first_revision;
+        let mut next_revision = page.next_from;
+        for revision_changes in changes.chunk_by(|a, b| a.revision.main == b.revision.main) {
+            let revision = revision_changes[0].revision.main;
+            let revision_changes = revision_changes.iter().map(Arc::as_ref);
+            let bytes = responses::event_bytes_max(revision_changes.clone(), options.prev_kv);
             let is_long = bytes >= self.long_events_bytes;
-            if is_long && taken_changes == 0 {
-                let selection = Selection::of(changes.clone(), options.prev_kv);
-                return Ok(Found::Long(Arc::new(LongEvents::new(selection, changes, history))));
+            // Long events need a load of their own. If other events come before them, they are left for the next step.
+            if is_long && taken_count == 0 {
+                let selection = Selection::of(revision_changes.clone(), options.prev_kv);
+                return Found::Long(Arc::new(LongEvents::new(selection, revision_changes, history)));
             }
             if is_long || taken_bytes >= taken_bytes_max {
                 next_revision = revision;
                 break;
             }
             last_revision = revision;
-            taken_changes += changes.len();
+            taken_count += revision_changes.len();
             taken_bytes += bytes;
         }
-        changes.truncate(taken_changes);
-        Ok(Found::Events { events: changes, last_revision, next_revision })
+        changes.truncate(taken_count);
+        Found::Events { events: changes, last_revision, next_revision }
     }
 
+    /// The second half of [`Self::run`]: turns the changes into events, which may read their previous records.
     pub(super) fn to_events(&self, found: Found<Arc<Change>>, history: &dyn History) -> Result<Found, HistoryError> {
-        Ok(match found {
+        match found {
             Found::Events { events: changes, last_revision, next_revision } => {
                 let events = responses::events(changes.iter().map(Arc::as_ref), self.options.prev_kv, history)?;
-                Found::Events { events, last_revision, next_revision }
+                Ok(Found::Events { events, last_revision, next_revision })
             }
-            Found::Long(events) => Found::Long(events),
-        })
+            Found::Long(events) => Ok(Found::Long(events)),
+        }
     }
 }

@@ -4,7 +4,7 @@
 use std::{
     convert::Infallible,
     sync::{Arc, atomic::Ordering},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use actd_client::pb::etcdserverpb::{WatchRequest, WatchResponse};
@@ -34,15 +34,21 @@ pub struct HubClient {
 impl HubClient {
     /// Opens a stream. Returns `None` if the hub has stopped.
     pub async fn open(&self, client: StreamClient) -> Option<(Requests, Responses)> {
-        let (responses, queue) = mpsc::unbounded();
-        let (stream_id_tx, stream_id) = oneshot::channel();
+        let (responses_tx, responses_rx) = mpsc::unbounded();
+        let (stream_id_tx, stream_id_rx) = oneshot::channel();
         // If the hub has stopped, the request is dropped, which closes the channel for the answer.
-        self.sender.control(HubRequest::Open { client, responses: responses.clone(), stream_id_tx });
-        let stream = stream_id.await.ok()?;
-        let (disconnect_tx, disconnect) = oneshot::channel();
-        let requests = Requests { stream, hub: self.clone(), responses, disconnect };
-        let responses =
-            Responses { queue, unreported_bytes: 0, stream, hub: self.clone(), _disconnect_tx: disconnect_tx };
+        self.sender.control(HubRequest::Open { client, responses: responses_tx.clone(), stream_id_tx });
+        let stream = stream_id_rx.await.ok()?;
+
+        let (disconnect_tx, disconnect_rx) = oneshot::channel();
+        let requests = Requests { stream, hub: self.clone(), responses: responses_tx, disconnect: disconnect_rx };
+        let responses = Responses {
+            queue: responses_rx,
+            unreported_bytes: 0,
+            stream,
+            hub: self.clone(),
+            _disconnect_tx: disconnect_tx,
+        };
         Some((requests, responses))
     }
 
@@ -53,7 +59,8 @@ impl HubClient {
 
     /// Passes the hint to the hub if it has a watcher to which the hint applies.
     pub fn offer_hint(&self, hint: Hint) {
-        if self.hints.offer(hint) {
+        let needs_message = self.hints.offer(hint);
+        if needs_message {
             self.sender.control(HubRequest::Hint(hint.prefix));
         }
     }
@@ -63,7 +70,7 @@ impl HubClient {
         self.hints.prefixes(limit)
     }
 
-    /// Computed at most twice per second.
+    /// Returns the slowest watchers. The hub computes them at most twice per second.
     pub fn lag(&self) -> Arc<Vec<SlowWatcher>> {
         self.report.lag.load_full()
     }
@@ -96,10 +103,10 @@ impl Requests {
     /// Sends a request to the hub and waits until the handler may read the next one. `permission_error` is the error
     /// message if the client lacks the permission. Returns `None` if the hub has stopped or has closed the stream.
     pub async fn send(&self, request: WatchRequest, permission_error: Option<String>) -> Option<StreamUsage> {
-        let (continue_tx, wait) = oneshot::channel();
+        let (continue_tx, continue_rx) = oneshot::channel();
         let request = HubRequest::Request { stream: self.stream, request, permission_error, continue_tx };
         self.hub.sender.control(request);
-        wait.await.ok()
+        continue_rx.await.ok()
     }
 
     /// Ends the stream with an error status.
@@ -138,22 +145,20 @@ impl tokio_stream::Stream for Responses {
 impl Responses {
     /// Like `poll_next`, but long events stay in one piece.
     pub fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<MeasuredResponse, Status>>> {
-        match self.queue.poll_next_unpin(cx) {
-            Poll::Ready(Some(Ok(queued))) => {
-                self.unreported_bytes += queued.bytes;
-                if self.unreported_bytes >= self.hub.report_threshold_bytes {
-                    let bytes = std::mem::take(&mut self.unreported_bytes);
-                    self.hub.sender.control(HubRequest::Dequeued { stream: self.stream, bytes });
-                }
-                if queued.resumes {
-                    self.hub.sender.control(HubRequest::Resume { stream: self.stream });
-                }
-                Poll::Ready(Some(Ok((queued.response, queued.stages))))
-            }
-            Poll::Ready(Some(Err(status))) => Poll::Ready(Some(Err(*status))),
-            Poll::Ready(None) => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
+        let queued = match ready!(self.queue.poll_next_unpin(cx)) {
+            Some(Ok(queued)) => queued,
+            Some(Err(status)) => return Poll::Ready(Some(Err(*status))),
+            None => return Poll::Ready(None),
+        };
+        self.unreported_bytes += queued.bytes;
+        if self.unreported_bytes >= self.hub.report_threshold_bytes {
+            let bytes = std::mem::take(&mut self.unreported_bytes);
+            self.hub.sender.control(HubRequest::Dequeued { stream: self.stream, bytes });
         }
+        if queued.resumes {
+            self.hub.sender.control(HubRequest::Resume { stream: self.stream });
+        }
+        Poll::Ready(Some(Ok((queued.response, queued.stages))))
     }
 }
 

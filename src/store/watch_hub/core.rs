@@ -25,8 +25,8 @@ use super::{
     hints::{HintedWatchers, PrefixChange},
     long_events::{Load, Loaded, LongEvents, WaitingEvents},
     responses::Response,
-    stream::{Stream, StreamId},
-    watcher::{Options, SharedRange, Slot, State, Watcher, watched_range},
+    stream::{Stream, StreamId, next_in_turn},
+    watcher::{NOTHING_MISSED, Options, SharedRange, Slot, State, Watcher, watched_range},
     watcher_index::WatcherIndex,
 };
 use crate::{
@@ -39,10 +39,11 @@ const NO_WATCHER: i64 = -1;
 /// Maximum number of steps that read the disk at a time.
 const READS_MAX: usize = 4;
 
-/// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers. It
-/// collects them again after each new watcher, so more would take too long.
+/// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers.
+/// It collects them again after each new watcher, so more would take too long.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
 
+/// Maximum number of slow watchers that a hub reports.
 pub const SLOWEST_MAX: usize = 10;
 /// Size limit of a [`WatcherSample`].
 const SAMPLED_WATCHERS_MAX: usize = 1_024;
@@ -91,10 +92,12 @@ impl Default for HubConfig {
 pub struct Outgoing {
     pub stream: StreamId,
     pub response: Response,
-    /// Encoded size of the response. Pass it to [`WatchHub::on_dequeued`] when the HTTP/2 connection has taken the response.
+    /// Encoded size of the response. Pass it to [`WatchHub::on_dequeued`] when the HTTP/2 connection has taken the
+    /// response.
     pub bytes: usize,
 }
 
+/// The streams and watchers of one RPC runtime. The [module](super) says in which order to call its methods.
 #[derive(Debug)]
 pub struct WatchHub {
     config: HubConfig,
@@ -104,8 +107,8 @@ pub struct WatchHub {
     raft_term: u64,
     opened_streams: u64,
     streams: BTreeMap<StreamId, Stream>,
-    /// With 100,000 watchers, this slab needs about 210 bytes per watcher. A custom slab with pages instead of one vector
-    /// would save a tenth, which does not justify the additional code.
+    /// With 100,000 watchers, this slab needs about 210 bytes per watcher. A custom slab with pages instead of one
+    /// vector would save a tenth, which does not justify the additional code.
     watchers: Slab<Watcher>,
     /// Finds the active watchers of a key.
     watcher_index: WatcherIndex,
@@ -131,12 +134,14 @@ pub struct WatchHub {
     watcher_changes: u64,
     /// Buffer that `deliver` reuses to avoid allocations.
     matched_watchers: Vec<delivery::Match>,
+    /// The loads that the shell has not taken yet.
     loads: Vec<Load>,
     waiting_events: WaitingEvents,
     /// The watchers whose steps read the disk now.
     reading: BTreeSet<Slot>,
-    /// The watchers in [`State::Queued`], and the one whose turn it was last.
+    /// The watchers in [`State::Queued`].
     queued: BTreeSet<Slot>,
+    /// The watcher that has left `queued` last. The next turn is that of the watcher after it.
     last_queued: Slot,
     is_memory_used_up: bool,
 }
@@ -190,18 +195,29 @@ impl WatchHub {
     /// Returns the first [`SLOWEST_MAX`] watchers that fell behind. Visits all of them, so do not call this often.
     pub(super) fn lag(&mut self, now: Instant, owner_of: impl Fn(StreamId) -> String) -> Vec<SlowWatcher> {
         let mut behind = Vec::new();
-        for (slot, since) in &mut self.behind {
-            let watcher = &self.watchers[*slot];
-            let is_blocked = watcher.state == State::Behind && !self.catch_up_streams.contains(&watcher.stream);
-            let revisions = (self.revision + 1 - watcher.next_revision).max(0) as u64;
-            behind.push((*since.get_or_insert(now), Reverse(revisions), *slot, is_blocked));
+        for (&slot, since) in &mut self.behind {
+            let since = *since.get_or_insert(now);
+            // A watcher that loads events may be ahead of the hub.
+            let missing_revisions = (self.revision + 1 - self.watchers[slot].next_revision).max(0) as u64;
+            behind.push((since, Reverse(missing_revisions), slot));
         }
+        // Of the watchers that fell behind at the same time, those that lack the most revisions come first.
         behind.sort_unstable();
-        let slowest = behind.into_iter().take(SLOWEST_MAX).map(|(since, Reverse(revisions), slot, is_blocked)| {
-            let Watcher { stream, range, .. } = &self.watchers[slot];
-            SlowWatcher { owner: owner_of(*stream), key: range.key.clone(), since, revisions, is_blocked }
-        });
-        slowest.collect()
+        behind.truncate(SLOWEST_MAX);
+
+        let mut slowest = Vec::with_capacity(behind.len());
+        for (since, Reverse(revisions), slot) in behind {
+            let Watcher { stream, range, state, .. } = &self.watchers[slot];
+            let is_blocked = *state == State::Behind && !self.catch_up_streams.contains(stream);
+            slowest.push(SlowWatcher {
+                owner: owner_of(*stream),
+                key: range.key.clone(),
+                since,
+                revisions,
+                is_blocked,
+            });
+        }
+        slowest
     }
 
     /// All changes up to this revision have been sent to the watchers that are not behind.
@@ -209,19 +225,24 @@ impl WatchHub {
         self.revision
     }
 
-    /// Returns the keys whose changes the hub must get at once. Other changes can wait until the next request or tick. Returns
-    /// `None` if no change can wait.
+    /// Returns the keys whose changes the hub must get at once. Other changes can wait until the next request or tick.
+    /// Returns `None` if no change can wait.
     pub fn watched_keys(&self) -> Option<KeySet> {
         if self.waits_for_revision() {
             return None;
         }
-        let mut bytes_left = WATCHED_KEYS_BYTES_MAX;
+        let mut bytes = 0;
         for stream in self.streams.values() {
-            bytes_left = bytes_left.checked_sub(size_of::<Stream>() + stream.watcher_bytes)?;
+            bytes += size_of::<Stream>() + stream.watcher_bytes;
+            if bytes > WATCHED_KEYS_BYTES_MAX {
+                return None;
+            }
         }
         let mut keys = KeySet::default();
-        for slot in self.streams.values().flat_map(|stream| stream.watchers.values()) {
-            keys.add(self.watchers[*slot].range.as_range());
+        for stream in self.streams.values() {
+            for &slot in stream.watchers.values() {
+                keys.add(self.watchers[slot].range.as_range());
+            }
         }
         Some(keys)
     }
@@ -231,14 +252,22 @@ impl WatchHub {
     }
 
     pub(super) fn sample_watchers(&self) -> WatcherSample {
-        let key = |slot: Slot| Some(self.watchers.get(slot)?.range.key.clone());
-        let keys: Vec<_> = if self.watchers.len() <= SAMPLED_WATCHERS_MAX {
-            self.streams.values().flat_map(|stream| stream.watchers.values().copied()).filter_map(key).collect()
+        let mut keys = Vec::new();
+        if self.watchers.len() <= SAMPLED_WATCHERS_MAX {
+            for stream in self.streams.values() {
+                keys.extend(stream.watchers.values().map(|&slot| self.watchers[slot].range.key.clone()));
+            }
         } else {
-            // Many slots can be free, so try more of them.
-            let slots = (0..8 * SAMPLED_WATCHERS_MAX as u64).map(|n| splitmix64(n) as usize % self.watchers.capacity());
-            slots.filter_map(key).take(SAMPLED_WATCHERS_MAX).collect()
-        };
+            // Many slots can be free, so try more of them than the sample needs.
+            for attempt in 0..8 * SAMPLED_WATCHERS_MAX as u64 {
+                let slot = splitmix64(attempt) as usize % self.watchers.capacity();
+                let Some(watcher) = self.watchers.get(slot) else { continue };
+                keys.push(watcher.range.key.clone());
+                if keys.len() == SAMPLED_WATCHERS_MAX {
+                    break;
+                }
+            }
+        }
         let weight = self.watchers.len() as f64 / keys.len().max(1) as f64;
         WatcherSample { keys, weight, changes: self.watcher_changes }
     }
@@ -257,9 +286,11 @@ impl WatchHub {
     pub fn open_stream(&mut self, now_ms: u64) -> StreamId {
         self.opened_streams += 1;
         let id = StreamId(self.opened_streams);
-        let interval = self.config.progress_interval_ms;
-        let extra = interval / 10 * (splitmix64(self.seed ^ id.0) % 1001) / 1000;
-        let stream = Stream::new(now_ms, interval + extra);
+        let interval_ms = self.config.progress_interval_ms;
+        let jitter_max_ms = interval_ms / 10;
+        let jitter_permille = splitmix64(self.seed ^ id.0) % 1001;
+        let jitter_ms = jitter_max_ms * jitter_permille / 1000;
+        let stream = Stream::new(now_ms, interval_ms + jitter_ms);
         self.next_progress_reports.insert((stream.next_tick_ms, id));
         self.streams.insert(id, stream);
         id
@@ -268,14 +299,14 @@ impl WatchHub {
     /// Removes the stream and its watchers. Does nothing if the stream is already closed.
     pub fn close_stream(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get(&id) else { return };
-        for slot in stream.watchers.values().copied().collect::<Vec<_>>() {
+        let slots: Vec<Slot> = stream.watchers.values().copied().collect();
+        for slot in slots {
             self.remove_watcher(slot);
         }
         let stream = self.streams.remove(&id).expect("the stream was just found");
-        assert!(
-            stream.active_count == 0 && stream.watchers_behind.is_empty() && stream.watcher_bytes == 0,
-            "a closed stream must have no watchers"
-        );
+        assert_eq!(stream.active_count, 0, "a closed stream must have no active watchers");
+        assert!(stream.watchers_behind.is_empty(), "a closed stream must have no watchers that are behind");
+        assert_eq!(stream.watcher_bytes, 0, "a closed stream must have released the memory of its watchers");
         self.queued_bytes -= stream.queued_bytes;
         self.next_progress_reports.remove(&(stream.next_tick_ms, id));
         self.progress_requests.remove(&id);
@@ -284,12 +315,13 @@ impl WatchHub {
 
     /// Whether the shell may read the next request of the stream. False while the client does not read its responses.
     pub fn accepts_requests(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_some_and(|stream| stream.queued_bytes < self.config.stream_queue_bytes_max)
+        let Some(stream) = self.streams.get(&id) else { return false };
+        stream.queued_bytes < self.config.stream_queue_bytes_max
     }
 
     pub(crate) fn usage_of(&self, id: StreamId) -> StreamUsage {
-        let usage = |stream: &Stream| StreamUsage { watchers: stream.active_count, bytes: stream.watcher_bytes };
-        self.streams.get(&id).map(usage).unwrap_or_default()
+        let Some(stream) = self.streams.get(&id) else { return StreamUsage::default() };
+        StreamUsage { watchers: stream.active_count, bytes: stream.watcher_bytes }
     }
 
     /// Handles a request. If the client has no permission for the [`watched_range`] of a create request,
@@ -303,21 +335,15 @@ impl WatchHub {
         view: &View,
         out: &mut Vec<Outgoing>,
     ) {
+        // The RPC handler may still send a request after the client has disconnected.
         if !self.streams.contains_key(&id) {
             return;
         }
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create_watcher(id, &create, permission_error, view, out),
             Some(RequestUnion::CancelRequest(cancel)) => self.cancel_watcher(id, cancel.watch_id, view, out),
-            Some(RequestUnion::ProgressRequest(_)) => {
-                let stream = self.stream_mut(id);
-                // One response answers all pending progress requests. Its revision must be recent enough for the newest
-                // of them.
-                stream.progress_request_revision =
-                    Some(view.revision.max(stream.progress_request_revision.unwrap_or(0)));
-                self.progress_requests.insert(id);
-                self.answer_progress_request(id, out);
-            }
+            Some(RequestUnion::ProgressRequest(_)) => self.on_progress_request(id, view.revision, out),
+            // Like etcd, ignore a request that is empty or of an unknown kind (W-11).
             None => {}
         }
     }
@@ -331,61 +357,67 @@ impl WatchHub {
         view: &View,
         out: &mut Vec<Outgoing>,
     ) {
-        let range = watched_range(create);
-        let header = self.header(view.revision);
-        let claimed = if create.start_revision < 0 {
-            Err(REFUSED_COMPACTED.to_owned())
-        } else if let Some(reason) = permission_error {
-            Err(reason)
-        } else if range.is_empty() {
-            Err(REFUSED_EMPTY_RANGE.to_owned())
-        } else {
-            self.stream_mut(id).claim_id(create.watch_id).ok_or_else(|| REFUSED_DUPLICATE_ID.to_owned())
-        };
-        let mut created =
-            WatchResponse { header: Some(header), watch_id: NO_WATCHER, created: true, ..Default::default() };
-        let watch_id = match claimed {
+        let header = Some(self.header(view.revision));
+        let created = WatchResponse { header, created: true, ..Default::default() };
+        let watch_id = match self.admit_watcher(id, create, permission_error) {
             Ok(watch_id) => watch_id,
             Err(cancel_reason) => {
-                return self.send(id, WatchResponse { canceled: true, cancel_reason, ..created }, out);
+                // As in etcd, a refusal has both `created` and `canceled` set (W-5).
+                self.send(id, WatchResponse { watch_id: NO_WATCHER, canceled: true, cancel_reason, ..created }, out);
+                return;
             }
         };
-        created.watch_id = watch_id;
-        self.send(id, created, out);
+        self.send(id, WatchResponse { watch_id, ..created }, out);
 
-        let start = create.start_revision;
-        let watcher = Watcher {
+        let start_revision = create.start_revision;
+        let next_revision = if start_revision == 0 { view.revision + 1 } else { start_revision };
+        // Each progress report must have at least the start revision of the watcher, and at least the revision of the
+        // `created` response.
+        let min_progress_revision =
+            if sim::has(Bug::EarlyProgress) { view.revision } else { start_revision.max(view.revision) };
+        let slot = self.insert_watcher(Watcher {
             stream: id,
             id: watch_id,
-            range: SharedRange::new(range),
-            next_revision: if start == 0 { view.revision + 1 } else { start },
-            // Each progress report must have at least the start revision of the watcher, and at least the revision of
-            // the `created` response.
-            min_progress_revision: if sim::has(Bug::EarlyProgress) { view.revision } else { start.max(view.revision) },
-            reported_revision: start - 1,
-            first_missed_revision: i64::MAX,
+            range: SharedRange::new(watched_range(create)),
+            next_revision,
+            min_progress_revision,
+            reported_revision: start_revision - 1,
+            first_missed_revision: NOTHING_MISSED,
             state: State::Inactive,
             options: Options::from_request(create),
             had_no_events: true,
-        };
-        let memory = watcher.memory();
-        let slot = self.watchers.insert(watcher);
-        self.watcher_changes += 1;
-        let stream = self.stream_mut(id);
-        stream.watchers.insert(watch_id, slot);
-        stream.watcher_bytes += memory;
-        if start > 0 && start < view.compact_revision {
+        });
+
+        // As in etcd, such a watcher is first created and then canceled, and its id stays in use (W-17, W-19).
+        if start_revision > 0 && start_revision < view.compact_revision {
             self.cancel_compacted(slot, view.compact_revision, out);
             return;
         }
-        let range = self.watcher_index.insert(self.watchers[slot].range.clone(), slot);
-        self.watchers[slot].range = range;
-        self.hinted.insert(&self.watchers[slot], slot);
-        self.update_state(slot);
+        self.start_deliveries(slot);
+    }
+
+    /// Checks a create request, in the same order as etcd (W-9). Returns the watch id, or the reason for the refusal.
+    fn admit_watcher(
+        &mut self,
+        id: StreamId,
+        create: &WatchCreateRequest,
+        permission_error: Option<String>,
+    ) -> Result<i64, String> {
+        if create.start_revision < 0 {
+            return Err(REFUSED_COMPACTED.to_owned());
+        }
+        if let Some(reason) = permission_error {
+            return Err(reason);
+        }
+        if watched_range(create).is_empty() {
+            return Err(REFUSED_EMPTY_RANGE.to_owned());
+        }
+        self.stream_mut(id).claim_id(create.watch_id).ok_or_else(|| REFUSED_DUPLICATE_ID.to_owned())
     }
 
     /// Handles a request that cancels a watcher.
     fn cancel_watcher(&mut self, id: StreamId, watch_id: i64, view: &View, out: &mut Vec<Outgoing>) {
+        // As in etcd, an unknown id gets no response (W-37).
         let Some(&slot) = self.stream_mut(id).watchers.get(&watch_id) else { return };
         self.remove_watcher(slot);
         let header = Some(self.header(view.revision));
@@ -394,30 +426,41 @@ impl WatchHub {
         self.answer_progress_request(id, out);
     }
 
-    /// A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
+    /// Whether a stream may get events with a size of `bytes` now.
     fn has_room(&self, id: StreamId, bytes: usize) -> bool {
         let Stream { queued_bytes, is_paused, .. } = self.streams[&id];
-        let queued_max = self.config.stream_queue_bytes_max;
-        !is_paused && (queued_bytes <= queued_max / 2 || queued_bytes + bytes <= queued_max)
+        if is_paused {
+            return false;
+        }
+        // A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
+        let queued_bytes_max = self.config.stream_queue_bytes_max;
+        let is_half_empty = queued_bytes <= queued_bytes_max / 2;
+        is_half_empty || queued_bytes + bytes <= queued_bytes_max
     }
 
-    fn fall_behind(&mut self, slot: Slot, next_revision: i64) {
+    /// Records that a watcher does not get the events of `missed_revision` now. It will read them from the store.
+    fn fall_behind(&mut self, slot: Slot, missed_revision: i64) {
         sim::count_branch("slow watcher falls behind");
-        if self.watchers[slot].state == State::Loading {
-            self.watchers[slot].on_missed(next_revision);
+        let watcher = &mut self.watchers[slot];
+        if watcher.state == State::Loading {
+            // The events of its load must go first. `on_loaded` then lets the watcher fall behind.
+            watcher.on_missed(missed_revision);
         } else if !sim::has(Bug::SlowWatcherLosesEvents) {
-            self.watchers[slot].next_revision = next_revision;
+            watcher.next_revision = missed_revision;
             self.set_state(slot, State::Behind);
         }
     }
 
+    /// Asks the shell to load `events`. The watcher gets no other events until [`Self::on_loaded`].
     fn start_load(&mut self, slot: Slot, events: Arc<LongEvents>) {
+        let revision = events.revision();
         let watcher = &mut self.watchers[slot];
-        watcher.next_revision = events.revision();
-        watcher.first_missed_revision =
-            if events.revision() < self.revision { events.revision() + 1 } else { i64::MAX };
+        let stream = watcher.stream;
+        watcher.next_revision = revision;
+        // If the hub is past these events, it has delivered the next revision without this watcher.
+        watcher.first_missed_revision = if revision < self.revision { revision + 1 } else { NOTHING_MISSED };
         self.set_state(slot, State::Loading);
-        self.loads.push(Load::Events { watcher: slot, stream: self.watchers[slot].stream, events });
+        self.loads.push(Load::Events { watcher: slot, stream, events });
     }
 
     /// Returns some of the events that a watcher will load after its current ones.
@@ -435,28 +478,39 @@ impl WatchHub {
         let watcher = &mut self.watchers[slot];
         assert_eq!(watcher.state, State::Loading, "only a watcher that waits for a load gets its result");
         let Watcher { stream, next_revision: revision, .. } = *watcher;
-        match loaded {
-            Ok(long_events) => {
-                // So the watcher stays current if only other keys have changed, and a compaction cannot cancel it.
-                watcher.next_revision = watcher.first_missed_revision.min(self.revision + 1).max(revision + 1);
-                // A large revision may have no event for this watcher. And a compaction at this very revision may have removed
-                // the change, if the revision has another of the same key.
-                if !long_events.is_empty() {
-                    watcher.reported_revision = revision;
-                    self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
-                }
-                if let Some(events) = self.waiting_events.pop(slot) {
-                    self.watchers[slot].next_revision = events.revision();
-                    if self.has_room(stream, events.bytes) {
-                        self.answer_progress_request_while_loading(slot, events.revision() - 1, out);
-                        return self.loads.push(Load::Events { watcher: slot, stream, events });
-                    }
-                    self.waiting_events.clear(slot);
-                }
-                self.update_state(slot);
+        let long_events = match loaded {
+            Ok(long_events) => long_events,
+            Err(error) => {
+                self.cancel_after_error(slot, &error, out);
+                self.answer_progress_request(stream, out);
+                return;
             }
-            Err(error) => self.cancel_after_error(slot, &error, out),
+        };
+
+        // Skip the revisions that have changed only other keys during the load. Otherwise the watcher would fall
+        // behind, and a compaction could cancel it.
+        let first_needed_revision = watcher.first_missed_revision.min(self.revision + 1);
+        // The loaded revision can be ahead of the hub, and must not be sent again.
+        watcher.next_revision = first_needed_revision.max(revision + 1);
+
+        // A large revision may have no event for this watcher. And a compaction at this very revision may have removed
+        // the change, if the revision has another of the same key.
+        if !long_events.is_empty() {
+            watcher.reported_revision = revision;
+            self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
         }
+
+        if let Some(events) = self.waiting_events.pop(slot) {
+            self.watchers[slot].next_revision = events.revision();
+            if self.has_room(stream, events.bytes) {
+                self.answer_progress_request_while_loading(slot, events.revision() - 1, out);
+                self.loads.push(Load::Events { watcher: slot, stream, events });
+                return;
+            }
+            // The watcher falls behind, and later reads all its waiting events from the store.
+            self.waiting_events.clear(slot);
+        }
+        self.update_state(slot);
         self.answer_progress_request(stream, out);
     }
 
@@ -466,22 +520,26 @@ impl WatchHub {
         if revision <= self.revision {
             return;
         }
-        for slot in self.watchers.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
-            let delivered = self.revision;
+        let first_skipped = self.revision + 1;
+        for slot in self.all_slots() {
             let watcher = &mut self.watchers[slot];
-            if watcher.state == State::Loading {
-                watcher.on_missed(delivered + 1);
-            } else if matches!(watcher.state, State::Live | State::Waiting) {
-                watcher.next_revision = watcher.next_revision.max(delivered + 1);
-                if sim::has(Bug::WatchGoesBack) {
-                    watcher.next_revision = (delivered - 1).max(1);
+            match watcher.state {
+                State::Live | State::Waiting => {
+                    // Its next revision is already higher if it starts in the future, or has read ahead of the hub.
+                    watcher.next_revision = watcher.next_revision.max(first_skipped);
+                    if sim::has(Bug::WatchGoesBack) {
+                        watcher.next_revision = (first_skipped - 2).max(1);
+                    }
+                    if sim::has(Bug::EarlyEvents) && watcher.state == State::Waiting {
+                        watcher.next_revision = first_skipped;
+                    }
+                    if watcher.next_revision <= revision {
+                        self.set_state(slot, State::Behind);
+                    }
                 }
-                if sim::has(Bug::EarlyEvents) && watcher.state == State::Waiting {
-                    watcher.next_revision = delivered + 1;
-                }
-                if watcher.next_revision <= revision {
-                    self.set_state(slot, State::Behind);
-                }
+                State::Loading => watcher.on_missed(first_skipped),
+                // These watchers get no published changes, so they miss nothing.
+                State::Behind | State::Queued | State::Inactive => {}
             }
         }
         self.advance_to(revision);
@@ -495,6 +553,7 @@ impl WatchHub {
         while let Some(&(min_progress_revision, slot)) = self.waiting.first()
             && min_progress_revision <= self.revision
         {
+            // This also removes the watcher from `waiting`.
             self.set_state(slot, State::Live);
         }
     }
@@ -514,39 +573,52 @@ impl WatchHub {
     /// more steps are possible now.
     pub fn catch_up(&mut self, steps: usize, history: &mut dyn History, out: &mut Vec<Outgoing>) -> bool {
         for _ in 0..steps {
-            let Some(slot) = self.next_queued_watcher().or_else(|| self.next_watcher_behind()) else { break };
-            let Watcher { stream, options, next_revision: first_revision, ref range, .. } = self.watchers[slot];
-            let HubConfig { catch_up_bytes, long_events_bytes, .. } = self.config;
-            let bytes_max = if self.is_memory_used_up { SMALL_BYTES / READ_SIZE_FACTOR } else { catch_up_bytes };
-            let step = Step { range: range.clone(), options, first_revision, bytes_max, long_events_bytes };
-            match step.run(history) {
-                Err(error) if error.needs_thread() && self.reading.len() >= READS_MAX => {
-                    self.set_state(slot, State::Queued)
-                }
-                Err(error) if error.needs_thread() => {
-                    self.set_state(slot, State::Loading);
-                    self.watchers[slot].on_missed(first_revision);
-                    self.reading.insert(slot);
-                    let step = Step { bytes_max: READ_SIZE_FACTOR * bytes_max, ..step };
-                    self.loads.push(Load::Read { watcher: slot, stream, step });
-                }
-                found => self.on_read(slot, found, history.view(), out),
-            }
+            let Some(slot) = self.next_watcher_to_catch_up() else { break };
+            self.run_step(slot, history, out);
         }
         self.can_catch_up()
     }
 
-    /// These watchers go first, because the read that has just ended may have brought their rows, too.
-    fn next_queued_watcher(&mut self) -> Option<Slot> {
-        while self.reading.len() < READS_MAX {
-            let slot = *self.queued.range(self.last_queued + 1..).next().or(self.queued.first())?;
+    /// Tries the next step of a watcher with the rows in memory. If they are not enough, the step becomes a load.
+    fn run_step(&mut self, slot: Slot, history: &mut dyn History, out: &mut Vec<Outgoing>) {
+        let Watcher { stream, state, options, next_revision: first_revision, ref range, .. } = self.watchers[slot];
+        debug_assert_eq!(state, State::Behind, "only a watcher that is behind catches up");
+        let HubConfig { catch_up_bytes, long_events_bytes, .. } = self.config;
+        let bytes_max = if self.is_memory_used_up { SMALL_BYTES / READ_SIZE_FACTOR } else { catch_up_bytes };
+        let step = Step { range: range.clone(), options, first_revision, bytes_max, long_events_bytes };
+        match step.run(history) {
+            Err(error) if error.needs_thread() => {}
+            found => return self.on_read(slot, found, history.view(), out),
+        }
+
+        if self.reading.len() >= READS_MAX {
+            self.set_state(slot, State::Queued);
+            return;
+        }
+        self.set_state(slot, State::Loading);
+        // Published changes must not wait behind this load: the step may end long before their revision.
+        self.watchers[slot].on_missed(first_revision);
+        self.reading.insert(slot);
+        let step = Step { bytes_max: READ_SIZE_FACTOR * bytes_max, ..step };
+        self.loads.push(Load::Read { watcher: slot, stream, step });
+    }
+
+    fn next_watcher_to_catch_up(&mut self) -> Option<Slot> {
+        // Queued watchers go first, because the read that has just ended may have brought their rows, too.
+        while self.reading.len() < READS_MAX
+            && let Some(slot) = next_in_turn(&self.queued, self.last_queued)
+        {
             self.last_queued = slot;
             self.set_state(slot, State::Behind);
+            // The queue of its stream may have filled meanwhile. Then it waits like any watcher that is behind.
             if self.catch_up_streams.contains(&self.watchers[slot].stream) {
                 return Some(slot);
             }
         }
-        None
+
+        let id = next_in_turn(&self.catch_up_streams, self.last_catch_up_stream)?;
+        self.last_catch_up_stream = id;
+        self.stream_mut(id).next_catch_up_watcher()
     }
 
     /// While the memory for responses is used up, watchers catch up in very small steps.
@@ -562,16 +634,10 @@ impl WatchHub {
         }
     }
 
-    fn next_watcher_behind(&mut self) -> Option<Slot> {
-        let next_id = StreamId(self.last_catch_up_stream.0 + 1);
-        let id = *self.catch_up_streams.range(next_id..).next().or_else(|| self.catch_up_streams.first())?;
-        self.last_catch_up_stream = id;
-        self.stream_mut(id).next_catch_up_watcher()
-    }
-
     /// Whether a catch-up step is possible: a watcher is behind, and at least half of its stream's queue is free.
     pub(crate) fn can_catch_up(&self) -> bool {
-        !self.catch_up_streams.is_empty() || (!self.queued.is_empty() && self.reading.len() < READS_MAX)
+        let can_start_queued_read = !self.queued.is_empty() && self.reading.len() < READS_MAX;
+        !self.catch_up_streams.is_empty() || can_start_queued_read
     }
 
     /// Whether a step is possible, or runs on another thread.
@@ -585,6 +651,7 @@ impl WatchHub {
         self.reading.remove(&slot);
         let watcher = &mut self.watchers[slot];
         let Watcher { stream, next_revision: first_revision, .. } = *watcher;
+        // The step may have found events up to this revision. No later progress report may have a lower one.
         watcher.min_progress_revision = view.revision;
         match found {
             Ok(Found::Events { events, last_revision, next_revision }) => {
@@ -594,14 +661,11 @@ impl WatchHub {
                 }
                 if !events.is_empty() {
                     watcher.reported_revision = last_revision;
+                    // Some clients resume after the header's revision, so it must not be beyond this step.
                     let complete_revision =
                         if sim::has(Bug::HeaderOvertakesEvents) { view.revision } else { next_revision - 1 };
-                    self.send_events(
-                        slot,
-                        complete_revision,
-                        WatchResponse { events, ..Default::default() }.into(),
-                        out,
-                    );
+                    let response = Response::from(WatchResponse { events, ..Default::default() });
+                    self.send_events(slot, complete_revision, response, out);
                 }
                 self.update_state(slot);
             }
@@ -624,34 +688,48 @@ impl WatchHub {
         self.set_state(slot, state);
     }
 
-    fn set_state(&mut self, slot: Slot, state: State) {
+    /// Changes the state of a watcher, and updates all sets and counters that depend on it.
+    fn set_state(&mut self, slot: Slot, new_state: State) {
         let watcher = &mut self.watchers[slot];
-        let Watcher { stream: id, min_progress_revision, .. } = *watcher;
-        let old = std::mem::replace(&mut watcher.state, state);
-        if old == state {
+        let Watcher { stream: id, state: old_state, min_progress_revision, .. } = *watcher;
+        if old_state == new_state {
             return;
         }
+        watcher.state = new_state;
         let stream = self.streams.get_mut(&id).expect("the stream of a watcher is open");
-        match old {
-            State::Waiting => _ = self.waiting.remove(&(min_progress_revision, slot)),
+
+        match old_state {
+            State::Waiting => {
+                let was_listed = self.waiting.remove(&(min_progress_revision, slot));
+                debug_assert!(was_listed, "the revision for which a watcher waits must not change");
+            }
             State::Behind => _ = stream.watchers_behind.remove(&slot),
             State::Queued => _ = self.queued.remove(&slot),
-            State::Live | State::Loading | State::Inactive => {}
+            State::Inactive => stream.active_count += 1,
+            State::Live | State::Loading => {}
         }
-        match state {
+        match new_state {
             State::Waiting => _ = self.waiting.insert((min_progress_revision, slot)),
             State::Behind => _ = stream.watchers_behind.insert(slot),
             State::Queued => _ = self.queued.insert(slot),
-            State::Live | State::Loading | State::Inactive => {}
+            State::Inactive => stream.active_count -= 1,
+            State::Live | State::Loading => {}
         }
-        match state {
-            State::Behind | State::Queued | State::Loading => _ = self.behind.entry(slot).or_default(),
-            State::Live | State::Waiting | State::Inactive => _ = self.behind.remove(&slot),
+
+        if old_state.delays_progress() {
+            stream.not_current_count -= 1;
         }
-        let not_current = |state| usize::from(!matches!(state, State::Live | State::Inactive));
-        stream.not_current_count = stream.not_current_count + not_current(state) - not_current(old);
-        stream.active_count =
-            stream.active_count + usize::from(state != State::Inactive) - usize::from(old != State::Inactive);
+        if new_state.delays_progress() {
+            stream.not_current_count += 1;
+        }
+        debug_assert!(stream.not_current_count <= stream.active_count, "only active watchers delay progress reports");
+
+        if new_state.lacks_changes() {
+            // A watcher that already lacked changes keeps the time at which it fell behind.
+            self.behind.entry(slot).or_default();
+        } else {
+            self.behind.remove(&slot);
+        }
         self.update_catch_up_streams(id);
     }
 
@@ -659,12 +737,25 @@ impl WatchHub {
     /// client would cause many steps with few events each.
     fn update_catch_up_streams(&mut self, id: StreamId) {
         let stream = &self.streams[&id];
-        let has_room = stream.queued_bytes <= self.config.stream_queue_bytes_max / 2;
-        if !stream.watchers_behind.is_empty() && has_room && !stream.is_paused {
+        let is_half_empty = stream.queued_bytes <= self.config.stream_queue_bytes_max / 2;
+        if !stream.watchers_behind.is_empty() && is_half_empty && !stream.is_paused {
             self.catch_up_streams.insert(id);
         } else {
             self.catch_up_streams.remove(&id);
         }
+    }
+
+    /// Adds an inactive watcher to its stream.
+    fn insert_watcher(&mut self, watcher: Watcher) -> Slot {
+        let Watcher { stream: id, id: watch_id, .. } = watcher;
+        let memory = watcher.memory();
+        let slot = self.watchers.insert(watcher);
+        self.watcher_changes += 1;
+        let stream = self.stream_mut(id);
+        let replaced = stream.watchers.insert(watch_id, slot);
+        debug_assert_eq!(replaced, None, "the watch ids of a stream must be unique");
+        stream.watcher_bytes += memory;
+        slot
     }
 
     fn remove_watcher(&mut self, slot: Slot) {
@@ -676,18 +767,31 @@ impl WatchHub {
         stream.watcher_bytes -= watcher.memory();
     }
 
+    /// Makes a new watcher active.
+    fn start_deliveries(&mut self, slot: Slot) {
+        let watcher = &mut self.watchers[slot];
+        // The index returns its own copy of the range, so that all watchers of a range share the bytes.
+        watcher.range = self.watcher_index.insert(watcher.range.clone(), slot);
+        self.hinted.insert(watcher, slot);
+        self.update_state(slot);
+    }
+
     /// Stops sending events to a watcher. Its watch id remains in use.
     fn stop_deliveries(&mut self, slot: Slot) {
-        if self.watchers[slot].state == State::Loading {
+        let state = self.watchers[slot].state;
+        if state == State::Inactive {
+            return;
+        }
+        if state == State::Loading {
             self.reading.remove(&slot);
             self.waiting_events.clear(slot);
+            // A new watcher may reuse the slot, and must not get the result of this load.
             self.loads.push(Load::Cancel { watcher: slot });
         }
-        if self.watchers[slot].state != State::Inactive {
-            self.set_state(slot, State::Inactive);
-            self.watcher_index.remove(&self.watchers[slot].range, slot);
-            self.hinted.remove(&self.watchers[slot], slot);
-        }
+        self.set_state(slot, State::Inactive);
+        let watcher = &self.watchers[slot];
+        self.watcher_index.remove(&watcher.range, slot);
+        self.hinted.remove(watcher, slot);
     }
 
     /// Cancels a watcher because a compaction has deleted changes that it needs. As in etcd, the header has no
@@ -719,14 +823,16 @@ impl WatchHub {
     /// Cancels a watcher because its events cannot be read.
     fn cancel_after_error(&mut self, slot: Slot, error: &HistoryError, out: &mut Vec<Outgoing>) {
         match *error {
-            HistoryError::Compacted { compact_revision } => return self.cancel_compacted(slot, compact_revision, out),
-            // After any other error, Go's client would watch the same revision again, for ever. After this one, it lists the keys.
-            HistoryError::OutOfMemory { revision } => return self.cancel_compacted(slot, revision + 1, out),
-            HistoryError::Store(_) | HistoryError::Thread(_) => {}
+            HistoryError::Compacted { compact_revision } => self.cancel_compacted(slot, compact_revision, out),
+            // Report a compaction, so that Go's client lists the keys again. After any other error, it would watch the
+            // same revision again, for ever.
+            HistoryError::OutOfMemory { revision } => self.cancel_compacted(slot, revision + 1, out),
+            HistoryError::Store(_) | HistoryError::Thread(_) => {
+                let from_revision = self.watchers[slot].next_revision;
+                tracing::error!(from_revision, "a watch was canceled because its events cannot be read: {error}");
+                self.cancel_with_reason(slot, error.to_string(), out);
+            }
         }
-        let from_revision = self.watchers[slot].next_revision;
-        tracing::error!(from_revision, "a watch was canceled because its events cannot be read: {error}");
-        self.cancel_with_reason(slot, error.to_string(), out);
     }
 
     fn cancel_with_reason(&mut self, slot: Slot, cancel_reason: String, out: &mut Vec<Outgoing>) {
@@ -736,35 +842,48 @@ impl WatchHub {
         self.send(stream, WatchResponse { header, watch_id, canceled: true, cancel_reason, ..Default::default() }, out);
     }
 
-    /// With these events, the watcher must have everything up to `revision`. Some clients resume after that revision.
+    /// Sends events with `revision` in their header. With these events, the watcher must have everything up to that
+    /// revision, because some clients resume after it.
     fn send_events(&mut self, slot: Slot, revision: i64, mut response: Response, out: &mut Vec<Outgoing>) {
-        let count = response.events().count();
-        assert!(count > 0, "a response with events must not be empty");
-        self.events_sent += count as u64;
-        response.message.header = Some(self.header(revision));
+        let event_count = response.events().count();
+        assert!(event_count > 0, "a response with events must not be empty");
+        self.events_sent += event_count as u64;
+
         let watcher = &mut self.watchers[slot];
+        debug_assert_ne!(watcher.state, State::Inactive, "a canceled watcher must get no events");
         watcher.had_no_events = false;
-        let id = watcher.stream;
-        response.message.watch_id = watcher.id;
-        if watcher.options.fragment && count > 1 && response.encoded_len() >= self.config.fragment_bytes {
+        let Watcher { stream, id: watch_id, options, .. } = *watcher;
+        response.message.header = Some(self.header(revision));
+        response.message.watch_id = watch_id;
+
+        // As in etcd, a single event is never split, however large it is (W-31).
+        let may_split = options.fragment && event_count > 1;
+        if may_split && response.encoded_len() >= self.config.fragment_bytes {
             for fragment in response.into_fragments(self.config.fragment_bytes) {
-                self.send(id, fragment, out);
+                self.send(stream, fragment, out);
             }
         } else {
-            self.send(id, response, out);
+            self.send(stream, response, out);
         }
     }
 
+    /// Counts a response as queued for its stream, and appends it to `out`. The queue may already be full.
     fn send(&mut self, id: StreamId, response: impl Into<Response>, out: &mut Vec<Outgoing>) {
         let response = response.into();
         let bytes = response.encoded_len();
         self.queued_bytes += bytes;
         let stream = self.stream_mut(id);
         stream.queued_bytes += bytes;
+        // The queue may now be too full for further catch-up steps.
         if !stream.watchers_behind.is_empty() {
             self.update_catch_up_streams(id);
         }
         out.push(Outgoing { stream: id, response, bytes });
+    }
+
+    /// Returns a copy of the slots of all watchers, so that the caller can change the hub while it visits them.
+    fn all_slots(&self) -> Vec<Slot> {
+        self.watchers.iter().map(|(slot, _)| slot).collect()
     }
 
     fn stream_mut(&mut self, id: StreamId) -> &mut Stream {

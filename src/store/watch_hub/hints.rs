@@ -1,18 +1,20 @@
 //! Sends progress notifications that the Kubernetes API server needs, before it asks for them.
 //!
-//! The API server answers a consistent list from its cache. It first sends a linearizable get of the resource's prefix without
-//! the last slash (`/registry/pods`), and then waits until its watch of `/registry/pods/` has reached the revision of the
-//! response. If only other resources change, this needs a progress notification, for which it asks only every 100 ms.
+//! The API server answers a consistent list from its cache. It first sends a linearizable get of the resource's prefix
+//! without the last slash (`/registry/pods`), and then waits until its watch of `/registry/pods/` has reached the
+//! revision of the response. If only other resources change, this needs a progress notification, for which it asks only
+//! every 100 ms.
 //!
-//! So such a get creates a [`Hint`]. The hub then notifies the watchers of exactly this prefix that have set `progress_notify`.
+//! So such a get creates a [`Hint`]. The hub then notifies the watchers of exactly this prefix that have set
+//! `progress_notify`.
 //!
-//! **The way of a hint.** The watch may be in any hub of any member. Each hub and each connected actd member has a [`HintQueue`]
-//! with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps only the newest revision for
-//! each of its prefixes, so many gets cause one message, and other gets cause none. `replica::peer::hints` carries prefixes and
-//! hints between members.
+//! **The way of a hint.** The watch may be in any hub of any member. Each hub and each connected actd member has a
+//! [`HintQueue`] with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps only
+//! the newest revision for each of its prefixes, so many gets cause one message, and other gets cause none.
+//! `replica::peer::hints` carries prefixes and hints between members.
 //!
-//! **Failures.** A hint only chooses the time of a notification. The hub alone decides whether one is correct, as for periodic
-//! notifications. So a lost, late or wrong hint is harmless: the API server asks after 100 ms.
+//! **Failures.** A hint only chooses the time of a notification. The hub alone decides whether one is correct, as for
+//! periodic notifications. So a lost, late or wrong hint is harmless: the API server asks after 100 ms.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,12 +28,12 @@ use arc_swap::ArcSwap;
 
 use super::watcher::{Slot, Watcher};
 
-/// A hint notifies at most this many watchers in each hub. Each API server has one. Without a limit, each get could cause
-/// thousands of responses.
+/// A hint notifies at most this many watchers in each hub. Each API server has one. Without a limit, each get could
+/// cause thousands of responses.
 pub(super) const NOTIFIED_WATCHERS_MAX: usize = 64;
 
-/// The hash of a prefix without its last slash. Members exchange it, so the hash function must not change. A collision only
-/// causes an unnecessary notification.
+/// The hash of a prefix without its last slash. Members exchange it, so the hash function must not change. A collision
+/// only causes an unnecessary notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PrefixId(pub u64);
 
@@ -43,9 +45,13 @@ impl PrefixId {
 
     /// The prefix of a watcher, if hints apply to it.
     fn of_watcher(watcher: &Watcher) -> Option<Self> {
+        if !watcher.options.progress_notify {
+            return None;
+        }
+        // The range of the prefix `name/` ends at `name0`, because `0` is the byte after `/`.
         let name = watcher.range.key.strip_suffix(b"/")?;
-        // `0` is the byte after `/`.
-        (watcher.options.progress_notify && watcher.range.end.strip_suffix(b"0")? == name).then(|| Self::of_get(name))
+        let name_of_end = watcher.range.end.strip_suffix(b"0")?;
+        if name == name_of_end { Some(Self::of_get(name)) } else { None }
     }
 }
 
@@ -66,17 +72,24 @@ pub struct HintQueue {
 }
 
 impl HintQueue {
-    /// Keeps the hint if its prefix is watched. Returns true if the caller must now tell the recipient to [`Self::take`] it.
+    /// Keeps the hint if its prefix is watched. Returns true if the caller must now tell the recipient to
+    /// [`Self::take`] it.
     pub fn offer(&self, hint: Hint) -> bool {
-        let is_first = |queued: &Arc<AtomicI64>| queued.fetch_max(hint.revision, Ordering::AcqRel) == 0;
-        self.has_prefixes.load(Ordering::Relaxed)
-            && hint.revision > 0
-            && self.revisions.load().get(&hint.prefix).is_some_and(is_first)
+        if !self.has_prefixes.load(Ordering::Relaxed) || hint.revision <= 0 {
+            return false;
+        }
+        let revisions = self.revisions.load();
+        let Some(queued) = revisions.get(&hint.prefix) else { return false };
+        let earlier_revision = queued.fetch_max(hint.revision, Ordering::AcqRel);
+        // If an earlier hint is still queued, the recipient is told about that one, and then takes the newest revision.
+        earlier_revision == 0
     }
 
     pub fn take(&self, prefix: PrefixId) -> Option<Hint> {
-        let revision = self.revisions.load().get(&prefix)?.swap(0, Ordering::AcqRel);
-        (revision > 0).then_some(Hint { prefix, revision })
+        let revisions = self.revisions.load();
+        let queued = revisions.get(&prefix)?;
+        let revision = queued.swap(0, Ordering::AcqRel);
+        if revision > 0 { Some(Hint { prefix, revision }) } else { None }
     }
 
     /// Returns up to `limit` of the watched prefixes.
@@ -86,15 +99,23 @@ impl HintQueue {
 
     pub fn set_prefixes(&self, prefixes: impl IntoIterator<Item = PrefixId>) {
         self.update(|revisions| {
-            let kept = |prefix| (prefix, revisions.get(&prefix).cloned().unwrap_or_default());
-            *revisions = prefixes.into_iter().map(kept).collect();
+            let mut new_revisions = imbl::OrdMap::new();
+            for prefix in prefixes {
+                // A prefix that stays watched keeps its queued hint.
+                let queued = revisions.get(&prefix).cloned().unwrap_or_default();
+                new_revisions.insert(prefix, queued);
+            }
+            *revisions = new_revisions;
         });
     }
 
     pub(super) fn set_watched(&self, prefix: PrefixId, is_watched: bool) {
-        self.update(|revisions| match is_watched {
-            true => _ = revisions.entry(prefix).or_default(),
-            false => _ = revisions.remove(&prefix),
+        self.update(|revisions| {
+            if is_watched {
+                revisions.entry(prefix).or_default();
+            } else {
+                revisions.remove(&prefix);
+            }
         });
     }
 
@@ -115,8 +136,8 @@ pub(super) struct HintedWatchers {
     pub changes: Vec<PrefixChange>,
 }
 
-/// The revisions that clients wait for. If only the newest were kept, a hub that always lags a little behind other members
-/// would never send a notification.
+/// The revisions that clients wait for. If only the newest were kept, a hub that always lags a little behind other
+/// members would never send a notification.
 #[derive(Debug)]
 struct AwaitedRevisions {
     oldest: i64,
@@ -149,27 +170,32 @@ impl HintedWatchers {
     }
 
     pub(super) fn add_hint(&mut self, Hint { prefix, revision }: Hint) {
-        if self.is_watched(prefix) {
-            let awaited = self.pending.entry(prefix).or_insert(AwaitedRevisions { oldest: revision, newest: revision });
-            awaited.oldest = awaited.oldest.min(revision);
-            awaited.newest = awaited.newest.max(revision);
+        if !self.is_watched(prefix) {
+            return;
         }
+        let awaited = self.pending.entry(prefix).or_insert(AwaitedRevisions { oldest: revision, newest: revision });
+        awaited.oldest = awaited.oldest.min(revision);
+        awaited.newest = awaited.newest.max(revision);
     }
 
     pub(super) fn has_pending_hints(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Removes the hints up to `revision`. Returns the watchers to notify, each with the newest hinted revision of its prefix.
+    /// Removes the hints up to `revision`. Returns the watchers to notify, each with the newest hinted revision of its
+    /// prefix.
     pub(super) fn take_due(&mut self, revision: i64) -> Vec<(Slot, i64)> {
         let mut due = Vec::new();
-        self.pending.retain(|prefix, AwaitedRevisions { oldest, newest }| {
-            if *oldest <= revision {
-                let slots = watchers_of(&self.watchers, *prefix).take(NOTIFIED_WATCHERS_MAX);
-                due.extend(slots.map(|slot| (slot, *newest)));
-                *oldest = *newest;
+        self.pending.retain(|prefix, awaited| {
+            if awaited.oldest > revision {
+                return true;
             }
-            *newest > revision
+            for slot in watchers_of(&self.watchers, *prefix).take(NOTIFIED_WATCHERS_MAX) {
+                due.push((slot, awaited.newest));
+            }
+            // If the hub has not reached the newest hint yet, that one stays and causes another notification.
+            awaited.oldest = awaited.newest;
+            awaited.newest > revision
         });
         due
     }

@@ -1,7 +1,7 @@
 //! Reads earlier changes for watchers that have not received them yet.
 //!
-//! The hub's own [`StoreHistory`] reads only rows in memory. For the others, another thread gets a copy with the cached plan and
-//! pages. What that copy reads returns to the cache, for the watchers that need the same changes.
+//! The hub's own [`StoreHistory`] reads only rows in memory. For the others, another thread gets a copy with the cached
+//! plan and pages. What that copy reads returns to the cache, for the watchers that need the same changes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -48,7 +48,8 @@ pub trait History {
         limit: HistoryLimit,
     ) -> Result<HistoryPage, HistoryError>;
 
-    /// Returns the record that a put of `key` has stored at `revision`, or `None` if the record was deleted after a compaction.
+    /// Returns the record that a put of `key` has stored at `revision`, or `None` if the record was deleted after a
+    /// compaction.
     fn record_at(&self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
 
     /// Keeps the row of a put for [`Self::pinned_record`].
@@ -147,11 +148,14 @@ impl StoreHistory {
         }
     }
 
-    /// Like [`Self::without_view`], with what is cached for the next changes of `range`. Pass it to [`Self::merge`] afterwards.
+    /// Like [`Self::without_view`], with what is cached for the next changes of `range`. Pass it to [`Self::merge`]
+    /// afterwards.
     pub(super) fn for_disk(&self, range: &SharedRange, revision: i64) -> Self {
         let mut other = self.without_view(Fetch::DiskInBulk);
         other.cache.compact_revision = self.cache.compact_revision;
-        other.cache.pages.extend(self.cache.page(range.as_range(), revision));
+        if let Some(page) = self.cache.page(range.as_range(), revision) {
+            other.cache.pages.push_back(page);
+        }
         if let Some(plan) = self.cache.plan(range, revision) {
             other.cache.add_plan(range.clone(), plan);
         }
@@ -160,10 +164,16 @@ impl StoreHistory {
 
     /// Takes over the cache of `other`, whose view must not be newer.
     pub(super) fn merge(&mut self, other: Self) {
-        self.cache.expect_compact_revision(self.current_view().compact_revision);
-        if other.cache.compact_revision == self.cache.compact_revision {
-            other.cache.pages.into_iter().for_each(|page| self.cache.add_page(page));
-            other.cache.plans.into_iter().for_each(|((range, _), plan)| self.cache.add_plan(range, plan));
+        self.cache.clear_if_compacted(self.current_view().compact_revision);
+        // After a compaction, the changes that `other` has read may refer to deleted records.
+        if other.cache.compact_revision != self.cache.compact_revision {
+            return;
+        }
+        for page in other.cache.pages {
+            self.cache.add_page(page);
+        }
+        for ((range, _), plan) in other.cache.plans {
+            self.cache.add_plan(range, plan);
         }
     }
 
@@ -203,7 +213,7 @@ impl StoreHistory {
         first_revision: i64,
         limit: HistoryLimit,
     ) -> Result<HistoryPage, mvcc::Error> {
-        self.cache.expect_compact_revision(self.current_view().compact_revision);
+        self.cache.clear_if_compacted(self.current_view().compact_revision);
         let page = match self.cache.page(range, first_revision) {
             Some(page) => page,
             None => {
@@ -219,6 +229,7 @@ impl StoreHistory {
                 page
             }
         };
+        // A cached page may begin before the requested revision.
         let begin = page.changes.partition_point(|change| change.revision.main < first_revision);
         Ok(HistoryPage { changes: page.changes[begin..].to_vec(), next_from: page.revisions.end, large_revision: None })
     }
@@ -226,7 +237,8 @@ impl StoreHistory {
     fn large_page(&self, revision: i64) -> Result<HistoryPage, mvcc::Error> {
         let view = self.current_view();
         let pinned = PinnedView::new(view.clone(), self.storage.clone());
-        // A compaction stores its revision before it deletes rows. So if none is stored after the pin, the pin has all rows.
+        // A compaction stores its revision before it deletes rows. So if none is stored after the pin, the pin has all
+        // rows.
         if newest_compaction(&*self.storage)? > view.compact_revision {
             return Err(mvcc::Error::ViewOutdated);
         }
@@ -234,6 +246,7 @@ impl StoreHistory {
         Ok(HistoryPage { changes: Vec::new(), next_from: revision + 1, large_revision })
     }
 
+    /// Reads changes from the store: with a cached plan, with a scan of all rows, or with a new plan from the index.
     fn replay(
         &mut self,
         shared: &SharedRange,
@@ -246,31 +259,37 @@ impl StoreHistory {
             return plan.read(&view, &*self.storage, first_revision, limit, self.fetch);
         }
         if replay::is_search_long(&view, range, first_revision) {
+            // The search would block the hub's runtime. The caller repeats it on another thread.
             if self.fetch == Fetch::Memory {
                 return Err(mvcc::Error::TooLong);
             }
             if replay::has_most_rows(&view, range) {
                 let mut scan = replay::scan(&view, &*self.storage, first_revision, limit)?;
-                let bytes = |changes: &[Change]| changes.iter().map(|change| change.kv.0.len()).sum::<usize>();
-                let scanned_bytes = bytes(&scan.changes);
+                let scanned_bytes = record_bytes(&scan.changes);
                 scan.changes.retain(|change| range.contains(&change.key));
-                // Otherwise most of these revisions belong to other keys, and the search is worth its time.
-                if bytes(&scan.changes) >= scanned_bytes / 2 {
+                // If most of these revisions belong to other keys, drop the scan: the search is worth its time.
+                if record_bytes(&scan.changes) >= scanned_bytes / 2 {
                     return Ok(scan);
                 }
             }
         }
         let plan = Plan::new(&view, range, first_revision)?;
         let replay = plan.read(&view, &*self.storage, first_revision, limit, self.fetch);
-        if !replay.as_ref().is_ok_and(|replay| replay.next == plan.revisions.end) {
+        // Keep the plan for the next step. Keep it after an error, too: another thread may repeat the read with it.
+        let is_plan_used_up = matches!(&replay, Ok(replay) if replay.next == plan.revisions.end);
+        if !is_plan_used_up {
             self.cache.add_plan(shared.clone(), Arc::new(plan));
         }
         replay
     }
 }
 
+fn record_bytes(changes: &[Change]) -> usize {
+    changes.iter().map(|change| change.kv.0.len()).sum()
+}
+
 impl Cache {
-    fn expect_compact_revision(&mut self, compact_revision: i64) {
+    fn clear_if_compacted(&mut self, compact_revision: i64) {
         if self.compact_revision != compact_revision {
             *self = Self { compact_revision, ..Self::default() };
         }
@@ -282,7 +301,9 @@ impl Cache {
     }
 
     fn add_page(&mut self, page: Arc<Page>) {
-        if page.changes.is_empty() || self.pages.iter().any(|cached| Arc::ptr_eq(cached, &page)) {
+        // A page that another thread got from this cache comes back with `merge`.
+        let is_cached = self.pages.iter().any(|cached| Arc::ptr_eq(cached, &page));
+        if page.changes.is_empty() || is_cached {
             return;
         }
         if self.pages.len() == CACHED_PAGES {
@@ -292,14 +313,20 @@ impl Cache {
     }
 
     fn plan(&self, range: &SharedRange, revision: i64) -> Option<Arc<Plan>> {
-        let mut later = self.plans.range((range.clone(), revision)..=(range.clone(), i64::MAX));
-        later.find_map(|(_, plan)| plan.revisions.contains(&revision).then(|| plan.clone()))
+        // Plans are ordered by their last revision, so those that end before `revision` are left out.
+        let candidates = (range.clone(), revision)..=(range.clone(), i64::MAX);
+        let (_, plan) = self.plans.range(candidates).find(|(_, plan)| plan.revisions.contains(&revision))?;
+        Some(plan.clone())
     }
 
     fn add_plan(&mut self, range: SharedRange, plan: Arc<Plan>) {
         let range_bytes = size_of_val(&range) + range.key.len() + range.end.len();
-        let key = (range, plan.revisions.end - 1);
-        if self.plans.get(&key).is_some_and(|cached| cached.revisions.start <= plan.revisions.start) {
+        let last_revision = plan.revisions.end - 1;
+        let key = (range, last_revision);
+        // Of two plans that end at the same revision, the longer one serves more watchers.
+        if let Some(cached) = self.plans.get(&key)
+            && cached.revisions.start <= plan.revisions.start
+        {
             return;
         }
         if self.plan_bytes > buffer_bytes(CACHED_PLAN_BYTES_MAX) {

@@ -56,7 +56,7 @@ struct Resources {
     disk: Disk,
     large_revisions: Gate,
     free_memory: FreeMemory,
-    /// The events of a single put are smaller.
+    /// From this size on, the events of a revision are large. Those of a single put are always smaller.
     large_bytes_min: usize,
 }
 
@@ -77,8 +77,20 @@ struct Disk {
 /// The previous rows that some threads read together.
 struct Batch<T> {
     rows: Vec<T>,
-    taken: AtomicUsize,
+    /// The position of the first row that no thread has taken yet.
+    next_position: AtomicUsize,
     history: StoreHistory,
+}
+
+impl<T> Batch<T> {
+    /// Takes one row after the other and calls `read` for it, until no row is left.
+    fn read_remaining_rows(&self, read: fn(&T, &StoreHistory) -> Result<(), mvcc::Error>) -> Result<(), mvcc::Error> {
+        loop {
+            let position = self.next_position.fetch_add(1, Relaxed);
+            let Some(row) = self.rows.get(position) else { return Ok(()) };
+            read(row, &self.history)?;
+        }
+    }
 }
 
 impl Disk {
@@ -87,12 +99,8 @@ impl Disk {
         source: Source,
         read: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        loop {
-            match self.reader.enter(ReadKind::Short, source, 1).await {
-                Ok(admitted) => return admitted.run(read).await,
-                Err(QueueFull) => tokio::time::sleep(RETRY_DELAY).await,
-            }
-        }
+        let admitted = retry_while_queue_is_full(|| self.reader.enter(ReadKind::Short, source, 1)).await;
+        admitted.run(read).await
     }
 
     /// Calls `read` for each of `rows`, with several reads in flight if they are slow.
@@ -105,21 +113,25 @@ impl Disk {
     ) -> Result<(), HistoryError> {
         let mut history = history.without_view(Fetch::DiskInBulk);
         history.refresh();
-        let batch = Arc::new(Batch { rows, taken: 0.into(), history });
+        let batch = Arc::new(Batch { rows, next_position: 0.into(), history });
         let read_on_one_thread = async || {
             let batch = batch.clone();
-            let read_rest = move || {
-                let mut rest = std::iter::from_fn(|| batch.rows.get(batch.taken.fetch_add(1, Relaxed)));
-                rest.try_for_each(|row| read(row, &batch.history))
-            };
-            Ok::<_, HistoryError>(self.read(source, read_rest).await??)
+            self.read(source, move || batch.read_remaining_rows(read)).await??;
+            Ok::<_, HistoryError>(())
         };
-        let mut first = pin!(read_on_one_thread());
-        if let Ok(result) = tokio::time::timeout(ONE_THREAD_TIME_MAX, &mut first).await {
+
+        let mut first_thread = pin!(read_on_one_thread());
+        if let Ok(result) = tokio::time::timeout(ONE_THREAD_TIME_MAX, &mut first_thread).await {
             return result;
         }
-        let helpers = batch.rows.len().saturating_sub(batch.taken.load(Relaxed).max(1)).min(THREADS_PER_BATCH_MAX - 1);
-        try_join(first, try_join_all((0..helpers).map(|_| read_on_one_thread()))).await.map(drop)
+
+        // The first thread may not have started yet, but one row is left for it in any case.
+        let taken_count = batch.next_position.load(Relaxed).max(1);
+        let remaining_count = batch.rows.len().saturating_sub(taken_count);
+        let helper_count = remaining_count.min(THREADS_PER_BATCH_MAX - 1);
+        let helpers = try_join_all((0..helper_count).map(|_| read_on_one_thread()));
+        try_join(first_thread, helpers).await?;
+        Ok(())
     }
 }
 
@@ -141,7 +153,8 @@ impl Loader {
         let mut history = history.for_disk(&step.range, step.first_revision);
         let find = move || {
             history.refresh();
-            Ok::<_, HistoryError>((step.find_changes(&mut history)?, step, history))
+            let found = step.find_changes(&mut history)?;
+            Ok::<_, HistoryError>((found, step, history))
         };
         async move {
             let (found, step, history) = disk.read(source, find).await??;
@@ -149,17 +162,19 @@ impl Loader {
                 && step.options.prev_kv
                 && changes.iter().any(|change| change.prev.is_some())
             {
+                // Each change keeps its event, so `to_events` does not read the disk on the hub's thread.
                 let read = |change: &Arc<Change>, history: &StoreHistory| {
                     responses::event_with_prev(change, history).map(drop)
                 };
                 disk.read_batch(source, changes.clone(), &history, read).await?;
             }
-            Ok((step.to_events(found, &history)?, history))
+            let found = step.to_events(found, &history)?;
+            Ok((found, history))
         }
     }
 
-    /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped. If they need the
-    /// disk, the previous rows of `next` are read with theirs.
+    /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped. If
+    /// they need the disk, the previous rows of `next` are read with theirs.
     pub(super) fn load(
         &self,
         events: Arc<LongEvents>,
@@ -176,12 +191,14 @@ impl Loader {
         async move {
             let Encoded { events, gate } = shared.value.clone().await?;
             let claim = client.claim(&gate, events.len());
+            // While the events are in a queue, they keep the load alive, so that further watchers can share it.
             Ok(attach(events, (shared, claim)))
         }
     }
 }
 
 impl Resources {
+    /// Measures the events, waits for their memory, and encodes them.
     async fn load(
         self,
         events: Arc<LongEvents>,
@@ -202,26 +219,33 @@ impl Resources {
         self.free_memory.check_limit(peak_bytes as u64).map_err(out_of_memory)?;
 
         let is_large = bytes >= self.large_bytes_min;
-        let is_alone = is_large && bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
-        let gate = if is_alone { &self.large_revisions } else { clients.response_gate() }.clone();
+        // Large events may use the gate for responses only while it stays half empty. So they never delay a single put.
+        let needs_own_gate = is_large && bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
+        let gate = if needs_own_gate { self.large_revisions.clone() } else { clients.response_gate().clone() };
         let (permit, events) = match gate.try_enter(bytes) {
             Some(permit) => (permit, Some(events)),
+            // Short events need a load only for their previous rows or their order. They do not wait for memory.
             None if bytes < LARGE_BYTES && !is_large => (gate.take(bytes), Some(events)),
             None => {
                 sim::count_branch("long events wait for memory");
+                // No permit counts the changes during the wait. So drop them, and read them again afterwards.
                 drop(events);
-                (clients.wait_at(&gate, enter(&gate, source, bytes)).await, None)
+                let permit = clients.wait_at(&gate, enter(&gate, source, bytes)).await;
+                (permit, None)
             }
         };
-        // The events of a single put must never end a watch.
+        // Only large events reserve memory. That can fail, and the events of a single put must never end a watch.
         let mut reservation = Reservation::default();
         if is_large {
             reservation = self.free_memory.reserve(peak_bytes as u64).await.map_err(out_of_memory)?;
         }
 
-        if let Some(events) = events.clone().filter(|events| events.needs_batch(&history)) {
-            self.read_ahead(events, next, source, &history).await;
+        if let Some(events) = &events
+            && events.needs_batch(&history)
+        {
+            self.read_ahead(events.clone(), next, source, &history).await;
         }
+
         let permit = Arc::new(permit);
         let encode = move |fetch| {
             let mut history = history.without_view(fetch);
@@ -233,9 +257,15 @@ impl Resources {
             Ok::<_, HistoryError>(Encoded { events: attach(encoded, permit.clone()), gate: gate.clone() })
         };
         if is_large {
-            let encode_all = move || (encode(Fetch::DiskInBulk), reservation).0;
+            let encode_all = move || {
+                let encoded = encode(Fetch::DiskInBulk);
+                // The reservation must last as long as the encoding, which goes on even if the load is canceled.
+                drop(reservation);
+                encoded
+            };
             return self.disk.reader.queue(ReadKind::Events).run(encode_all).await?;
         }
+        // If all rows are in memory, the load ends without a switch of threads.
         if !needs_reader {
             match encode(Fetch::Memory) {
                 Err(error) if error.needs_thread() => {}
@@ -257,11 +287,11 @@ impl Resources {
         for events in [events].into_iter().chain(next) {
             rows.extend(events.unread_rows().map(|position| (events.clone(), position)));
         }
+        let read = |(events, position): &(Arc<LongEvents>, usize), history: &StoreHistory| {
+            events.read_ahead(*position, history)
+        };
         // After an error, each load reads its own rows. So only the watchers that need the bad row fail.
-        let _ = self
-            .disk
-            .read_batch(source, rows, history, |(events, position), history| events.read_ahead(*position, history))
-            .await;
+        let _ = self.disk.read_batch(source, rows, history, read).await;
     }
 }
 
@@ -279,10 +309,14 @@ fn report_out_of_memory(revision: i64, error: OutOfMemory) -> HistoryError {
 
 /// Like [`Gate::enter_from`], but never fails, because that would end a watch.
 pub(super) async fn enter(gate: &Gate, source: Source, bytes: usize) -> Permit {
+    retry_while_queue_is_full(|| gate.enter_from(source, bytes)).await
+}
+
+async fn retry_while_queue_is_full<T, F: Future<Output = Result<T, QueueFull>>>(enter: impl Fn() -> F) -> T {
     loop {
-        match gate.enter_from(source, bytes).await {
-            Ok(permit) => return permit,
-            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+        match enter().await {
+            Ok(admitted) => return admitted,
+            Err(QueueFull) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -1,25 +1,28 @@
-//! The events of a revision that is long for a watcher: one large value, or many changes. Short events take the same way
-//! if a previous row is not in memory, but do not wait for memory.
+//! The events of a revision that is long for a watcher: one large value, or many changes. Short events take the same
+//! way if a previous row is not in memory, but do not wait for memory.
 //!
-//! The hub does not create such events. It asks for a [`Load`], and the watcher gets nothing else until the load has ended. The
-//! other watchers go on, also those of the same stream.
+//! The hub does not create such events. It asks for a [`Load`], and the watcher gets nothing else until the load has
+//! ended. The other watchers go on, also those of the same stream.
 //!
 //! 1. The size is known before any previous row is read: the changes have it from the index.
-//! 2. Up to two rows, the load waits for this memory at the gate `answers_unread`. Longer events may use that gate only while
-//!    it stays half empty, so they never delay the event of a single put. Otherwise they wait at the gate `large_revisions`,
-//!    which admits one at a time. If they do not fit into the memory of the process, their watchers end as compacted.
-//! 3. It encodes the events into one buffer, as they are sent. The actor `reader` does that if a row is not in memory, and
-//!    for the longer events.
-//! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last slice.
+//! 2. Up to two rows, the load waits for this memory at the gate `answers_unread`. Longer events may use that gate only
+//!    while it stays half empty, so they never delay the event of a single put. Otherwise they wait at the gate
+//!    `large_revisions`, which admits one at a time. If they do not fit into the memory of the process, their watchers
+//!    end as compacted.
+//! 3. It encodes the events into one buffer, as they are sent. The actor `reader` does that if a row is not in memory,
+//!    and for the longer events.
+//! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last
+//!    slice.
 //!
-//! A [`LargeRevision`] has no changes in memory. Its load first finds the size of the events in the index, on the reader.
+//! A [`LargeRevision`] has no changes in memory. Its load first finds the size of the events in the index, on the
+//! reader.
 //!
-//! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's next events
-//! wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind. A load that needs the disk
-//! also reads the previous rows of those events, so their own loads end at once, and in order.
+//! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's
+//! next events wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind. A
+//! load that needs the disk also reads the previous rows of those events, so their own loads end at once, and in order.
 //!
-//! A load that must wait for memory drops its changes, and later reads them from the store. If a compaction comes first, its watchers are
-//! canceled like all that are too far behind. A load ends when its last watcher is canceled.
+//! A load that must wait for memory drops its changes, and later reads them from the store. If a compaction comes
+//! first, its watchers are canceled like all that are too far behind. A load ends when its last watcher is canceled.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -46,7 +49,8 @@ use crate::{
 
 /// Limit for the [`WaitingEvents`] of a hub.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// Limit for the waiting events whose rows a load reads ahead. They are sent together, so they must fit into the queue of a stream.
+/// Limit for the waiting events whose rows a load reads ahead. They are sent together, so they must fit into the queue
+/// of a stream.
 const READ_AHEAD_BYTES_MAX: usize = 384 << 10;
 
 /// What the hub asks of its shell.
@@ -54,7 +58,8 @@ const READ_AHEAD_BYTES_MAX: usize = 384 << 10;
 pub enum Load {
     /// Pass the encoded events to [`WatchHub::on_loaded`](super::WatchHub::on_loaded).
     Events { watcher: Slot, stream: StreamId, events: Arc<LongEvents> },
-    /// Run the step on a thread that may read the disk, and pass its result to [`WatchHub::on_read`](super::WatchHub::on_read).
+    /// Run the step on a thread that may read the disk, and pass its result to
+    /// [`WatchHub::on_read`](super::WatchHub::on_read).
     Read { watcher: Slot, stream: StreamId, step: Step },
     /// The hub must not get the result of this watcher's load.
     Cancel { watcher: Slot },
@@ -63,7 +68,8 @@ pub enum Load {
 /// An error is shared by all watchers of the load.
 pub type Loaded = Result<Bytes, Arc<HistoryError>>;
 
-/// Identifies some events of one revision. Watchers with the same selection get the same bytes, even if their ranges differ.
+/// Identifies some events of one revision. Watchers with the same selection get the same bytes, even if their ranges
+/// differ.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Selection {
     pub revision: i64,
@@ -74,14 +80,15 @@ pub(super) struct Selection {
     prev_kv: bool,
 }
 
+/// The events of one revision that need a load.
 #[derive(Debug)]
 pub struct LongEvents {
     pub(super) selection: Selection,
-    /// An upper bound for the encoded size. Of a large revision, only [`Self::measure`] knows it. Until then, it counts as much
-    /// as its changes would have needed at least.
+    /// An upper bound for the encoded size. For a large revision, this is only the size from which a revision is large,
+    /// and [`Self::measure`] computes the bound.
     pub(super) bytes: usize,
-    /// Each with its previous row, if the event has one. Empty for a large revision.
-    changes: Vec<(Change, Option<PreviousRow>)>,
+    /// Empty for a large revision.
+    changes: Vec<PinnedChange>,
     large_revision: Option<Arc<LargeRevision>>,
 }
 
@@ -94,6 +101,13 @@ pub(super) struct Size {
 }
 
 #[derive(Debug)]
+struct PinnedChange {
+    change: Change,
+    /// `None` if the event has no previous record.
+    previous: Option<PreviousRow>,
+}
+
+#[derive(Debug)]
 struct PreviousRow {
     wanted: WantedRow,
     pinned: PinnedRow,
@@ -102,8 +116,19 @@ struct PreviousRow {
 }
 
 impl PreviousRow {
+    /// Protects the row that `change` has replaced from compactions.
+    fn pin(change: &Change, history: &dyn History) -> Option<Self> {
+        let revision = change.prev?.revision;
+        let wanted = WantedRow::new(&change.key, revision);
+        let pinned = history.pin(revision)?;
+        Some(Self { wanted, pinned, record: OnceLock::new() })
+    }
+
     fn read(&self, history: &dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
-        self.record.get().map_or_else(|| history.pinned_record(self.wanted, &self.pinned), |record| Ok(record.clone()))
+        match self.record.get() {
+            Some(record) => Ok(record.clone()),
+            None => history.pinned_record(self.wanted, &self.pinned),
+        }
     }
 }
 
@@ -117,11 +142,15 @@ pub(super) struct WaitingEvents {
 impl Selection {
     /// `changes` are all that a watcher receives of one revision.
     pub(super) fn of<'a>(changes: impl Iterator<Item = &'a Change> + Clone, prev_kv: bool) -> Self {
+        let first_change = changes.clone().next().expect("a selection has a change");
         let keys = changes.clone().map(|change| &change.key[..]);
+        let lowest_key = keys.clone().min().unwrap_or_default();
+        let highest_key = keys.max().unwrap_or_default();
+        // Describe the changes as narrowly as possible, so that watchers with other ranges and options share them.
         Self {
-            revision: changes.clone().next().expect("a selection has a change").revision.main,
-            key: keys.clone().min().unwrap_or_default().to_vec(),
-            range_end: [keys.max().unwrap_or_default(), b"\0"].concat(),
+            revision: first_change.revision.main,
+            key: lowest_key.to_vec(),
+            range_end: [highest_key, b"\0"].concat(),
             has_puts: changes.clone().any(|change| !change.is_delete),
             has_deletes: changes.clone().any(|change| change.is_delete),
             prev_kv: prev_kv && changes.clone().any(|change| change.prev.is_some()),
@@ -130,10 +159,13 @@ impl Selection {
 
     /// Reads the changes again, and encodes their events.
     pub(super) fn read(&self, history: &mut dyn History) -> Result<Bytes, HistoryError> {
-        let page = history.changes(self.range(), self.revision, HistoryLimit { revisions: 1, bytes: 1 })?;
+        // A page never splits a revision, so the smallest limit returns all of it.
+        let limit = HistoryLimit { revisions: 1, bytes: 1 };
+        let page = history.changes(self.range(), self.revision, limit)?;
         if let Some(large) = page.large_revision {
             return Ok(self.encode_large(&large)?);
         }
+        // A cached page may also contain later revisions.
         let is_selected = |change: &&Change| change.revision.main == self.revision && self.lets_pass(change.is_delete);
         let changes = page.changes.iter().map(Arc::as_ref).filter(is_selected);
         LongEvents::new(self.clone(), changes, history).encode(history)
@@ -186,16 +218,15 @@ impl LongEvents {
     ) -> Self {
         let prev_kv = selection.prev_kv && selection.revision > history.view().compact_revision;
         let pin = |change: &Change| {
-            let revision = change.prev.filter(|_| prev_kv)?.revision;
-            let wanted = WantedRow::new(&change.key, revision);
-            Some(PreviousRow { wanted, pinned: history.pin(revision)?, record: OnceLock::new() })
+            let previous = if prev_kv { PreviousRow::pin(change, history) } else { None };
+            PinnedChange { change: change.clone(), previous }
         };
         let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
-        let changes = changes.map(|change| (change.clone(), pin(change))).collect();
+        let changes = changes.map(pin).collect();
         Self { selection, bytes, changes, large_revision: None }
     }
 
-    /// Takes no time, so the events may turn out to be few, or none.
+    /// Does not search the revision, so the events may turn out to be few, or none.
     pub(super) fn of_large_revision(large: Arc<LargeRevision>, range: &SharedRange, options: Options) -> Self {
         let selection = Selection {
             revision: large.revision,
@@ -208,7 +239,7 @@ impl LongEvents {
         Self { selection, bytes: large_revision::CHANGES_BYTES_MAX, changes: Vec::new(), large_revision: Some(large) }
     }
 
-    /// If so, [`Self::measure`] and [`Self::encode`] need the reader, however few the events are.
+    /// For a large revision, [`Self::measure`] and [`Self::encode`] need the reader, however few the events are.
     pub(super) fn is_of_large_revision(&self) -> bool {
         self.large_revision.is_some()
     }
@@ -230,31 +261,46 @@ impl LongEvents {
             return Ok(self.selection.encode_large(large)?);
         }
         let mut encoded = Vec::with_capacity(self.bytes);
-        for (change, previous) in &self.changes {
-            let prev = previous.as_ref().map_or(Ok(None), |row| row.read(history))?;
-            responses::append_event(change.is_delete, &change.kv, prev.as_ref(), &mut encoded);
+        for PinnedChange { change, previous } in &self.changes {
+            let prev_kv = match previous {
+                Some(row) => row.read(history)?,
+                None => None,
+            };
+            responses::append_event(change.is_delete, &change.kv, prev_kv.as_ref(), &mut encoded);
         }
         Ok(encoded.into())
     }
 
     /// Returns the positions of the changes whose previous rows [`Self::read_ahead`] has not read.
     pub(super) fn unread_rows(&self) -> impl Iterator<Item = usize> {
-        let is_unread =
-            |position: &usize| self.changes[*position].1.as_ref().is_some_and(|row| row.record.get().is_none());
+        let is_unread = |position: &usize| match &self.changes[*position].previous {
+            Some(row) => row.record.get().is_none(),
+            None => false,
+        };
         (0..self.changes.len()).filter(is_unread)
     }
 
-    /// Returns whether these events are short enough to begin a batch, and lack a row. `history` must read only the memory.
+    /// Returns whether these events are short enough to begin a batch of reads, and need a row from the disk. Keeps the
+    /// rows that it finds in memory. `history` must read only the memory.
     pub(super) fn needs_batch(&self, history: &dyn History) -> bool {
-        self.bytes <= READ_AHEAD_BYTES_MAX
-            && self.unread_rows().any(|position| self.read_ahead(position, history).is_err())
+        if self.bytes > READ_AHEAD_BYTES_MAX {
+            return false;
+        }
+        for position in self.unread_rows() {
+            let read_from_memory = self.read_ahead(position, history);
+            if read_from_memory.is_err() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Reads the previous row of one change, and keeps it for [`Self::encode`].
     pub(super) fn read_ahead(&self, position: usize, history: &dyn History) -> Result<(), mvcc::Error> {
-        if let Some(row) = &self.changes[position].1 {
-            let _ = row.record.set(row.read(history)?);
-        }
+        let Some(row) = &self.changes[position].previous else { return Ok(()) };
+        let record = row.read(history)?;
+        // The load of another watcher may have read the same row meanwhile.
+        let _ = row.record.set(record);
         Ok(())
     }
 
@@ -266,16 +312,18 @@ impl LongEvents {
 impl WaitingEvents {
     /// Returns false if there is no room.
     pub(super) fn push(&mut self, watcher: Slot, events: Arc<LongEvents>) -> bool {
-        let has_room = self.bytes + events.memory_bytes() <= buffer_bytes(WAITING_BYTES_MAX);
-        if has_room {
-            self.bytes += events.memory_bytes();
-            self.by_watcher.entry(watcher).or_default().push_back(events);
+        let total_bytes = self.bytes + events.memory_bytes();
+        if total_bytes > buffer_bytes(WAITING_BYTES_MAX) {
+            return false;
         }
-        has_room
+        self.bytes = total_bytes;
+        self.by_watcher.entry(watcher).or_default().push_back(events);
+        true
     }
 
     pub(super) fn pop(&mut self, watcher: Slot) -> Option<Arc<LongEvents>> {
-        let Some(events) = self.by_watcher.get_mut(&watcher)?.pop_front() else {
+        let waiting = self.by_watcher.get_mut(&watcher)?;
+        let Some(events) = waiting.pop_front() else {
             self.by_watcher.remove(&watcher);
             return None;
         };
@@ -285,15 +333,23 @@ impl WaitingEvents {
 
     /// Returns the first events of a watcher, as far as their rows may be read ahead.
     pub(super) fn next(&self, watcher: Slot) -> Vec<Arc<LongEvents>> {
+        let Some(waiting) = self.by_watcher.get(&watcher) else { return Vec::new() };
+        let mut next = Vec::new();
         let mut bytes = 0;
-        let fits = |events: &&Arc<LongEvents>| {
+        for events in waiting {
             bytes += events.memory_bytes();
-            bytes <= READ_AHEAD_BYTES_MAX
-        };
-        self.by_watcher.get(&watcher).into_iter().flatten().take_while(fits).cloned().collect()
+            if bytes > READ_AHEAD_BYTES_MAX {
+                break;
+            }
+            next.push(events.clone());
+        }
+        next
     }
 
     pub(super) fn clear(&mut self, watcher: Slot) {
-        while self.pop(watcher).is_some() {}
+        let Some(waiting) = self.by_watcher.remove(&watcher) else { return };
+        for events in waiting {
+            self.bytes -= events.memory_bytes();
+        }
     }
 }

@@ -22,13 +22,11 @@ impl Message for PublishedView {
     const KINDS: &'static [&'static str] = &["changes"];
 }
 
-/// Messages from RPC handlers to the hub.
+/// The messages of the control lane.
 pub(super) enum HubRequest {
-    Open {
-        client: StreamClient,
-        responses: ResponseSender,
-        stream_id_tx: oneshot::Sender<StreamId>,
-    },
+    /// A client has begun a Watch call.
+    Open { client: StreamClient, responses: ResponseSender, stream_id_tx: oneshot::Sender<StreamId> },
+    /// A client creates or cancels a watcher, or asks for the progress of its stream.
     Request {
         stream: StreamId,
         request: WatchRequest,
@@ -37,20 +35,16 @@ pub(super) enum HubRequest {
         continue_tx: oneshot::Sender<StreamUsage>,
     },
     /// The connection has taken responses with a total size of `bytes` from the queue of the stream.
-    Dequeued {
-        stream: StreamId,
-        bytes: usize,
-    },
-    /// See [`QueuedResponse::resumes`].
-    Resume {
-        stream: StreamId,
-    },
-    Close {
-        stream: StreamId,
-    },
+    Dequeued { stream: StreamId, bytes: usize },
+    /// The connection has taken the response that paused the stream. See [`QueuedResponse::resumes`].
+    Resume { stream: StreamId },
+    /// The call has ended, or its client has disconnected.
+    Close { stream: StreamId },
+    /// Ends all streams with this status, because the member stops.
     EndStreams(Box<Status>),
     /// [`HubMailbox::hints`](super::HubMailbox::hints) has a hint for this prefix.
     Hint(PrefixId),
+    /// Asks the hub to publish a new [`WatcherSample`](super::WatcherSample).
     SampleWatchers,
 }
 
@@ -76,9 +70,10 @@ pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse
 pub(super) struct QueuedResponse {
     pub response: Response,
     pub bytes: usize,
-    /// Counts this response and some earlier ones.
+    /// Counts the memory of this response and some earlier ones, until the connection takes it.
     pub _memory: Option<Box<(Permit, Claim)>>,
     /// Whether the stream is paused until the connection takes this response.
     pub resumes: bool,
+    /// Set if the stages of this response are measured.
     pub stages: Option<Arc<Stages>>,
 }

@@ -1,8 +1,27 @@
-//! Watches: sends changes of keys to the clients that have subscribed to them.
+//! The watch hub: sends changes of keys to the clients that have subscribed to them.
 //!
-//! There is one [`WatchHub`] for each runtime that serves RPCs. It manages the watchers of all streams of this runtime. The
-//! hub contains only logic: no clock, no locks, and no I/O except reads through [`History`]. The code in `actor.rs`,
-//! called the shell, runs the hub and manages connections, permissions and the final status of streams.
+//! Each runtime that serves RPCs has one hub, which runs as a task of this runtime. The hub owns the watch streams of
+//! the runtime, their watchers, and a cache of earlier changes. Its core [`WatchHub`] contains only logic: no clock, no
+//! locks, and no I/O except reads through [`History`]. Its shell manages connections, permissions and the final status
+//! of streams.
+//!
+//! # Mailbox
+//!
+//! * The applier sends each [`PublishedView`] to the data lane, which holds [`QUEUED_VIEWS_MAX`] of them. It never
+//!   waits: if the lane is full, it drops the message, and the watchers catch up from the store.
+//! * RPC handlers send the requests of clients to the control lane, at most one per stream at a time. Any thread may
+//!   add hints, at most one for each watched prefix.
+//!
+//! [`HubConfig`] has the limits of each stream. The knob `catch_up_percent` limits the time for catching up.
+//!
+//! # Files
+//!
+//! * `messages.rs`: all messages. `queues.rs` creates the mailbox, and `client.rs` is the side of the RPC handlers.
+//! * `core.rs`: the core, with `core/delivery.rs` for new changes and `core/progress.rs` for progress reports.
+//! * `actor.rs`: the shell, `WatchHubActor`, and its loop [`run`].
+//! * `stream.rs`, `watcher.rs`, `watcher_index.rs`, `hints.rs`, `stats.rs`: the data of the core.
+//! * `catch_up.rs`, `history.rs`: read earlier changes for watchers that are behind.
+//! * `responses.rs`, `long_events.rs`, `loader.rs`: encode events, on another thread if necessary.
 //!
 //! # Revisions
 //!
@@ -15,28 +34,29 @@
 //! A watcher that catches up may get ahead of the hub. It then ignores published changes below its next revision, so no
 //! event is sent twice.
 //!
-//! The header of a response with events names a revision up to which the watcher has everything, because some clients and
-//! etcd's proxy take it for their position. While a watcher catches up, it is lower than the revision of the store.
+//! The header of a response with events names a revision up to which the watcher has everything, because some clients
+//! and etcd's proxy take it for their position. While a watcher catches up, it is lower than the revision of the store.
 //!
 //! # How the shell uses the hub
 //!
-//! * Call [`WatchHub::on_published`] for each published view, in order. The first call sets the revision of a new hub. The
-//!   applier (the actor in `apply`) updates the current view before it sends a published view to the hub, so
+//! * Call [`WatchHub::on_published`] for each published view, in order. The first call sets the revision of a new hub.
+//!   The applier (the actor in `apply`) updates the current view before it sends a published view to the hub, so
 //!   [`History::view`] is never older than the hub. While the queue to the hub is full, the applier drops messages. The
 //!   hub then skips their revisions, and watchers that may need them fall behind. To process a large message in small
-//!   steps, call [`WatchHub::on_revision`] for each of its revisions, and then [`WatchHub::on_published`].
-//!   Views without changes of [`WatchHub::watched_keys`] may be passed later, but before the next request or tick.
+//!   steps, call [`WatchHub::on_revision`] for each of its revisions, and then [`WatchHub::on_published`]. Views
+//!   without changes of [`WatchHub::watched_keys`] may be passed later, but before the next request or tick.
 //! * Call [`WatchHub::open_stream`], [`WatchHub::on_request`] and [`WatchHub::close_stream`] for clients. While
-//!   [`WatchHub::accepts_requests`] returns false, do not read further requests of the stream: its client does not read the
-//!   responses.
+//!   [`WatchHub::accepts_requests`] returns false, do not read further requests of the stream: its client does not read
+//!   the responses.
 //! * Call [`WatchHub::on_dequeued`] when the HTTP/2 connection has taken responses from the queue of a stream.
 //! * Call [`WatchHub::on_tick`] at the time that [`WatchHub::next_tick`] returns.
 //! * Call [`WatchHub::on_hint`] for each hint, see [`hints`].
-//! * Call [`WatchHub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change of
-//!   keys.
-//! * Call [`WatchHub::take_loads`] after each call, and [`WatchHub::on_loaded`] or [`WatchHub::on_read`] for each load that has ended. See `long_events.rs`.
-//! * Call [`WatchHub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a limited
-//!   number of changes for one watcher, so the shell can do other work between two steps.
+//! * Call [`WatchHub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change
+//!   of keys.
+//! * Call [`WatchHub::take_loads`] after each call, and [`WatchHub::on_loaded`] or [`WatchHub::on_read`] for each load
+//!   that has ended. See `long_events.rs`.
+//! * Call [`WatchHub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a
+//!   limited number of changes for one watcher, so the shell can do other work between two steps.
 //!
 //! The hub appends responses to `out`. The shell must send them in this order. The queues of the shell need no limit,
 //! because the hub limits the queued bytes of each stream. If the events of a watcher cannot be read, the hub cancels
@@ -44,20 +64,22 @@
 //!
 //! # Catching up
 //!
-//! The index finds the rows of a watcher's range, so the cost per event depends neither on the other rows nor on how far the
-//! watcher is behind (`mvcc::replay`). Recently read changes are cached for other watchers of the same range.
+//! The index finds the rows of a watcher's range, so the cost per event depends neither on the other rows nor on how
+//! far the watcher is behind (`mvcc::replay`). Recently read changes are cached for other watchers of the same range.
 //!
-//! The hub never reads the disk. A step that needs it becomes a load, and so do new events whose previous rows are on disk.
-//! Only a few such steps run at a time. All watchers that need no disk go on meanwhile.
+//! The hub never reads the disk. A step that needs it becomes a load, and so do new events whose previous rows are on
+//! disk. Only a few such steps run at a time. All watchers that need no disk go on meanwhile.
 //!
 //! # Memory
 //!
 //! The queue of a stream is limited by [`HubConfig::stream_queue_bytes_max`]. The queue can exceed this limit by one
 //! response with events, which may be large because revisions are not split. It can also exceed the limit by small
-//! responses: one per request, and one progress report per watcher and tick. Loads that end later may add one response per watcher.
+//! responses: one per request, and one progress report per watcher and tick. Loads that end later may add one response
+//! per watcher.
 //!
-//! Long events count once towards the memory for clients, and a queue of short ones in full, beyond its first 16 KiB. When half
-//! of the memory for responses is used, a stream with such a queue is paused until its connection has taken it.
+//! Long events count once towards the memory for clients, and a queue of short ones in full, beyond its first 16 KiB.
+//! When half of the memory for responses is used, a stream with such a queue is paused until its connection has taken
+//! it.
 
 mod actor;
 mod catch_up;

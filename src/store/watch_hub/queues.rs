@@ -1,10 +1,4 @@
-//! The mailbox of a watch hub:
-//!
-//! * In the data lane, the applier sends published views. It never waits: if the lane is full, it drops the message. The hub
-//!   detects this, and its watchers read the missed changes from the store. While a hub has no streams, the applier
-//!   sends no messages to it. If nobody watches the changed keys, the applier queues the message without waking the hub.
-//! * In the control lane, RPC handlers send the requests of clients. They run in the same thread as the hub. This lane
-//!   contains at most one client request per stream. Any thread may add hints, at most one for each watched prefix.
+//! The mailbox of a watch hub, and the applier's end of it. While a hub has no streams, the applier sends it nothing.
 //!
 //! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. A hub
 //! that was woken without an event gives the applier the set of its watched keys. The applier still queues changes of
@@ -25,17 +19,21 @@ use super::{
     hints::HintQueue,
     messages::{HubLanes, HubSender},
 };
-use crate::{apply, mvcc::KeySet};
+use crate::{
+    apply,
+    mvcc::{KeySet, change::Change},
+};
 
 /// Maximum number of queued messages from the applier. It sends about one message per millisecond, so the queue covers
 /// a quarter of a second.
 pub const QUEUED_VIEWS_MAX: usize = 256;
 
-/// A message with more changes or bytes always wakes the hub. To search the keys would delay the applier, and the values
-/// would stay in memory while the hub sleeps.
+/// A message with more changes or bytes always wakes the hub. To search the keys would delay the applier, and the
+/// values would stay in memory while the hub sleeps.
 const UNWATCHED_CHANGES_MAX: usize = 16;
 const UNWATCHED_BYTES_MAX: usize = 64 << 10;
 
+/// The applier's end of the mailbox.
 #[derive(Clone)]
 pub struct PublishedViewSender {
     active: Arc<AtomicBool>,
@@ -43,6 +41,17 @@ pub struct PublishedViewSender {
     published: HubSender,
     /// Number of messages that the applier has dropped because the queue was full.
     pub dropped_messages: Arc<AtomicU64>,
+}
+
+impl PublishedViewSender {
+    /// Whether the hub may have a watcher of one of the changed keys.
+    fn may_watch(&self, changes: &[Change]) -> bool {
+        let watched_keys = self.watched_keys.load();
+        match watched_keys.as_ref() {
+            Some(keys) => changes.iter().any(|change| keys.contains(&change.key)),
+            None => true,
+        }
+    }
 }
 
 impl apply::Hub for PublishedViewSender {
@@ -53,25 +62,22 @@ impl apply::Hub for PublishedViewSender {
         self.active.load(Ordering::SeqCst)
     }
 
-    fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool {
+    fn queue(&self, mut published: PublishedView, has_only_key_changes: bool) -> bool {
         let changes = published.changes.clone();
         let may_wait = has_only_key_changes
             && published.large_revision.is_none()
             && changes.len() <= UNWATCHED_CHANGES_MAX
             && changes.iter().map(|change| change.kv.0.len()).sum::<usize>() <= UNWATCHED_BYTES_MAX;
-        let is_unwatched = || {
-            let watched_keys = self.watched_keys.load();
-            watched_keys.as_ref().is_some_and(|keys| !changes.iter().any(|change| keys.contains(&change.key)))
-        };
-        let published = match may_wait && is_unwatched() {
-            true => match self.published.try_send_uncounted(published) {
-                // Check again, because the hub may have a new watcher by now. The hub first clears `watched_keys` and then
-                // reads its queue. So either the hub finds this message, or this check makes the caller wake it.
-                Ok(()) => return !is_unwatched(),
-                Err(published) => published,
-            },
-            false => published,
-        };
+        if may_wait && !self.may_watch(&changes) {
+            match self.published.try_send_uncounted(published) {
+                // Check again, because the hub may have a new watcher by now. The hub first clears `watched_keys` and
+                // then reads its queue. So either the hub finds this message, or this check makes the caller wake it.
+                Ok(()) => return self.may_watch(&changes),
+                // Too many messages wait already, so this one must wake the hub.
+                Err(refused) => published = refused,
+            }
+        }
+
         if let Err(Refused(rejected, _)) = self.published.try_send_later(published) {
             // The hub checks this counter when its queue is empty, and then reads the newest view.
             self.dropped_messages.fetch_add(1, Ordering::SeqCst);
@@ -144,22 +150,18 @@ pub fn create_hub_queues(
     let (sender, lanes) = Mailbox::new(name, queued_views_max, usize::MAX);
     let report = Arc::<Report>::default();
     let hints = Arc::<HintQueue>::default();
-    (
-        PublishedViewSender {
-            active: active.clone(),
-            watched_keys: watched_keys.clone(),
-            published: sender.clone(),
-            dropped_messages: dropped_messages.clone(),
-        },
-        // A stream reports to the hub each time its connection has taken a quarter of the limit, because a report for
-        // each response would cost too many messages. Until the hub receives the report, it counts these responses as
-        // queued.
-        HubClient {
-            sender,
-            report_threshold_bytes: stream_queue_bytes_max / 4,
-            hints: hints.clone(),
-            report: report.clone(),
-        },
-        HubMailbox { stats: lanes.stats.clone(), report, hints, active, watched_keys, dropped_messages, lanes },
-    )
+
+    let view_sender = PublishedViewSender {
+        active: active.clone(),
+        watched_keys: watched_keys.clone(),
+        published: sender.clone(),
+        dropped_messages: dropped_messages.clone(),
+    };
+    // A stream reports to the hub each time its connection has taken a quarter of the limit, because a report for each
+    // response would cost too many messages. Until the hub receives the report, it counts these responses as queued.
+    let report_threshold_bytes = stream_queue_bytes_max / 4;
+    let client = HubClient { sender, report_threshold_bytes, hints: hints.clone(), report: report.clone() };
+    let mailbox =
+        HubMailbox { stats: lanes.stats.clone(), report, hints, active, watched_keys, dropped_messages, lanes };
+    (view_sender, client, mailbox)
 }

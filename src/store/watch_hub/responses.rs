@@ -50,24 +50,33 @@ impl Response {
         message
     }
 
-    /// Splits a response for a client that accepts fragments. Each fragment is smaller than `fragment_bytes` or has only
-    /// one event.
+    /// Splits a response for a client that accepts fragments. Each fragment is smaller than `fragment_bytes` or has
+    /// only one event.
     pub(super) fn into_fragments(self, fragment_bytes: usize) -> Vec<Self> {
         let Self { mut message, long_events } = self;
-        let all = if long_events.is_empty() { join_events(&std::mem::take(&mut message.events)) } else { long_events };
+        // Each fragment gets a slice of one buffer with all events.
+        let encoded = if long_events.is_empty() {
+            let events = std::mem::take(&mut message.events);
+            join_events(&events)
+        } else {
+            long_events
+        };
         let fragment = WatchResponse { fragment: true, ..message.clone() };
-        let room = fragment_bytes.saturating_sub(fragment.encoded_len());
+        let room_bytes = fragment_bytes.saturating_sub(fragment.encoded_len());
+
         let mut fragments = Vec::new();
-        let mut taken = 0..0;
-        for event in split_events(&all) {
-            let bytes = field_len(event.len());
-            if !taken.is_empty() && taken.len() + bytes >= room {
-                fragments.push(Self { message: fragment.clone(), long_events: all.slice(taken.clone()) });
-                taken.start = taken.end;
+        // The part of `encoded` that belongs to the current fragment.
+        let mut current = 0..0;
+        for event in split_events(&encoded) {
+            let event_bytes = field_len(event.len());
+            if !current.is_empty() && current.len() + event_bytes >= room_bytes {
+                fragments.push(Self { message: fragment.clone(), long_events: encoded.slice(current.clone()) });
+                current.start = current.end;
             }
-            taken.end += bytes;
+            current.end += event_bytes;
         }
-        fragments.push(Self { message, long_events: all.slice(taken) });
+        // The last fragment does not have `fragment` set, which tells the client that the response is complete.
+        fragments.push(Self { message, long_events: encoded.slice(current) });
         fragments
     }
 }
@@ -79,6 +88,7 @@ pub fn join_events(events: &[RawEvent]) -> Bytes {
     encoded.into()
 }
 
+/// Returns the events in `encoded`, each without the tag and the length before it.
 fn split_events(mut encoded: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         encoded = encoded.get(encoding::key_len(EVENTS_TAG)..)?;
@@ -94,14 +104,21 @@ pub(super) fn append_event(is_delete: bool, kv: &RawKeyValue, prev_kv: Option<&R
     RawEvent::write(is_delete, kv, prev_kv, encoded);
 }
 
+/// The size of an event together with its tag and its length.
 fn field_len(event_len: usize) -> usize {
     encoding::key_len(EVENTS_TAG) + prost::length_delimiter_len(event_len) + event_len
 }
 
 /// Returns an upper bound for the encoded size of the events of `changes`. Reads no rows.
 pub(super) fn event_bytes_max<'a>(changes: impl Iterator<Item = &'a Change>, prev_kv: bool) -> usize {
-    let prev_bytes = |change: &Change| change.prev.filter(|_| prev_kv).map_or(0, |prev| prev.bytes as usize);
-    changes.map(|change| EVENT_OVERHEAD_MAX + change.kv.0.len() + prev_bytes(change)).sum()
+    let mut bytes = 0;
+    for change in changes {
+        bytes += EVENT_OVERHEAD_MAX + change.kv.0.len();
+        if prev_kv && let Some(prev) = change.prev {
+            bytes += prev.bytes as usize;
+        }
+    }
+    bytes
 }
 
 /// Returns the encoded events of `changes`, with their previous records if `prev_kv` is set.
@@ -123,11 +140,12 @@ pub(super) fn event_with_prev<'a>(change: &'a Change, history: &dyn History) -> 
     change.event_with_prev(|| prev_record(change, history))
 }
 
-/// Returns `None` if the key is new, or if the revision before the change is compacted. Otherwise the record exists, even if it
-/// is older than the compaction, because a compaction keeps the newest record of each key.
+/// Returns `None` if the key is new, or if the revision before the change is compacted. Otherwise the record exists,
+/// even if it is older than the compaction, because a compaction keeps the newest record of each key.
 fn prev_record(change: &Change, history: &dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
-    match change.prev.filter(|_| change.revision.main > history.view().compact_revision) {
-        Some(prev) => history.record_at(&change.key, prev.revision),
-        None => Ok(None),
+    let Some(prev) = change.prev else { return Ok(None) };
+    if change.revision.main <= history.view().compact_revision {
+        return Ok(None);
     }
+    history.record_at(&change.key, prev.revision)
 }

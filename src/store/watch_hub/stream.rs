@@ -1,6 +1,9 @@
 //! A watch stream with its watch ids, queue size and progress reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use super::watcher::Slot;
 
@@ -58,20 +61,31 @@ impl Stream {
     /// id is in use.
     pub(crate) fn claim_id(&mut self, requested: i64) -> Option<i64> {
         if requested != 0 {
-            return (!self.watchers.contains_key(&requested)).then_some(requested);
+            let is_in_use = self.watchers.contains_key(&requested);
+            return if is_in_use { None } else { Some(requested) };
         }
+        // As in etcd, the counter skips the ids that the client has chosen, and never goes back (W-2, W-39).
         while self.watchers.contains_key(&self.next_watch_id) {
             self.next_watch_id += 1;
         }
+        let watch_id = self.next_watch_id;
         self.next_watch_id += 1;
-        Some(self.next_watch_id - 1)
+        Some(watch_id)
     }
 
     /// The watcher for the next catch-up step. Watchers take turns.
     pub(crate) fn next_catch_up_watcher(&mut self) -> Option<Slot> {
-        let next = self.watchers_behind.range(self.last_catch_up_watcher + 1..).next();
-        let &watcher = next.or_else(|| self.watchers_behind.first())?;
+        let watcher = next_in_turn(&self.watchers_behind, self.last_catch_up_watcher)?;
         self.last_catch_up_watcher = watcher;
         Some(watcher)
+    }
+}
+
+/// Round robin: returns the first of `candidates` after `previous`, or else the first of all.
+pub(super) fn next_in_turn<T: Ord + Copy>(candidates: &BTreeSet<T>, previous: T) -> Option<T> {
+    let mut later = candidates.range((Bound::Excluded(previous), Bound::Unbounded));
+    match later.next() {
+        Some(&next) => Some(next),
+        None => candidates.first().copied(),
     }
 }

@@ -50,6 +50,18 @@ pub(super) enum State {
     Inactive,
 }
 
+impl State {
+    /// Whether the watcher has not received all changes up to the hub's revision, or waits for a load.
+    pub(crate) fn lacks_changes(self) -> bool {
+        matches!(self, Self::Behind | Self::Queued | Self::Loading)
+    }
+
+    /// Whether the watcher keeps the hub from reporting its own revision to the stream.
+    pub(crate) fn delays_progress(self) -> bool {
+        self == Self::Waiting || self.lacks_changes()
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Options {
     pub prev_kv: bool,
@@ -93,13 +105,16 @@ pub(super) struct Watcher {
     pub min_progress_revision: i64,
     /// The client knows that it has received all events up to this revision.
     pub reported_revision: i64,
-    /// While it waits for the events of `next_revision`: the first later revision that it may have missed, or `i64::MAX`.
+    /// Used only while the watcher is loading: the first revision that it may have missed, or [`NOTHING_MISSED`].
     pub first_missed_revision: i64,
     pub state: State,
     pub options: Options,
     /// The watcher has received no events since the last tick of its stream.
     pub had_no_events: bool,
 }
+
+/// The value of [`Watcher::first_missed_revision`] while the watcher has missed no revision.
+pub(super) const NOTHING_MISSED: i64 = i64::MAX;
 
 /// Memory of a watcher without its range.
 const WATCHER_BYTES: usize = 216;
@@ -124,7 +139,8 @@ impl Watcher {
     pub(crate) fn awaits(&self, revision: i64) -> bool {
         match self.state {
             State::Live | State::Waiting => self.next_revision <= revision,
-            State::Loading => self.first_missed_revision == i64::MAX && self.next_revision < revision,
+            // After a missed revision, later ones must not wait behind the load: they would overtake the missed one.
+            State::Loading => self.first_missed_revision == NOTHING_MISSED && self.next_revision < revision,
             State::Behind | State::Queued | State::Inactive => false,
         }
     }

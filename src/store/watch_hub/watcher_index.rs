@@ -45,7 +45,8 @@ impl WatcherIndex {
             return self.ranges.remove(range, slot);
         }
         let slots = self.single_keys.get_mut(&range.key).expect("an indexed watcher's key is in the map");
-        if slots.remove(slot) {
+        let was_last = slots.remove(slot);
+        if was_last {
             self.single_keys.remove(&range.key);
         }
     }
@@ -89,7 +90,8 @@ impl Slots {
                 true
             }
             Slots::Many(slots) => {
-                assert!(slots.remove(&slot), "the index must contain the watcher");
+                let was_present = slots.remove(&slot);
+                assert!(was_present, "the index must contain the watcher");
                 slots.is_empty()
             }
         }
@@ -140,16 +142,19 @@ impl RangeTree {
             return;
         }
         let node = &self.nodes[root];
+        // All ranges of this sub-tree end at or before the key.
         if !ends_after(&node.max_end, key) {
             return;
         }
         self.for_each_watcher(node.left, key, visit);
-        if *node.range.key <= *key {
-            if ends_after(&node.range.end, key) {
-                node.slots.for_each_watcher(visit);
-            }
-            self.for_each_watcher(node.right, key, visit);
+        // This range starts after the key, and so do all ranges to its right.
+        if *node.range.key > *key {
+            return;
         }
+        if ends_after(&node.range.end, key) {
+            node.slots.for_each_watcher(visit);
+        }
+        self.for_each_watcher(node.right, key, visit);
     }
 
     fn find_node(&self, range: &SharedRange) -> Slot {
@@ -191,7 +196,8 @@ impl RangeTree {
     fn remove(&mut self, range: &SharedRange, slot: Slot) {
         let node_slot = self.find_node(range);
         assert_ne!(node_slot, NONE, "the index must contain the range of the watcher");
-        if self.nodes[node_slot].slots.remove(slot) {
+        let was_last = self.nodes[node_slot].slots.remove(slot);
+        if was_last {
             self.root = self.unlink(self.root, range);
             self.nodes.remove(node_slot);
         }
@@ -199,7 +205,7 @@ impl RangeTree {
 
     /// Removes the node of `range` from the sub-tree `root`. Returns the new root.
     fn unlink(&mut self, root: Slot, range: &SharedRange) -> Slot {
-        let (left, right) = (self.nodes[root].left, self.nodes[root].right);
+        let Node { left, right, .. } = self.nodes[root];
         match range.cmp(&self.nodes[root].range) {
             std::cmp::Ordering::Equal => return self.merge(left, right),
             std::cmp::Ordering::Less => self.nodes[root].left = self.unlink(left, range),
@@ -229,8 +235,11 @@ impl RangeTree {
 
     /// Merges the sub-trees `a` and `b`. All ranges of `a` must be less than those of `b`. Returns the new root.
     fn merge(&mut self, a: Slot, b: Slot) -> Slot {
-        if a == NONE || b == NONE {
-            return if a == NONE { b } else { a };
+        if a == NONE {
+            return b;
+        }
+        if b == NONE {
+            return a;
         }
         if self.nodes[a].priority >= self.nodes[b].priority {
             let right = self.merge(self.nodes[a].right, b);

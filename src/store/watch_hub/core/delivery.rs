@@ -9,10 +9,10 @@ use super::{Outgoing, WatchHub};
 use crate::{
     mvcc::{change::Change, large_revision::LargeRevision},
     watch_hub::{
-        History, PublishedView,
+        History, PublishedView, StreamId,
         long_events::{LongEvents, Selection},
         responses,
-        watcher::{Slot, State},
+        watcher::{Slot, State, Watcher},
     },
 };
 
@@ -31,8 +31,10 @@ pub(super) struct Match {
 impl WatchHub {
     /// Handles a new view and its changes. Ignores revisions that were already passed to [`Self::on_revision`].
     pub fn on_published(&mut self, published: &PublishedView, history: &mut dyn History, out: &mut Vec<Outgoing>) {
-        let newest = published.changes.last().map_or(0, |change| change.revision.main);
-        assert!(newest <= published.view.revision, "a view must contain the changes that are published with it");
+        if let Some(newest) = published.changes.last() {
+            let revision = newest.revision.main;
+            assert!(revision <= published.view.revision, "a view must contain the changes that are published with it");
+        }
         for changes in published.changes_by_revision() {
             self.on_revision(changes, published.raft_term, history, out);
         }
@@ -40,8 +42,11 @@ impl WatchHub {
         if let Some(large) = &published.large_revision {
             self.on_large_revision(large);
         }
+        // The view is still ahead of the hub if it was published without its changes, as after dropped messages.
         self.skip_to(published.view.revision);
-        for id in self.progress_requests.iter().copied().collect::<Vec<_>>() {
+
+        let requesting_streams: Vec<StreamId> = self.progress_requests.iter().copied().collect();
+        for id in requesting_streams {
             self.answer_progress_request(id, out);
         }
         self.answer_hints(out);
@@ -59,59 +64,84 @@ impl WatchHub {
         self.raft_term = raft_term;
         let revision = changes[0].revision.main;
         debug_assert!(changes.iter().all(|change| change.revision.main == revision), "changes must have one revision");
-        if revision > self.revision {
-            self.skip_to(revision - 1);
-            self.deliver(changes, history, out);
-            self.advance_to(revision);
+        // The hub has delivered this revision already, or has skipped it.
+        if revision <= self.revision {
+            return;
         }
+        // There is a gap before this revision if the applier has dropped messages.
+        self.skip_to(revision - 1);
+        self.deliver(changes, history, out);
+        self.advance_to(revision);
     }
 
     /// Sends the changes of one revision to the watchers that are not behind.
     fn deliver(&mut self, changes: &[Change], history: &mut dyn History, out: &mut Vec<Outgoing>) {
         let revision = changes[0].revision.main;
         let mut matches = std::mem::take(&mut self.matched_watchers);
+        self.find_matches(changes, &mut matches);
+        let matches_by_watcher = matches.chunk_by(|a, b| a.slot == b.slot);
+
+        // Each watcher gets its own copy of short events. So the more watchers there are, the sooner events are long.
+        let watcher_count = matches_by_watcher.clone().count();
+        let copy_bytes_max = COPIED_BYTES_MAX / watcher_count.max(1);
+        let long_bytes_min = copy_bytes_max.max(SMALL_BYTES).min(self.config.long_events_bytes);
+
+        let mut long_events = BTreeMap::new();
+        for watcher_matches in matches_by_watcher {
+            let slot = watcher_matches[0].slot;
+            let Watcher { stream, state, options, .. } = self.watchers[slot];
+            let changes = watcher_matches.iter().map(|found| &changes[found.change_index]);
+            // As in etcd, an event has no previous record if the revision before it is compacted (W-23).
+            let prev_kv = options.prev_kv && revision > history.view().compact_revision;
+            let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
+
+            if !self.has_room(stream, bytes) {
+                self.fall_behind(slot, revision);
+                continue;
+            }
+            // Even short events must not overtake those that the watcher is loading.
+            let may_send_now = state != State::Loading && bytes < long_bytes_min;
+            if may_send_now && let Ok(events) = responses::events(changes.clone(), prev_kv, history) {
+                self.watchers[slot].reported_revision = revision;
+                self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
+                continue;
+            }
+            // The events are long, a previous row is not in memory, or earlier events must go first. Watchers that
+            // need the same events share them.
+            let selection = Selection::of(changes.clone(), prev_kv);
+            let events = long_events
+                .entry(selection)
+                .or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes, history)));
+            self.load_in_order(slot, events.clone());
+        }
+
+        matches.clear();
+        matches.shrink_to(MATCHES_MAX);
+        self.matched_watchers = matches;
+    }
+
+    /// Fills `matches` for the changes of one revision, grouped by watcher.
+    fn find_matches(&mut self, changes: &[Change], matches: &mut Vec<Match>) {
+        let revision = changes[0].revision.main;
+        // One watcher of all changes, or one change for all watchers, always stays within the limit.
+        let matches_max = MATCHES_MAX.max(changes.len()).max(self.watchers.len());
         for (change_index, change) in changes.iter().enumerate() {
             self.watcher_index.for_each_watcher(&change.key, |slot| {
                 if self.watchers[slot].receives(change) {
                     matches.push(Match { slot, change_index });
                 }
             });
-            if matches.len() > MATCHES_MAX.max(changes.len()).max(self.watchers.len()) {
-                matches.drain(..).for_each(|found| self.fall_behind(found.slot, revision));
+            if matches.len() > matches_max {
+                // These watchers match none of the remaining changes either, so none gets only a part of the revision.
+                for Match { slot, .. } in matches.drain(..) {
+                    self.fall_behind(slot, revision);
+                }
             }
         }
+        // A single change matches each watcher at most once, so there is nothing to group.
         if changes.len() > 1 {
             matches.sort_unstable();
         }
-        let by_watcher = matches.chunk_by(|a, b| a.slot == b.slot);
-        let copied_bytes_max = COPIED_BYTES_MAX / by_watcher.clone().count().max(1);
-        let long_bytes = self.config.long_events_bytes.min(copied_bytes_max.max(SMALL_BYTES));
-        let mut long_events = BTreeMap::new();
-        for watcher_matches in by_watcher {
-            let slot = watcher_matches[0].slot;
-            let changes = watcher_matches.iter().map(|found| &changes[found.change_index]);
-            let prev_kv = self.watchers[slot].options.prev_kv && revision > history.view().compact_revision;
-            let bytes = responses::event_bytes_max(changes.clone(), prev_kv);
-            let is_loading = self.watchers[slot].state == State::Loading;
-            if !self.has_room(self.watchers[slot].stream, bytes) {
-                self.fall_behind(slot, revision);
-            } else if !is_loading
-                && bytes < long_bytes
-                && let Ok(events) = responses::events(changes.clone(), prev_kv, history)
-            {
-                self.watchers[slot].reported_revision = revision;
-                self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
-            } else {
-                // The events are long, a previous row is not in memory, or earlier events must go first.
-                let events = long_events.entry(Selection::of(changes.clone(), prev_kv));
-                let events = events
-                    .or_insert_with_key(|selection| Arc::new(LongEvents::new(selection.clone(), changes, history)));
-                self.load_in_order(slot, events.clone());
-            }
-        }
-        matches.clear();
-        matches.shrink_to(MATCHES_MAX);
-        self.matched_watchers = matches;
     }
 
     /// Starts a load for each watcher that may have events. Finding these events would take too long for the hub.
@@ -121,7 +151,7 @@ impl WatchHub {
             return;
         }
         self.skip_to(revision - 1);
-        for slot in self.watchers.iter().map(|(slot, _)| slot).collect::<Vec<_>>() {
+        for slot in self.all_slots() {
             let watcher = &self.watchers[slot];
             if !watcher.awaits(revision) || !large.may_change(watcher.range.as_range()) {
                 continue;
@@ -138,10 +168,13 @@ impl WatchHub {
 
     /// Loads `events` for a watcher, after those that it loads already.
     fn load_in_order(&mut self, slot: Slot, events: Arc<LongEvents>) {
-        let revision = events.revision();
         if self.watchers[slot].state != State::Loading {
             self.start_load(slot, events);
-        } else if !self.waiting_events.push(slot, events) {
+            return;
+        }
+        let revision = events.revision();
+        let was_queued = self.waiting_events.push(slot, events);
+        if !was_queued {
             self.fall_behind(slot, revision);
         }
     }

@@ -24,8 +24,9 @@ impl WatchHub {
             self.next_progress_reports.remove(&(due_ms, id));
             let stream = self.stream_mut(id);
             // The next interval starts now, so missed ticks are not repeated.
-            stream.next_tick_ms = now_ms + stream.tick_interval_ms;
-            self.next_progress_reports.insert((self.streams[&id].next_tick_ms, id));
+            let next_tick_ms = now_ms + stream.tick_interval_ms;
+            stream.next_tick_ms = next_tick_ms;
+            self.next_progress_reports.insert((next_tick_ms, id));
             self.report_progress(id, out);
         }
     }
@@ -33,10 +34,12 @@ impl WatchHub {
     /// Reports progress to those watchers of a stream that have requested reports and have had no events since the last
     /// tick.
     fn report_progress(&mut self, id: StreamId, out: &mut Vec<Outgoing>) {
+        // The client does not read. Without this check, its queue would grow with each tick.
         if !self.accepts_requests(id) {
             return;
         }
-        for slot in self.streams[&id].watchers.values().copied().collect::<Vec<_>>() {
+        let slots: Vec<Slot> = self.streams[&id].watchers.values().copied().collect();
+        for slot in slots {
             let watcher = &mut self.watchers[slot];
             let is_due = watcher.options.progress_notify && watcher.state == State::Live && watcher.had_no_events;
             watcher.had_no_events = true;
@@ -57,8 +60,9 @@ impl WatchHub {
         for (slot, awaited_revision) in self.hinted.take_due(self.revision) {
             let watcher = &self.watchers[slot];
             let is_current = watcher.state == State::Live || sim::has(Bug::HintOvertakesEvents);
-            let is_news = watcher.reported_revision < awaited_revision.min(self.revision);
-            if is_current && is_news && self.accepts_requests(watcher.stream) {
+            // An event or an earlier report may have told the client all that this notification could.
+            let is_needed = watcher.reported_revision < awaited_revision.min(self.revision);
+            if is_current && is_needed && self.accepts_requests(watcher.stream) {
                 self.hinted_notifications += 1;
                 self.send_progress(slot, out);
             }
@@ -73,39 +77,61 @@ impl WatchHub {
         self.send(stream, WatchResponse { header, watch_id, ..Default::default() }, out);
     }
 
+    /// Handles a progress request that has arrived while the store was at `store_revision`.
+    pub(super) fn on_progress_request(&mut self, id: StreamId, store_revision: i64, out: &mut Vec<Outgoing>) {
+        // One response answers all pending requests. Its revision must be recent enough for the newest of them.
+        let stream = self.stream_mut(id);
+        let pending_revision = stream.progress_request_revision.unwrap_or(0);
+        stream.progress_request_revision = Some(pending_revision.max(store_revision));
+        self.progress_requests.insert(id);
+        self.answer_progress_request(id, out);
+    }
+
     /// Answers the pending progress request of a stream if three conditions are true: the stream has received all
     /// changes up to the hub's revision, this revision is at least the one that was current when the request arrived,
     /// and the queue of the stream is not full.
     pub(super) fn answer_progress_request(&mut self, id: StreamId, out: &mut Vec<Outgoing>) {
-        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let Some(stream) = self.streams.get(&id) else { return };
         let Some(request_revision) = stream.progress_request_revision else { return };
-        let is_current = stream.not_current_count == 0 || sim::has(Bug::ProgressOvertakesEvents);
-        let has_space = stream.queued_bytes < self.config.stream_queue_bytes_max;
-        let has_watchers = stream.active_count > 0;
-        let can_answer = is_current && request_revision <= self.revision && has_space;
-        if has_watchers && !can_answer {
+        // Like etcd, send no answer if the stream has no watchers (W-43).
+        if stream.active_count == 0 {
+            self.remove_progress_request(id);
             return;
         }
-        stream.progress_request_revision = None;
-        self.progress_requests.remove(&id);
-        // Like etcd, sends no answer if the stream has no watchers.
-        if has_watchers {
-            let header = Some(self.header(self.revision));
-            self.send(id, WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() }, out);
+        let is_current = stream.not_current_count == 0 || sim::has(Bug::ProgressOvertakesEvents);
+        let has_room = stream.queued_bytes < self.config.stream_queue_bytes_max;
+        if is_current && request_revision <= self.revision && has_room {
+            self.send_progress_answer(id, self.revision, out);
         }
     }
 
-    /// A watcher whose previous rows come from a slow disk may always wait for a load, although it keeps up. It has all events up to
-    /// `revision`, which can answer a progress request. Not if its stream has other watchers: these may have got later events, and
-    /// their clients would resume from the older revision.
+    /// Answers the pending progress request between two loads of a watcher, which has all events up to `revision`.
+    ///
+    /// If its previous rows come from a slow disk, a watcher may always wait for some load although it keeps up. Its
+    /// client would then never get an answer from [`Self::answer_progress_request`].
     pub(super) fn answer_progress_request_while_loading(&mut self, slot: Slot, revision: i64, out: &mut Vec<Outgoing>) {
         let Watcher { stream: id, min_progress_revision, .. } = self.watchers[slot];
-        let stream = self.stream_mut(id);
-        let is_due = |requested: &mut i64| revision >= min_progress_revision.max(*requested);
-        if stream.active_count == 1 && stream.progress_request_revision.take_if(is_due).is_some() {
-            self.progress_requests.remove(&id);
-            let header = Some(self.header(revision));
-            self.send(id, WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() }, out);
+        let stream = &self.streams[&id];
+        let Some(request_revision) = stream.progress_request_revision else { return };
+        // The answer applies to the whole stream. Other watchers may have got later events, and their clients would
+        // resume from the older revision.
+        if stream.active_count != 1 {
+            return;
         }
+        if revision >= request_revision && revision >= min_progress_revision {
+            self.send_progress_answer(id, revision, out);
+        }
+    }
+
+    fn send_progress_answer(&mut self, id: StreamId, revision: i64, out: &mut Vec<Outgoing>) {
+        self.remove_progress_request(id);
+        let header = Some(self.header(revision));
+        self.send(id, WatchResponse { header, watch_id: NO_WATCHER, ..Default::default() }, out);
+    }
+
+    fn remove_progress_request(&mut self, id: StreamId) {
+        self.stream_mut(id).progress_request_revision = None;
+        let was_listed = self.progress_requests.remove(&id);
+        debug_assert!(was_listed, "each stream with a pending progress request must be listed");
     }
 }
