@@ -30,7 +30,7 @@ use std::{
 
 use actd_client::admin::links::{LinkCause, LinkFault};
 use actd_kit::{
-    actor::{Actor, Turn, shell::Flow, turn::NO_TIMEOUT},
+    actor::{Turn, turn::NO_TIMEOUT},
     go::Url,
     sim::{self, Bug},
 };
@@ -47,10 +47,10 @@ use self::{
     sending::{Posts, Transfer},
 };
 use super::{
-    MemberReport, PeerEvents,
+    AddressFault, MemberReport, PeerEvents,
     codec::StreamKind,
     hints::HintMessage,
-    messages::{Control, Effect, Failure, LargeProbe, Message, Outcome, Task},
+    messages::{Effect, Failure, LargeProbe, Message, Outcome, Task},
     state::{PeerHandle, PeerState, ReportedFault},
     stream::StreamQueue,
     wire,
@@ -69,7 +69,7 @@ pub(super) struct Wiring {
     pub handle: PeerHandle,
 }
 
-pub(super) struct Core {
+pub(super) struct Peer {
     wiring: Wiring,
     state: PeerState,
     /// Whether `state` must be published at the end of this turn.
@@ -99,7 +99,7 @@ fn position(kind: StreamKind) -> usize {
     usize::from(kind == StreamKind::Message)
 }
 
-impl Core {
+impl Peer {
     pub(super) fn new(wiring: Wiring, now: Instant) -> Self {
         let state = PeerState::clone(&wiring.handle.state.load());
         Self {
@@ -136,7 +136,7 @@ impl Core {
         number
     }
 
-    fn on_done(&mut self, number: u64, outcome: Outcome, turn: &mut Turn<Self>) {
+    pub(super) fn on_done(&mut self, number: u64, outcome: Outcome, turn: &mut Turn<Self>) {
         self.has_changed = true;
         match outcome {
             Outcome::Dialled(result) => self.on_dialled(number, result, turn),
@@ -148,7 +148,7 @@ impl Core {
         }
     }
 
-    fn set_urls(&mut self, urls: Vec<Url>, now: Instant) {
+    pub(super) fn set_urls(&mut self, urls: Vec<Url>, now: Instant) {
         if urls != self.listed_urls {
             self.state.urls.clone_from(&urls);
             self.listed_urls = urls;
@@ -199,7 +199,7 @@ impl Core {
         self.accepted[position(kind)].as_ref()
     }
 
-    fn on_stream_accepted(&mut self, kind: StreamKind, queue: StreamQueue, is_actd: bool, now: Instant) {
+    pub(super) fn on_stream_accepted(&mut self, kind: StreamKind, queue: StreamQueue, is_actd: bool, now: Instant) {
         self.mark_connected(now);
         self.posts.on_new_stream();
         // This drops the queue of the previous stream, and thereby closes that stream.
@@ -211,7 +211,7 @@ impl Core {
         self.has_changed = true;
     }
 
-    fn on_stream_closed(&mut self, kind: StreamKind) {
+    pub(super) fn on_stream_closed(&mut self, kind: StreamKind) {
         // If the queue is still connected, it belongs to a newer stream that has replaced the closed one.
         if self.accepted[position(kind)].take_if(|queue| queue.is_disconnected()).is_some() {
             self.mark_disconnected();
@@ -230,7 +230,22 @@ impl Core {
         }
     }
 
-    fn announce_soon(&mut self, now: Instant) {
+    pub(super) fn on_address_reported(&mut self, fault: Option<AddressFault>, now: Instant) {
+        self.state.address_fault = fault.map(|fault| ReportedFault { fault, reported_at: now });
+        self.has_changed = true;
+    }
+
+    pub(super) fn on_prefixes_announced(&self, prefixes: Vec<PrefixId>) {
+        self.wiring.handle.hints.set_prefixes(prefixes);
+    }
+
+    pub(super) fn on_hint(&mut self, prefix: PrefixId) {
+        if let Some(hint) = self.wiring.handle.hints.take(prefix) {
+            self.hints.push(hint);
+        }
+    }
+
+    pub(super) fn announce_soon(&mut self, now: Instant) {
         if self.announced.is_some() {
             self.announce_at.get_or_insert(now + ANNOUNCEMENT_DELAY);
         }
@@ -277,7 +292,7 @@ impl Core {
         self.wiring.handle.state.store(Arc::new(self.state.clone()));
     }
 
-    fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         self.mark_disconnected();
         self.accepted = [None, None];
         self.diallers.iter_mut().for_each(Dialler::end);
@@ -285,46 +300,8 @@ impl Core {
         self.publish();
         self.wiring.handle.hints.set_prefixes([]);
     }
-}
 
-impl Actor for Core {
-    type Message = Message;
-    type Control = Control;
-    type Effect = Effect;
-
-    /// The core limits its effects itself. A stream must never wait behind outdated ones.
-    const EFFECTS_MAX: usize = 1024;
-    const HANDLES_RESULTS_WHILE_PAUSED: bool = true;
-
-    fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
-        match message {
-            Message::Send(message) => self.send(message, turn),
-            Message::Done(number, outcome) => self.on_done(number, outcome, turn),
-        }
-    }
-
-    fn on_control(&mut self, control: Control, turn: &mut Turn<Self>) -> Flow {
-        match control {
-            Control::Send(message) => self.send(*message, turn),
-            Control::SetUrls(urls) => self.set_urls(urls, turn.now),
-            Control::StreamAccepted { kind, queue, is_actd } => self.on_stream_accepted(kind, queue, is_actd, turn.now),
-            Control::StreamClosed(kind) => self.on_stream_closed(kind),
-            Control::AddressReported(fault) => {
-                self.state.address_fault = fault.map(|fault| ReportedFault { fault, reported_at: turn.now });
-                self.has_changed = true;
-            }
-            Control::PrefixesAnnounced(prefixes) => self.wiring.handle.hints.set_prefixes(prefixes),
-            Control::Hint(prefix) => self.hints.extend(self.wiring.handle.hints.take(prefix)),
-            Control::PrefixesChanged => self.announce_soon(turn.now),
-            Control::Stop => {
-                self.stop();
-                return Flow::Stop;
-            }
-        }
-        Flow::Continue
-    }
-
-    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+    pub(super) fn end_turn(&mut self, turn: &mut Turn<Self>) {
         self.dial_if_due(turn);
         self.probe_if_due(turn);
         self.end_retry_delay_if_due(turn.now);
@@ -342,7 +319,7 @@ impl Actor for Core {
         }
     }
 
-    fn next_wake(&self) -> Option<Instant> {
+    pub(super) fn due_at(&self) -> Option<Instant> {
         let calls = [self.diallers[0].due_at(), self.diallers[1].due_at(), self.probes.due_at()];
         let calls = calls.into_iter().filter(|_| !self.state.urls.is_empty());
         let timers = [self.transfer.as_ref().and_then(Transfer::due_at), self.announce_at];

@@ -6,7 +6,11 @@ use actd_client::{
     admin::links::{LinkCause, LinkFault},
     pb::raftpb::{self, MessageType},
 };
-use actd_kit::{actor, go::Url};
+use actd_kit::{
+    actor::{self, Mailbox, Sender},
+    go::Url,
+    memory::buffer_bytes,
+};
 use actd_store::{cluster::identity::Identity, watch_hub::hints::PrefixId};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -17,6 +21,18 @@ use super::{
 };
 use crate::{raft::SnapshotRequest, snapshot::Format};
 
+/// Limits of the data lane. The actor forwards messages at once, so its mailbox is usually almost empty.
+const MAILBOX_MESSAGES_MAX: usize = 4096;
+const MAILBOX_BYTES_MAX: usize = 64 << 20;
+
+pub(super) type PeerSender = Sender<Message, Control>;
+pub(super) type PeerMailbox = Mailbox<Message, Control>;
+
+pub(super) fn mailbox(name: &'static str) -> (PeerSender, PeerMailbox) {
+    Mailbox::new(name, MAILBOX_MESSAGES_MAX, buffer_bytes(MAILBOX_BYTES_MAX))
+}
+
+/// The data lane.
 // Nearly all messages are the large ones, so a box would only add an allocation.
 #[allow(clippy::large_enum_variant)]
 pub(super) enum Message {
@@ -46,6 +62,7 @@ impl actor::Message for Message {
     }
 }
 
+/// The control lane, which has no limit and is read first.
 pub(super) enum Control {
     /// Sends a message without entries.
     Send(Box<raftpb::Message>),

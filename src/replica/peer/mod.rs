@@ -10,7 +10,7 @@
 //! ```
 //!
 //! * [`transport`] is the handle of both actors. It passes raft's messages on, and reads what they publish ([`state`]).
-//! * [`peers`] and [`core`] decide. [`effects`] moves the bytes, with [`reader`], [`post`] and [`probe`].
+//! * [`peers`] and [`core`] decide. [`actor`] moves the bytes, with [`reader`], [`post`] and [`probe`].
 //! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`, and [`stream`] writes the accepted streams.
 //! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
 //! * [`resume`] continues a snapshot whose connection has broken.
@@ -53,11 +53,11 @@
 //! 6. No request of a member of another cluster is served, even if both clusters have the same id.
 
 mod accept;
+mod actor;
 pub mod client;
 pub mod codec;
 mod core;
 pub mod dial;
-mod effects;
 pub mod errors;
 mod hints;
 pub mod identity;

@@ -28,9 +28,9 @@ use arc_swap::ArcSwap;
 
 use super::{
     AddressFault,
+    actor::{Effects, Target},
     client::{Client, ask_all},
-    core::{self, Core},
-    effects::{Effects, Target},
+    core::{self, Peer},
     message_bytes, messages,
     metrics::PeerMetrics,
     state::{PeerHandle, PeerState},
@@ -38,11 +38,9 @@ use super::{
 };
 use crate::{metrics::Metrics, raft::SnapshotRequest};
 
-/// Limits for the mailbox of one peer actor. The actor forwards messages at once, so its mailbox is usually almost empty.
-const PEER_MAILBOX_MESSAGES_MAX: usize = 4096;
-const MAILBOX_BYTES_MAX: usize = 64 << 20;
-/// Limit on the mailbox of this actor. Raft and refused senders both try again.
+/// Limits of the mailbox of this actor. Raft and refused senders both try again.
 const MAILBOX_MESSAGES_MAX: usize = 256;
+const MAILBOX_BYTES_MAX: usize = 64 << 20;
 /// Limit on peers that are not in this member's list.
 const UNLISTED_PEERS_MAX: usize = 64;
 /// Limit on members with metrics of their own, because those of removed members are kept. Further ones share the label 0.
@@ -125,7 +123,7 @@ pub(super) enum Control {
 }
 
 pub(super) enum Effect {
-    StartPeer { id: u64, peer: PeerHandle, mailbox: Mailbox<messages::Message, messages::Control> },
+    StartPeer { id: u64, peer: PeerHandle, mailbox: messages::PeerMailbox },
     FetchLists { urls: Vec<String>, sender_urls: Vec<String> },
     FetchSendersList(Vec<String>),
     ProbeOwnUrls,
@@ -227,7 +225,7 @@ impl Peers {
         // The registry needs static names, so the memory of the name is never freed. The leak is small, because
         // clusters are small and the number of senders outside the member list is limited.
         let name: &'static str = Box::leak(format!("peer-{}", hex(id)).into_boxed_str());
-        let (actor, mailbox) = Mailbox::new(name, PEER_MAILBOX_MESSAGES_MAX, buffer_bytes(MAILBOX_BYTES_MAX));
+        let (actor, mailbox) = messages::mailbox(name);
         if self.labels.len() < LABELS_MAX {
             self.labels.insert(id);
         }
@@ -366,7 +364,7 @@ impl Environment<Peers> for PeersEffects {
                 };
                 self.registry.add_actor(&mailbox.stats, mailbox.wake_callback());
                 let effects = Effects::new(Target { shared, peer, id }, self.registry.clone());
-                shell::spawn(&self.arbiter, mailbox, effects, || Core::new(wiring, Instant::now()));
+                shell::spawn(&self.arbiter, mailbox, effects, || Peer::new(wiring, Instant::now()));
                 Message::PeerStarted
             }
             Effect::FetchLists { urls, sender_urls } => {

@@ -19,9 +19,8 @@ use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    codec, dial,
-    effects::{IdleConnections, Target},
-    identity,
+    actor::{IdleConnections, Target},
+    codec, dial, identity,
     messages::Failure,
     metrics::PeerMetrics,
     reader::read_refusal_text,

@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use super::{
     AddressFault,
+    actor::{IdleConnections, Target},
     dial::{self, DialOptions},
-    effects::{IdleConnections, Target},
     identity,
     messages::{Failure, LargeProbe, ProbeAnswer},
     wire::{self, TransportState},

@@ -13,9 +13,9 @@ use hyper::body;
 use tokio::time::timeout;
 
 use super::{
+    actor::Target,
     codec::{Decoder, StreamKind, is_link_heartbeat},
     dial,
-    effects::Target,
     hints::HintMessage,
     identity,
     messages::{Control, Failure, OpenedStream, StreamBytes},

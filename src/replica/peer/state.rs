@@ -9,13 +9,13 @@ use actd_client::{
     admin::links::{Link, LinkFault},
     pb::raftpb,
 };
-use actd_kit::{actor::Sender, go::Url};
+use actd_kit::go::Url;
 use actd_store::{cluster::ids::hex, watch_hub::hints::HintQueue};
 use arc_swap::ArcSwap;
 
 use super::{
     MemberReport, is_control,
-    messages::{Control, Message},
+    messages::{Control, Message, PeerSender},
     metrics::PeerMetrics,
     probe::PeerClock,
 };
@@ -25,7 +25,7 @@ const ADDRESS_FAULT_AGE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(super) struct PeerHandle {
-    pub actor: Sender<Message, Control>,
+    pub actor: PeerSender,
     /// Only the peer's core writes this.
     pub state: Arc<ArcSwap<PeerState>>,
     pub metrics: Arc<PeerMetrics>,

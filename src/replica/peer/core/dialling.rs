@@ -10,7 +10,7 @@ use actd_kit::{
 };
 use actd_store::cluster::ids::hex;
 
-use super::Core;
+use super::Peer;
 use crate::peer::{
     codec::StreamKind,
     identity::Contact,
@@ -88,7 +88,7 @@ impl Dialler {
     }
 }
 
-impl Core {
+impl Peer {
     pub(super) fn dial_if_due(&mut self, turn: &mut Turn<Self>) {
         for index in 0..self.diallers.len() {
             if self.diallers[index].due_at().is_some_and(|at| turn.now >= at)

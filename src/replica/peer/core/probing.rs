@@ -12,7 +12,7 @@ use actd_client::admin::{
 use actd_kit::{actor::Turn, go::Url};
 use actd_store::cluster::ids::hex;
 
-use super::Core;
+use super::Peer;
 use crate::peer::messages::{Failure, LargeProbe, ProbeAnswer, Task};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(4);
@@ -80,7 +80,7 @@ impl Probes {
     }
 }
 
-impl Core {
+impl Peer {
     pub(super) fn probe_if_due(&mut self, turn: &mut Turn<Self>) {
         if self.probes.due_at().is_some_and(|at| turn.now >= at)
             && let Some(url) = self.state.urls.first().cloned()

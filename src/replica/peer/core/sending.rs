@@ -17,7 +17,7 @@ use actd_kit::{
 use actd_store::cluster::ids::hex;
 use tokio::sync::oneshot;
 
-use super::Core;
+use super::Peer;
 use crate::{
     peer::{
         codec::StreamKind,
@@ -84,8 +84,8 @@ impl Transfer {
     }
 }
 
-impl Core {
-    pub(super) fn send(&mut self, message: Message, turn: &mut Turn<Self>) {
+impl Peer {
+    pub(in crate::peer) fn send(&mut self, message: Message, turn: &mut Turn<Self>) {
         if let Some(request) = SnapshotRequest::of(&message) {
             return self.send_snapshot(request, message, turn);
         }

@@ -4,7 +4,7 @@ use actd_client::{
     admin::links::Link,
     pb::raftpb::{self, MessageType},
 };
-use actd_kit::actor::{Mailbox, turn::Request};
+use actd_kit::actor::{Actor, Mailbox, turn::Request};
 use arc_swap::ArcSwap;
 use futures_util::StreamExt;
 
@@ -13,7 +13,7 @@ use crate::{
     metrics::Metrics,
     peer::{
         PeerClock,
-        messages::{OpenedStream, ProbeAnswer},
+        messages::{Control, OpenedStream, ProbeAnswer},
         metrics::PeerMetrics,
         stream::{StreamBody, new_stream},
         tests::support::{RecordedEvents, message},
@@ -23,8 +23,8 @@ use crate::{
 
 const MS: Duration = Duration::from_millis(1);
 
-struct Peer {
-    core: Core,
+struct SteppedPeer {
+    core: Peer,
     events: Arc<RecordedEvents>,
     start: Instant,
     now: Instant,
@@ -53,7 +53,7 @@ fn opened(process_id: &str) -> Outcome {
     Outcome::Dialled(Ok(Box::new(OpenedStream { process_id, report: MemberReport::default(), bytes })))
 }
 
-impl Peer {
+impl SteppedPeer {
     /// The test plays only the stream for messages. The dial of the other one never ends.
     fn new(hosts: &[&str]) -> Self {
         let (events, now) = (Arc::<RecordedEvents>::default(), Instant::now());
@@ -65,7 +65,7 @@ impl Peer {
             is_unlisted: false,
         };
         let wiring = Wiring { id: 2, own_id: 1, common_settings: String::new(), events: events.clone(), handle };
-        let mut peer = Self { core: Core::new(wiring, now), events, start: now, now, effects: Vec::new() };
+        let mut peer = Self { core: Peer::new(wiring, now), events, start: now, now, effects: Vec::new() };
         peer.turn(|_, _| ());
         peer
     }
@@ -78,7 +78,7 @@ impl Peer {
         peer
     }
 
-    fn turn(&mut self, handle: impl FnOnce(&mut Core, &mut Turn<Core>)) {
+    fn turn(&mut self, handle: impl FnOnce(&mut Peer, &mut Turn<Peer>)) {
         let mut turn = Turn::new(self.now);
         handle(&mut self.core, &mut turn);
         self.core.on_turn_end(&mut turn);
@@ -144,7 +144,7 @@ impl Peer {
 
 #[test]
 fn a_stream_is_dialled_again_at_once_and_then_more_slowly_with_each_url() {
-    let mut peer = Peer::connected(&["a", "b"]);
+    let mut peer = SteppedPeer::connected(&["a", "b"]);
     peer.finish(is_read, Outcome::StreamEnded(fails(LinkCause::Other)));
     let mut attempts = Vec::new();
     for _ in 0..20 {
@@ -161,7 +161,7 @@ fn a_stream_is_dialled_again_at_once_and_then_more_slowly_with_each_url() {
 
 #[test]
 fn the_process_id_is_published_before_its_stream_is_read_and_only_while_it_is_open() {
-    let mut peer = Peer::connected(&["a"]);
+    let mut peer = SteppedPeer::connected(&["a"]);
     assert!(peer.has(is_read));
     assert_eq!(peer.state().process_id.as_deref(), Some("first"));
     peer.finish(is_read, Outcome::StreamEnded(fails(LinkCause::Other)));
@@ -170,7 +170,7 @@ fn the_process_id_is_published_before_its_stream_is_read_and_only_while_it_is_op
 
 #[test]
 fn a_dial_of_an_old_url_is_ignored() {
-    let mut peer = Peer::new(&["old"]);
+    let mut peer = SteppedPeer::new(&["old"]);
     let old = peer.take(is_dial);
     peer.control(Control::SetUrls(urls(&["new"])));
     peer.finish(is_dial, opened("new"));
@@ -193,7 +193,7 @@ async fn a_member_has_crashed_if_its_streams_are_closed_and_its_port_refuses() {
         (&["a", "never-worked"], &[Refused, Refused], false, true),
     ];
     for (hosts, failures, stays_open, has_crashed) in cases {
-        let mut peer = Peer::connected(hosts);
+        let mut peer = SteppedPeer::connected(hosts);
         let own_stream = peer.accept();
         peer.finish(is_read, Outcome::StreamEnded(fails(LinkCause::Other)));
         failures.iter().for_each(|cause| peer.finish(is_dial, Outcome::Dialled(Err(fails(*cause)))));
@@ -207,7 +207,7 @@ async fn a_member_has_crashed_if_its_streams_are_closed_and_its_port_refuses() {
 #[test]
 fn a_process_is_a_copy_after_ten_seconds_of_refusals_in_a_row() {
     for (series, is_copy) in [(&[99][..], false), (&[100], true), (&[60, 60], false)] {
-        let mut peer = Peer::new(&["a"]);
+        let mut peer = SteppedPeer::new(&["a"]);
         for refusals in series {
             (0..*refusals).for_each(|_| peer.finish(is_dial, Outcome::Dialled(Err(Failure::OwnCopy))));
             peer.finish(is_dial, Outcome::Dialled(Err(fails(LinkCause::TimedOut))));
@@ -219,7 +219,7 @@ fn a_process_is_a_copy_after_ten_seconds_of_refusals_in_a_row() {
 #[tokio::test]
 async fn a_post_that_fails_disconnects_the_member_unless_a_stream_has_opened_since() {
     for (has_opened, is_connected) in [(false, false), (true, true)] {
-        let mut peer = Peer::connected(&["a"]);
+        let mut peer = SteppedPeer::connected(&["a"]);
         // Two of them wait in the queue.
         (0..6).for_each(|_| peer.send(MessageType::MsgProp));
         let _stream = has_opened.then(|| peer.accept());
@@ -239,7 +239,7 @@ fn raft_learns_only_the_result_of_the_newest_transfer() {
         Outcome::SnapshotSent(request, if is_delivered { Ok(()) } else { Err(fails(LinkCause::Other)) })
     };
     for (old_result, new_result) in [(false, true), (true, false), (false, false)] {
-        let mut peer = Peer::connected(&["a"]);
+        let mut peer = SteppedPeer::connected(&["a"]);
         let [mut old, new] = [(); 2].map(|()| {
             peer.send(raftpb::MessageType::MsgSnap);
             peer.take(is_transfer)
@@ -262,7 +262,7 @@ fn the_format_of_a_snapshot_is_chosen_only_after_the_member_was_asked() {
     let is_transfer = |task: &Task| matches!(task, Task::SendSnapshot { .. });
     for (protocol, expected) in [(Some(1), Format::Records), (Some(0), Format::File), (None, Format::File)] {
         // A new member can answer raft's messages before the first dial or probe has succeeded.
-        let mut peer = Peer::new(&["a"]);
+        let mut peer = SteppedPeer::new(&["a"]);
         peer.send(MessageType::MsgSnap);
         assert!(!peer.has(is_transfer));
         let answer = protocol.map(|protocol| {
@@ -278,7 +278,7 @@ fn the_format_of_a_snapshot_is_chosen_only_after_the_member_was_asked() {
 /// Each new stream starts the probe again, so no probe ends while streams keep breaking.
 #[test]
 fn a_snapshot_does_not_wait_for_the_probe_once_a_stream_has_opened() {
-    let mut peer = Peer::new(&["a"]);
+    let mut peer = SteppedPeer::new(&["a"]);
     peer.send(MessageType::MsgSnap);
     peer.finish(is_dial, opened("first"));
     assert!(peer.has(|task| matches!(task, Task::SendSnapshot { .. })));
@@ -287,7 +287,7 @@ fn a_snapshot_does_not_wait_for_the_probe_once_a_stream_has_opened() {
 #[test]
 fn large_probes_are_rare_and_go_only_over_fast_links_to_members_that_report_links() {
     for (round_trip, links, count) in [(MS, Some(Vec::new()), 2), (MS, None, 0), (600 * MS, Some(Vec::new()), 0)] {
-        let (mut peer, mut large_probes) = (Peer::connected(&["a"]), 0);
+        let (mut peer, mut large_probes) = (SteppedPeer::connected(&["a"]), 0);
         while peer.now < peer.start + 100_000 * MS {
             if peer.answer_probe(round_trip, links.clone()) {
                 large_probes += 1;
@@ -309,7 +309,7 @@ fn a_link_drops_large_messages_if_two_large_probes_in_a_row_stall() {
         (&[Stalled, Stalled, Passed], false),
     ];
     for (results, is_broken) in cases {
-        let mut peer = Peer::connected(&["a"]);
+        let mut peer = SteppedPeer::connected(&["a"]);
         for result in results {
             while !peer.answer_probe(MS, Some(Vec::new())) {}
             peer.finish(|task| matches!(task, Task::ProbeLarge(_)), Outcome::ProbedLarge(*result));

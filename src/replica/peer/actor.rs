@@ -1,9 +1,13 @@
-//! Carries out the effects of a peer actor. They move bytes, and decide nothing about the peer.
+//! The shell of a peer actor: passes its messages to the core, and carries out its effects. The effects move bytes, and
+//! decide nothing about the peer.
 
-use std::{cell::RefCell, sync::Arc};
+use std::{cell::RefCell, sync::Arc, time::Instant};
 
 use actd_kit::{
-    actor::{Environment, Registry, shell::exit_on_panic},
+    actor::{
+        Actor, Environment, Registry, Turn,
+        shell::{Flow, exit_on_panic},
+    },
     go::Url,
 };
 use bytes::Bytes;
@@ -12,12 +16,55 @@ use hyper::client::conn::http1::SendRequest;
 use tokio::runtime::Handle;
 
 use super::{
-    core::Core,
+    core::Peer,
     dial::run_on,
-    messages::{Effect, Failure, Message, Outcome, Task},
+    messages::{Control, Effect, Failure, Message, Outcome, Task},
     state::PeerHandle,
     wire::TransportState,
 };
+
+impl Actor for Peer {
+    type Message = Message;
+    type Control = Control;
+    type Effect = Effect;
+
+    /// The core limits its effects itself. A stream must never wait behind outdated ones.
+    const EFFECTS_MAX: usize = 1024;
+    const HANDLES_RESULTS_WHILE_PAUSED: bool = true;
+
+    fn on_message(&mut self, message: Message, turn: &mut Turn<Self>) {
+        match message {
+            Message::Send(message) => self.send(message, turn),
+            Message::Done(number, outcome) => self.on_done(number, outcome, turn),
+        }
+    }
+
+    fn on_control(&mut self, control: Control, turn: &mut Turn<Self>) -> Flow {
+        match control {
+            Control::Send(message) => self.send(*message, turn),
+            Control::SetUrls(urls) => self.set_urls(urls, turn.now),
+            Control::StreamAccepted { kind, queue, is_actd } => self.on_stream_accepted(kind, queue, is_actd, turn.now),
+            Control::StreamClosed(kind) => self.on_stream_closed(kind),
+            Control::AddressReported(fault) => self.on_address_reported(fault, turn.now),
+            Control::PrefixesAnnounced(prefixes) => self.on_prefixes_announced(prefixes),
+            Control::Hint(prefix) => self.on_hint(prefix),
+            Control::PrefixesChanged => self.announce_soon(turn.now),
+            Control::Stop => {
+                self.stop();
+                return Flow::Stop;
+            }
+        }
+        Flow::Continue
+    }
+
+    fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
+        self.end_turn(turn);
+    }
+
+    fn next_wake(&self) -> Option<Instant> {
+        self.due_at()
+    }
+}
 
 /// The member to which an effect connects.
 #[derive(Clone)]
@@ -65,7 +112,7 @@ impl Drop for Effects {
     }
 }
 
-impl Environment<Core> for Effects {
+impl Environment<Peer> for Effects {
     async fn run(&self, Effect { number, task }: Effect) -> Message {
         let target = &self.target;
         let outcome = match task {
