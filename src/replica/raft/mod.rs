@@ -168,4 +168,4 @@ pub use reads::ReadRequest;
 pub use snapshots::SnapshotRequest;
 pub use status::{CurrentState, Status};
 
-pub use crate::wal::writer::Append;
+pub use crate::wal::Append;

@@ -41,7 +41,7 @@ use actd_kit::{
 use actd_replica::{
     peer::{self, ListenerGuard, Transport, client::Client},
     snapshot::{self, Snapshotter},
-    wal::{self, writer::WalSender},
+    wal::{self, WalSender},
 };
 use actd_store::{
     apply::{self, AnswerQueues},

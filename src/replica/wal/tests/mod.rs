@@ -7,12 +7,21 @@ mod files;
 mod recovery;
 mod salvage;
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use actd_kit::disk::sim::SimDisk;
+use actd_client::pb::{etcdserverpb::Metadata, raftpb, walpb};
+use actd_kit::disk::{Disk, sim::SimDisk};
 use bytes::Bytes;
 
-use super::*;
+use super::{
+    record::Encoder,
+    segment::SegmentName,
+    segmented_log::{BUFFERED_BYTES_MAX, PAGE_BYTES, ZEROS_STEP_BYTES},
+    *,
+};
 
 pub(super) fn entry(term: u64, index: u64, data: &[u8]) -> raftpb::Entry {
     raftpb::Entry {
@@ -21,6 +30,12 @@ pub(super) fn entry(term: u64, index: u64, data: &[u8]) -> raftpb::Entry {
         index: Some(index),
         data: (!data.is_empty()).then(|| Bytes::copy_from_slice(data)),
     }
+}
+
+/// Creates a message to the WAL writer that appends entries with these indexes.
+pub(super) fn append(number: u64, term: u64, indexes: std::ops::RangeInclusive<u64>) -> Append {
+    let entry = |index| raftpb::Entry { term: Some(term), index: Some(index), ..Default::default() };
+    Append { number, snapshot: None, entries: indexes.map(entry).collect(), hard_state: None, must_sync: true }
 }
 
 pub(super) fn state(term: u64, vote: u64, commit: u64) -> raftpb::HardState {

@@ -9,7 +9,7 @@ use actd_kit::actor::placement::ActorThreads;
 use actd_replica::{
     peer::{Transport, identity::IdentityCell},
     raft::{self, RaftMailbox},
-    wal::{self, writer::WalSender},
+    wal::{self, WalSender},
 };
 use actd_store::{
     apply::{self, AnswerQueues, ApplySender},
@@ -74,10 +74,10 @@ impl Pipeline {
                 "the disk is very small, so a burst of large writes can fill its reserve; use one of at least 1 GB"
             );
         }
-        let log_writer = wiring::log_writer(config, log, handles.metrics.clone(), log_bytes.clone());
+        let wal_writer = wiring::wal_writer(config, log, handles.metrics.clone(), log_bytes.clone());
         // After a whole election timeout, raft would take the disk for stalled.
         let wait_max = std::time::Duration::from_millis(config.election_timeout_ms) / 5;
-        let wal = wal::writer::start(actor_threads, &handles.raft, log_writer, wait_max, raft::notifier(&handles.raft));
+        let wal = wal::start(actor_threads, &handles.raft, wal_writer, wait_max, raft::notifier(&handles.raft));
         let outputs = ApplierOutputs {
             handles: handles.clone(),
             transport: transport.clone(),

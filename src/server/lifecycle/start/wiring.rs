@@ -197,10 +197,10 @@ pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
     }
 }
 
-pub(crate) fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::Writer {
+pub(crate) fn wal_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::WalWriter {
     let sync_times = metrics.wal_sync_times.with(&[]);
     let sync_excess = metrics.wal_sync_excess.with(&[]);
-    let on_write: wal::writer::WriteCallback = Arc::new(move |appended| {
+    let on_write: wal::WriteCallback = Arc::new(move |appended| {
         log_bytes.fetch_add(appended.bytes, Ordering::Relaxed);
         metrics.wal_bytes.increment(appended.bytes as f64);
         if let Some(duration) = appended.write_time {
@@ -216,7 +216,7 @@ pub(crate) fn log_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes:
             }
         }
     });
-    wal::Writer::new(log, config.max_wals as usize, on_write)
+    wal::WalWriter::new(log, config.max_wals as usize, on_write)
 }
 
 /// Starts the transport to other members. The members are added to it later.
