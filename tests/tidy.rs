@@ -143,7 +143,7 @@ const TASKS_AND_THREADS: &[Exception] = &[
     ("server/lifecycle/start/waiting.rs", 2, "answers health checks before there are actors: a thread for each port, and a task for each connection"),
     // Slow work for an actor.
     ("replica/backup/target.rs", 3, "the library for buckets needs a runtime; its tasks read ahead, and abort a dropped upload"),
-    ("replica/snapshot/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
+    ("replica/snapshotter/transfer.rs", 1, "deletes a replaced store when its last reader has ended"),
     ("store/apply/actor.rs", 1, "computes the hash of a compaction, and sends it to the applier's mailbox"),
     // Connections to other members.
     ("replica/peer/dial.rs", 2, "moves slow work away from raft's thread; hyper needs a task for each connection"),
@@ -357,6 +357,7 @@ const CORES: &[&str] = &[
     "src/control/membership",
     "src/replica/wal",
     "src/replica/snapshot",
+    "src/replica/snapshotter",
     "src/control/verifier",
     "src/control/guard",
     "src/control/monitor",
@@ -396,9 +397,9 @@ fn cores_depend_only_on_their_arguments() {
         "membership/json_file.rs",
         "membership/recovery_file.rs",
         "bbolt/reader.rs",
-        "snapshot/environment.rs",
+        "snapshotter/actor.rs",
         "writer/environment.rs",
-        "snapshot/transfer.rs",
+        "snapshotter/transfer.rs",
         "auth/signature.rs", // some signatures contain random numbers
     ];
     let found = find_words(CORES, &FORBIDDEN_IN_CORES, &excluded_files);

@@ -17,7 +17,7 @@ use actd_kit::{actor::Registry, go::Url};
 use actd_replica::{
     metrics::Metrics,
     peer::{BoundSockets, MemberConnections, MemberReport, OtherPathHandler, PeerEvents, Transport, Wiring},
-    snapshot::{Database, DatabaseSnapshots},
+    snapshotter::{Database, DatabaseSnapshots},
 };
 use actd_store::cluster::Member;
 use common::eventually_async;
@@ -86,7 +86,7 @@ impl DatabaseSnapshots for NoDatabases {
     fn open(
         &self,
         _: Message,
-        _: actd_replica::snapshot::Format,
+        _: actd_replica::snapshotter::Format,
     ) -> BoxFuture<'static, std::io::Result<(Message, Database)>> {
         Box::pin(async { Err(std::io::Error::other("none")) })
     }

@@ -33,7 +33,7 @@ use super::{
     transport::Transport,
     wire::{self, RefusalReason, STREAM_IO_TIMEOUT},
 };
-use crate::snapshot::Database;
+use crate::snapshotter::Database;
 
 /// Limit on received chunks of a database that wait to be written to disk.
 const CHUNKS_MAX: usize = 4;

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use super::{
     AddressFault, MemberReport, PeerClock, codec::StreamKind, dial, identity, message_bytes, stream::StreamQueue,
 };
-use crate::{raft::SnapshotRequest, snapshot::Format};
+use crate::{raft::SnapshotRequest, snapshotter::Format};
 
 /// Limits of the data lane. The actor forwards messages at once, so its mailbox is usually almost empty.
 const MAILBOX_MESSAGES_MAX: usize = 4096;

@@ -27,7 +27,7 @@ use super::{
     resume::{self, SentChunks},
     wire::STREAM_IO_TIMEOUT,
 };
-use crate::snapshot::{Database, Format};
+use crate::snapshotter::{Database, Format};
 
 impl Target {
     pub(super) async fn post(&self, url: Url, message: Message, idle: &IdleConnections) -> Result<(), Failure> {
@@ -189,7 +189,7 @@ async fn check_response(response: Response<body::Incoming>) -> Result<(), Failur
         StatusCode::FORBIDDEN => Err(Failure::OwnRemoval),
         status => {
             let reason = format!("{status}: {}", read_refusal_text(response.into_body()).await);
-            Err(if reason.contains(crate::snapshot::transfer::NO_ROOM) {
+            Err(if reason.contains(crate::snapshotter::transfer::NO_ROOM) {
                 Failure::NoRoom(reason)
             } else {
                 Failure::other(reason)

@@ -28,7 +28,7 @@ use super::{
     state::{PeerHandle, PeerState},
     wire::{self, TransportState},
 };
-use crate::{metrics::Metrics, raft::SnapshotRequest, snapshot::DatabaseSnapshots};
+use crate::{metrics::Metrics, raft::SnapshotRequest, snapshotter::DatabaseSnapshots};
 
 /// The timeout for connecting is the election timeout plus this time.
 const DIAL_TIMEOUT_EXTRA: Duration = Duration::from_secs(1);

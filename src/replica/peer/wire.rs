@@ -25,7 +25,7 @@ use super::{
     identity::{self, Contact, IdentityCell},
     peers::PeerList,
 };
-use crate::snapshot::DatabaseSnapshots;
+use crate::snapshotter::DatabaseSnapshots;
 
 // Names of the HTTP headers in requests between members.
 pub(crate) const SENDER_ID: &str = "x-server-from";

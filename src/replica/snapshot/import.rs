@@ -74,13 +74,13 @@ pub fn prepare_store(
     prepare(Input::File(file), stores, expected)
 }
 
-pub(super) enum Input<'a> {
+pub(crate) enum Input<'a> {
     File(Box<dyn Source>),
     Records(&'a mut dyn Read),
 }
 
 /// Like [`prepare_store`], for both formats.
-pub(super) fn prepare(
+pub(crate) fn prepare(
     input: Input<'_>,
     stores: &StoreDir,
     expected: Option<&ExpectedSnapshot>,

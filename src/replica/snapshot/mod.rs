@@ -1,36 +1,23 @@
-//! Transfers of the store, and the store as a database file in etcd's format.
+//! The formats in which a store leaves a member, above all etcd's database file.
 //!
 //! A database file contains the whole state of a member. Clients download it as a snapshot, and it brings etcd
-//! members up to date.
+//! members up to date. The actor that sends and receives stores is [`crate::snapshotter`].
 //!
-//! * [`actor`] is the snapshotter. It decides when the work of this module runs, with the limits of [`jobs`].
-//! * [`transfer`] sends, receives and installs a store, if a follower is too far behind. [`records`] is its format between actd
-//!   members.
-//! * [`download`] sends the store to a client.
+//! * [`download`] is the stream that a client gets. [`records`] is the format of a transfer between actd members.
 //! * [`export`] writes a store as a database file, [`import`] builds a store from one, [`rewrite`] changes one, and
 //!   [`restore`] begins a new cluster with one.
 
-pub mod actor;
 pub mod bbolt;
 pub(crate) mod checksum;
 pub mod download;
-mod environment;
 mod error;
 pub mod export;
 pub mod import;
-pub mod jobs;
-mod records;
+pub(crate) mod records;
 pub mod restore;
 pub mod rewrite;
-mod store_reads;
 #[cfg(test)]
 mod tests;
-pub mod transfer;
 pub mod v2_member_tree;
 
-pub use self::{
-    actor::{Snapshotter, SnapshotterMailbox},
-    environment::start,
-    error::Error,
-    transfer::{Database, DatabaseSnapshots, Format, StoreTransfers},
-};
+pub use self::error::Error;

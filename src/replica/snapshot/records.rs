@@ -33,12 +33,12 @@ const LAST_FRAME: u8 = 3;
 const HEAD_BYTES: usize = 13;
 
 /// Returns the `context` of a snapshot message that is followed by records.
-pub(super) fn to_context(store_bytes: u64) -> String {
+pub(crate) fn to_context(store_bytes: u64) -> String {
     format!("{CONTEXT_PREFIX}{store_bytes}")
 }
 
 /// Returns the size of the store, or `None` if the message is followed by a database file.
-pub(super) fn from_context(context: &[u8]) -> Option<u64> {
+pub(crate) fn from_context(context: &[u8]) -> Option<u64> {
     std::str::from_utf8(context).ok()?.strip_prefix(CONTEXT_PREFIX)?.parse().ok()
 }
 
@@ -46,24 +46,24 @@ fn checksum(kind: u8, number: u64, content: &[u8]) -> u64 {
     xxh3_64_with_seed(content, number << 8 | u64::from(kind))
 }
 
-pub(super) struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     sink: &'a mut dyn FnMut(Bytes) -> Result<(), Error>,
     frames: u64,
 }
 
 impl<'a> Writer<'a> {
-    pub(super) fn new(sink: &'a mut dyn FnMut(Bytes) -> Result<(), Error>) -> Self {
+    pub(crate) fn new(sink: &'a mut dyn FnMut(Bytes) -> Result<(), Error>) -> Self {
         Self { sink, frames: 0 }
     }
 
     /// `view` must not be newer than the rows.
-    pub(super) fn write_index(&mut self, view: &View) -> Result<(), Error> {
+    pub(crate) fn write_index(&mut self, view: &View) -> Result<(), Error> {
         let mut frames = BufWriter::with_capacity(BLOCK_BYTES, self);
         saved_index::write(&view.kv, &mut view.lease_keys(), &mut frames)?;
         Ok(frames.flush()?)
     }
 
-    pub(super) fn write_rows(mut self, export: &Export) -> Result<(), Error> {
+    pub(crate) fn write_rows(mut self, export: &Export) -> Result<(), Error> {
         let mut records = Vec::new();
         for bucket in Bucket::ALL {
             export.for_each_row(bucket, &mut |key, value| {

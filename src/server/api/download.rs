@@ -4,10 +4,12 @@
 use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::etcdserverpb::SnapshotResponse;
-use actd_replica::snapshot::{
-    self,
-    download::{self, Part},
-    jobs::Job,
+use actd_replica::{
+    snapshot::{
+        self,
+        download::{self, Part},
+    },
+    snapshotter::Job,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

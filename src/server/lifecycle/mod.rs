@@ -40,7 +40,7 @@ use actd_kit::{
 };
 use actd_replica::{
     peer::{self, ListenerGuard, Transport, client::Client},
-    snapshot::{self, Snapshotter},
+    snapshotter::{self, SnapshotterHandle},
     wal::{self, WalSender},
 };
 use actd_store::{
@@ -310,7 +310,7 @@ fn start_actors(
     let (membership, membership_mailbox) = actd_control::membership::mailbox();
     let (raft, raft_mailbox) = wiring::raft_mailbox();
     let (leases, lease_mailbox) = lease_expirer::mailbox();
-    let (snapshotter, snapshotter_mailbox) = Snapshotter::new();
+    let (snapshotter, snapshotter_mailbox) = SnapshotterHandle::new();
     let (store_writer, store_writer_mailbox) = StoreWriter::new();
     let (monitor, monitor_mailbox) = actd_control::monitor::Handle::new();
     let (guard, guard_mailbox) = actd_control::guard::Handle::new();
@@ -350,7 +350,7 @@ fn start_actors(
     let started = handles.store_writer.start(&mut actor_threads, store_writer_mailbox, writer_wiring, store_files);
     started.context("cannot start a thread for checkpoints")?;
     let (storage, metrics) = (handles.storage.clone(), handles.metrics.replica.clone());
-    snapshot::start(&mut actor_threads, handles.snapshotter.clone(), snapshotter_mailbox, storage, metrics);
+    snapshotter::start(&mut actor_threads, handles.snapshotter.clone(), snapshotter_mailbox, storage, metrics);
     v2::start(&mut actor_threads, &node);
     let raft_thread = actor_threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), prepared.descriptors.peers);

@@ -53,7 +53,7 @@ use actd_kit::actor::Registry;
 use actd_replica::{
     peer::{MemberConnections, client::Client},
     raft::{self, RaftSender},
-    snapshot::Snapshotter,
+    snapshotter::SnapshotterHandle,
 };
 use actd_store::{
     apply::{ApplySender, ViewCell},
@@ -101,7 +101,7 @@ pub struct Node {
     pub recipes: Arc<Recipes>,
     pub v2: V2Keys,
     pub traffic: Traffic,
-    pub snapshotter: Snapshotter,
+    pub snapshotter: SnapshotterHandle,
     pub registry: Registry,
     /// `None` if calls are not traced.
     pub tracing: Option<Tracing>,
@@ -122,7 +122,7 @@ pub struct Handles {
     pub raft_status: Arc<raft::Status>,
     pub leases: LeaseSender,
     pub store_writer: StoreWriter,
-    pub snapshotter: Snapshotter,
+    pub snapshotter: SnapshotterHandle,
     pub guard: Arc<guard::Handle>,
     pub monitor: Arc<monitor::Handle>,
     pub backup: Arc<BackupState>,

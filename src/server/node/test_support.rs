@@ -12,7 +12,7 @@ use actd_kit::actor::{Mailbox, Registry};
 use actd_replica::{
     peer::{MemberConnections, client::Client},
     raft::RaftMailbox,
-    snapshot::Snapshotter,
+    snapshotter::SnapshotterHandle,
 };
 use actd_store::{
     apply::{self, Applier, ViewCell},
@@ -85,7 +85,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftMailbox) {
         is_stopping: Arc::default(),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
         leases: Mailbox::new("leases", 1, 1).0,
-        snapshotter: Snapshotter::new().0,
+        snapshotter: SnapshotterHandle::new().0,
         store_writer: StoreWriter::new().0,
         removed: Arc::default(),
         registry: registry.clone(),

@@ -25,7 +25,7 @@ use crate::{
         messages::{Failure, Task},
     },
     raft::SnapshotRequest,
-    snapshot::Format,
+    snapshotter::Format,
 };
 
 /// Time between a snapshot that has failed and the next one.

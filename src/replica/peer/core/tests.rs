@@ -18,7 +18,7 @@ use crate::{
         stream::{StreamBody, new_stream},
         tests::support::{RecordedEvents, message},
     },
-    snapshot::Format,
+    snapshotter::Format,
 };
 
 const MS: Duration = Duration::from_millis(1);

@@ -24,7 +24,7 @@ use crate::{
         BoundSockets, CLUSTER_ID_HEADER, ListenerGuard, MemberReport, OtherPathHandler, PeerEvents, Transport, Wiring,
     },
     raft::SnapshotRequest,
-    snapshot::{Database, DatabaseSnapshots, Format},
+    snapshotter::{Database, DatabaseSnapshots, Format},
 };
 
 pub(crate) const TEST_CLUSTER_ID: u64 = 0xc1;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Instant};
 
 use actd_control::membership::{self, MembershipSender};
-use actd_replica::{peer::Transport, snapshot::transfer};
+use actd_replica::{peer::Transport, snapshotter::transfer};
 use actd_store::{
     apply::{self, ApplyNotice, InstallSnapshot},
     auth::TokenChange,

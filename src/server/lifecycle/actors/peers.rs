@@ -73,7 +73,7 @@ impl PeerEvents for RaftForwarder {
             self.status.appends_received.fetch_add(1, Ordering::Relaxed);
         }
         // A snapshot message is valid only together with its database. The transport passes both to
-        // `snapshot::StoreTransfers`, and not to this function.
+        // `snapshotter::StoreTransfers`, and not to this function.
         if message.r#type() == MessageType::MsgSnap {
             self.status.messages_refused.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(

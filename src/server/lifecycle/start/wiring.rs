@@ -29,7 +29,7 @@ use actd_replica::{
     backup::Position,
     peer::{self, MemberReport, Stalls, Transport, client::Client},
     raft::{self, RaftMailbox, RaftSender, Recovered},
-    snapshot::{Snapshotter, StoreTransfers},
+    snapshotter::{SnapshotterHandle, StoreTransfers},
     wal::{self, Wal},
 };
 use actd_store::{
@@ -79,7 +79,7 @@ const REVOKE_LAG_MAX: u64 = 10_000;
 pub(crate) struct Senders {
     pub raft: RaftSender,
     pub leases: LeaseSender,
-    pub snapshotter: Snapshotter,
+    pub snapshotter: SnapshotterHandle,
     pub store_writer: StoreWriter,
     pub guard: guard::Handle,
     pub monitor: monitor::Handle,

@@ -36,21 +36,18 @@ use bytes::{Buf, Bytes};
 use futures_util::{FutureExt, future::BoxFuture};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{
-    Error, Snapshotter,
-    actor::RefusedSnapshot,
-    bbolt::{Layout, Source},
-    checksum::Checksum,
-    export::Export,
-    import::{self, ExpectedSnapshot, Input},
-    jobs::Job,
-    records,
-    store_reads::StoreReads,
-    v2_member_tree,
-};
+use super::{Job, SnapshotterHandle, handle::RefusedSnapshot, store_reads::StoreReads};
 use crate::{
     metrics::Metrics,
     raft::{self, InstallSnapshot, RaftSender},
+    snapshot::{
+        Error,
+        bbolt::{Layout, Source},
+        checksum::Checksum,
+        export::Export,
+        import::{self, ExpectedSnapshot, Input},
+        records, v2_member_tree,
+    },
 };
 
 /// How a store is sent to another member.
@@ -83,7 +80,7 @@ pub trait DatabaseSnapshots: Send + Sync + 'static {
 /// Sends this member's store to others, and receives theirs.
 #[derive(Clone)]
 pub struct StoreTransfers {
-    pub snapshotter: Snapshotter,
+    pub snapshotter: SnapshotterHandle,
     pub raft: RaftSender,
     pub view: ViewCell,
     pub metrics: Metrics,

@@ -1,53 +1,13 @@
-//! Decides which transfers and downloads run now. Each of them is a job, and runs on a thread of its own.
+//! The core of the snapshotter: decides which transfers and downloads run now.
 
 use std::collections::VecDeque;
 
-use super::{
-    download,
-    transfer::{ReceiveJob, SendJob},
-};
+use super::messages::{Job, JobKind};
 
 /// Maximum number of waiting jobs of one kind. Further ones are refused.
 const WAITING_MAX: usize = 1_000;
 
-/// Each job owns a channel to its requester, so the requester notices if the job is dropped.
-pub enum Job {
-    Send(Box<SendJob>),
-    Receive(Box<ReceiveJob>),
-    Download(Box<dyn download::Client>),
-}
-
-impl Job {
-    pub fn kind(&self) -> JobKind {
-        match self {
-            Self::Send(_) => JobKind::Send,
-            Self::Receive(_) => JobKind::Receive,
-            Self::Download(_) => JobKind::Download,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JobKind {
-    /// Sends this member's store to a follower that is too far behind.
-    Send,
-    /// Builds a new store from the leader's data, and waits until this member uses it.
-    Receive,
-    /// Sends this member's store to a client.
-    Download,
-}
-
 impl JobKind {
-    pub const ALL: [Self; 3] = [Self::Send, Self::Receive, Self::Download];
-
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Send => "send",
-            Self::Receive => "receive",
-            Self::Download => "download",
-        }
-    }
-
     /// Maximum number of jobs of this kind that run at the same time.
     pub(super) const fn running_max(self) -> usize {
         match self {
@@ -60,21 +20,51 @@ impl JobKind {
     }
 }
 
+pub(super) struct Snapshotter {
+    /// One queue for each kind, in the order of [`JobKind::ALL`].
+    queues: [JobQueue<Job>; JobKind::ALL.len()],
+}
+
+impl Snapshotter {
+    pub(super) fn new() -> Self {
+        Self { queues: JobKind::ALL.map(JobQueue::new) }
+    }
+
+    /// Queues a job. Returns false if the job was dropped, because too many wait.
+    pub(super) fn add(&mut self, job: Job) -> bool {
+        self.queues[job.kind() as usize].add(job)
+    }
+
+    /// Returns a job that may run now. The caller must call [`Self::on_job_ended`] when the job has ended.
+    pub(super) fn start_next(&mut self) -> Option<Job> {
+        for queue in &mut self.queues {
+            if let Some(job) = queue.start_next() {
+                return Some(job);
+            }
+        }
+        None
+    }
+
+    pub(super) fn on_job_ended(&mut self, kind: JobKind) {
+        self.queues[kind as usize].end();
+    }
+}
+
 /// The jobs of one kind. A limited number of them runs, and the others wait in order.
 #[derive(Debug)]
-pub struct JobQueue<J> {
+struct JobQueue<J> {
     kind: JobKind,
     running: usize,
     waiting: VecDeque<J>,
 }
 
 impl<J> JobQueue<J> {
-    pub fn new(kind: JobKind) -> Self {
+    fn new(kind: JobKind) -> Self {
         Self { kind, running: 0, waiting: VecDeque::new() }
     }
 
     /// Adds a job. Returns false if the job was dropped, because too many wait.
-    pub fn add(&mut self, job: J) -> bool {
+    fn add(&mut self, job: J) -> bool {
         let has_room = self.waiting.len() < WAITING_MAX;
         if has_room {
             self.waiting.push_back(job);
@@ -83,13 +73,13 @@ impl<J> JobQueue<J> {
     }
 
     /// Returns the next job if it may run now. The caller must call [`Self::end`] when the job has ended.
-    pub(crate) fn start_next(&mut self) -> Option<J> {
+    fn start_next(&mut self) -> Option<J> {
         let job = if self.running < self.kind.running_max() { self.waiting.pop_front() } else { None };
         self.running += usize::from(job.is_some());
         job
     }
 
-    pub fn end(&mut self) {
+    fn end(&mut self) {
         self.running -= 1;
     }
 }
