@@ -28,7 +28,7 @@ impl Actor for Peer {
     type Control = Control;
     type Effect = Effect;
 
-    /// The core limits its effects itself. A stream must never wait behind outdated ones.
+    /// The core limits its effects itself. This limit is high, so that a stream never waits behind outdated effects.
     const EFFECTS_MAX: usize = 1024;
     const HANDLES_RESULTS_WHILE_PAUSED: bool = true;
 
@@ -76,6 +76,7 @@ pub(super) struct Target {
 
 pub(super) type Connection = SendRequest<Full<Bytes>>;
 
+/// Carries out the effects of one peer actor.
 pub(super) struct Effects {
     target: Target,
     registry: Registry,
@@ -85,17 +86,21 @@ pub(super) struct Effects {
 
 /// The connections that are open between two requests. There are at most as many as requests have run at the same time.
 #[derive(Default)]
-pub(super) struct IdleConnections(RefCell<Vec<(Url, Connection)>>);
+pub(super) struct IdleConnections {
+    connections: RefCell<Vec<(Url, Connection)>>,
+}
 
 impl IdleConnections {
+    /// Takes an open connection to `url`. Closes all connections to other URLs.
     pub(super) fn take(&self, url: &Url) -> Option<Connection> {
-        let mut idle = self.0.borrow_mut();
+        let mut idle = self.connections.borrow_mut();
         idle.retain(|(idle_url, connection)| idle_url == url && !connection.is_closed());
-        idle.pop().map(|(_, connection)| connection)
+        let (_, connection) = idle.pop()?;
+        Some(connection)
     }
 
     pub(super) fn add(&self, url: Url, connection: Connection) {
-        self.0.borrow_mut().push((url, connection));
+        self.connections.borrow_mut().push((url, connection));
     }
 }
 
@@ -120,7 +125,8 @@ impl Environment<Peer> for Effects {
             Task::Read(kind, bytes) => {
                 // In a task of its own, a received chunk does not make actix poll all other effects.
                 let read = exit_on_panic("peer stream", target.clone().read(kind, bytes));
-                Outcome::StreamEnded(run_on(&Handle::current(), read).await.unwrap_or_else(Failure::other))
+                let ended = run_on(&Handle::current(), read).await;
+                Outcome::StreamEnded(ended.unwrap_or_else(Failure::other))
             }
             Task::Probe(url) => Outcome::Probed(target.probe(url, &self.idle_for_probes).await.map(Box::new)),
             Task::ProbeLarge(url) => Outcome::ProbedLarge(target.probe_large(&url).await),

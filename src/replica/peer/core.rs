@@ -1,7 +1,8 @@
 //! The core of a peer actor: all decisions about the connections to one other member.
 //!
-//! It owns the member's URLs, the two streams that this member [dials](dialling), the two that the other member has dialled,
-//! the [posts and the one transfer](sending), and the [probes](probing). It publishes all that others need as one [`PeerState`].
+//! It owns the member's URLs, the two streams that this member [dials](dialling), the two that the other member has
+//! dialled, the [posts and the one transfer](sending), and the [probes](probing). It publishes all that others need as
+//! one [`PeerState`].
 //!
 //! Each effect has a number. The core remembers the numbers that it waits for, and ignores all other results.
 //!
@@ -56,7 +57,8 @@ use super::{
     wire,
 };
 
-/// Changes of the watched prefixes are collected for this long. An API server that starts creates many watchers in a row.
+/// Changes of the watched prefixes are collected for this long. An API server that starts creates many watchers in a
+/// row.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(50);
 const KINDS: [StreamKind; 2] = [StreamKind::Append, StreamKind::Message];
 
@@ -69,6 +71,7 @@ pub(super) struct Wiring {
     pub handle: PeerHandle,
 }
 
+/// The connections to one other member.
 pub(super) struct Peer {
     wiring: Wiring,
     state: PeerState,
@@ -76,6 +79,7 @@ pub(super) struct Peer {
     has_changed: bool,
     /// The URLs in the order of the member list.
     listed_urls: Vec<Url>,
+    /// The number of the newest effect.
     last_number: u64,
     /// The streams on which this member receives, in the order of [`KINDS`].
     diallers: [Dialler; 2],
@@ -88,15 +92,21 @@ pub(super) struct Peer {
     probes: Probes,
     /// True if a message may have been lost in this turn.
     has_lost_messages: bool,
-    /// The prefixes that were last announced on the message stream. `None` unless an actd member has opened this stream.
+    /// The prefixes that were last announced on the message stream. `None` unless an actd member has opened this
+    /// stream.
     announced: Option<Vec<PrefixId>>,
+    /// When changes of the watched prefixes are announced.
     announce_at: Option<Instant>,
     /// The hints of this turn. They are sent in one message.
     hints: Vec<Hint>,
 }
 
+/// Returns the position of `kind` in [`KINDS`].
 fn position(kind: StreamKind) -> usize {
-    usize::from(kind == StreamKind::Message)
+    match kind {
+        StreamKind::Append => 0,
+        StreamKind::Message => 1,
+    }
 }
 
 impl Peer {
@@ -126,13 +136,13 @@ impl Peer {
         self.last_number += 1;
         let number = self.last_number;
         let timed_out = Failure::new(LinkCause::TimedOut, "no answer");
-        // The connections of the other effects have timeouts for each step.
-        let (timeout, outcome) = match task {
+        // Only probes have a timeout as a whole. The connections of the other effects have one for each step.
+        let (timeout, on_timeout) = match task {
             Task::Probe(_) => (probing::PROBE_INTERVAL, Outcome::Probed(Err(timed_out))),
             Task::ProbeLarge(_) => (probing::LARGE_PROBE_INTERVAL, Outcome::ProbedLarge(LargeProbe::Unknown)),
             _ => (NO_TIMEOUT, Outcome::StreamEnded(timed_out)),
         };
-        turn.run(Effect { number, task }, timeout, Message::Done(number, outcome));
+        turn.run(Effect { number, task }, timeout, Message::Done(number, on_timeout));
         number
     }
 
@@ -149,12 +159,16 @@ impl Peer {
     }
 
     pub(super) fn set_urls(&mut self, urls: Vec<Url>, now: Instant) {
-        if urls != self.listed_urls {
-            self.state.urls.clone_from(&urls);
-            self.listed_urls = urls;
-            self.diallers.iter_mut().for_each(|dialler| dialler.on_new_urls(now));
-            self.has_changed = true;
+        // Each new member list repeats the URLs. That must not undo the switch to a URL that works.
+        if urls == self.listed_urls {
+            return;
         }
+        self.state.urls.clone_from(&urls);
+        self.listed_urls = urls;
+        for dialler in &mut self.diallers {
+            dialler.on_new_urls(now);
+        }
+        self.has_changed = true;
     }
 
     /// Switches to the next URL, unless that has happened since `url` was chosen.
@@ -176,7 +190,8 @@ impl Peer {
     }
 
     fn mark_disconnected(&mut self) {
-        if self.state.connected_since.take().is_some() {
+        if self.state.connected_since.is_some() {
+            self.state.connected_since = None;
             self.wiring.handle.metrics.active.decrement(1);
             self.wiring.handle.metrics.disconnects.increment(1);
         }
@@ -186,13 +201,10 @@ impl Peer {
         wire::trusts(&*self.wiring.events, self.wiring.own_id, self.wiring.id)
     }
 
-    /// Called when the member says that this one was removed, which ends the process. Returns whether the member is trusted.
-    fn on_own_removal(&self) -> bool {
-        let is_trusted = self.is_trusted();
-        if is_trusted {
-            self.wiring.events.on_own_removal();
-        }
-        is_trusted
+    /// Returns whether `failure` shows that this member was removed from the cluster. That ends the process, so only a
+    /// trusted member is believed.
+    fn proves_own_removal(&self, failure: &Failure) -> bool {
+        matches!(failure, Failure::OwnRemoval) && self.is_trusted()
     }
 
     fn accepted(&self, kind: StreamKind) -> Option<&StreamQueue> {
@@ -202,27 +214,35 @@ impl Peer {
     pub(super) fn on_stream_accepted(&mut self, kind: StreamKind, queue: StreamQueue, is_actd: bool, now: Instant) {
         self.mark_connected(now);
         self.posts.on_new_stream();
-        // This drops the queue of the previous stream, and thereby closes that stream.
-        self.has_lost_messages |= self.accepted[position(kind)].replace(queue).is_some();
+        let replaced_queue = self.accepted[position(kind)].replace(queue);
+        if let Some(replaced_queue) = replaced_queue {
+            // This closes the previous stream at once, without the messages that are still queued for it.
+            drop(replaced_queue);
+            self.has_lost_messages = true;
+        }
         if kind == StreamKind::Message {
-            self.announced = is_actd.then(Vec::new);
+            // The stream may come from a new process, which knows no prefixes yet. etcd does not understand hints.
+            self.announced = if is_actd { Some(Vec::new()) } else { None };
             self.announce(now);
         }
         self.has_changed = true;
     }
 
     pub(super) fn on_stream_closed(&mut self, kind: StreamKind) {
+        let Some(queue) = self.accepted(kind) else { return };
         // If the queue is still connected, it belongs to a newer stream that has replaced the closed one.
-        if self.accepted[position(kind)].take_if(|queue| queue.is_disconnected()).is_some() {
-            self.mark_disconnected();
-            self.has_lost_messages = true;
-            self.report_if_crashed();
-            self.has_changed = true;
+        if !queue.is_disconnected() {
+            return;
         }
+        self.accepted[position(kind)] = None;
+        self.mark_disconnected();
+        self.has_lost_messages = true;
+        self.report_if_crashed();
+        self.has_changed = true;
     }
 
-    /// Reports a crash if the member's port refuses connections and its own streams have closed. While they are open, the refusal
-    /// more likely comes from a proxy or a firewall.
+    /// Reports a crash if the member's port refuses connections and its own streams have closed. While they are open,
+    /// the refusal more likely comes from a proxy or a firewall.
     fn report_if_crashed(&self) {
         let has_open_stream = self.accepted.iter().any(Option::is_some) && !sim::has(Bug::RefusalAloneIsCrash);
         if self.is_refused && !has_open_stream {
@@ -246,42 +266,74 @@ impl Peer {
     }
 
     pub(super) fn announce_soon(&mut self, now: Instant) {
-        if self.announced.is_some() {
-            self.announce_at.get_or_insert(now + ANNOUNCEMENT_DELAY);
+        // An announcement that is already planned keeps its time. Otherwise constant changes would delay it forever.
+        if self.accepts_hints() && self.announce_at.is_none() {
+            self.announce_at = Some(now + ANNOUNCEMENT_DELAY);
         }
     }
 
+    fn announce_if_due(&mut self, now: Instant) {
+        let Some(announce_at) = self.announce_at else { return };
+        if now >= announce_at {
+            self.announce_at = None;
+            self.announce(now);
+        }
+    }
+
+    fn accepts_hints(&self) -> bool {
+        self.announced.is_some()
+    }
+
+    /// Tells the other member which prefixes are watched here, if they have changed.
     fn announce(&mut self, now: Instant) {
-        let (Some(announced), Some(stream)) = (&self.announced, self.accepted(StreamKind::Message)) else { return };
+        let Some(announced) = &self.announced else { return };
+        let Some(stream) = self.accepted(StreamKind::Message) else { return };
         let prefixes = self.wiring.events.watched_prefixes();
         if prefixes == *announced {
             return;
         }
-        match stream.push_if_idle(HintMessage::Prefixes(prefixes.clone()).encode()) {
-            true => self.announced = Some(prefixes),
-            false => self.announce_soon(now),
+        let announcement = HintMessage::Prefixes(prefixes.clone()).encode();
+        let is_queued = stream.push_if_idle(announcement);
+        if is_queued {
+            self.announced = Some(prefixes);
+        } else {
+            self.announce_soon(now);
         }
     }
 
+    /// Sends the hints of this turn. If that is not possible now, they are dropped.
     fn send_hints(&mut self) {
         let hints = std::mem::take(&mut self.hints);
-        let accepts_hints = self.announced.is_some();
-        if accepts_hints && let Some(stream) = self.accepted(StreamKind::Message) {
+        if !self.accepts_hints() {
+            return;
+        }
+        if let Some(stream) = self.accepted(StreamKind::Message) {
             stream.push_if_idle(HintMessage::Hints(hints).encode());
         }
     }
 
-    /// Returns why the other member's connections to this one fail. The accepted stream shows whether they work. The cause comes
-    /// from that member's report, because only the dialling side sees the error.
+    /// Returns why the other member's connections to this one fail. The accepted stream shows whether they work. The
+    /// cause comes from that member's report, because only the dialling side sees the error.
     fn incoming_fault(&self) -> Option<LinkFault> {
-        let own_id = hex(self.wiring.own_id);
-        let link = self.state.report.links.iter().flatten().find(|link| link.peer == own_id);
-        let is_report_current = self.state.latency.clock.is_some();
-        let reported = link.and_then(|link| link.outgoing.clone());
-        match self.accepted(StreamKind::Message) {
-            Some(_) => reported.filter(|fault| fault.cause == LinkCause::LargeMessages),
-            None => reported.filter(|_| is_report_current).or(Some(LinkFault::NOT_CONNECTED)),
+        let reported = self.reported_incoming_fault();
+        if self.accepted(StreamKind::Message).is_some() {
+            // The open stream shows that connections work, but not that large messages pass.
+            return reported.filter(|fault| fault.cause == LinkCause::LargeMessages);
         }
+        // After a failed probe, the report may be old.
+        let has_answered_last_probe = self.state.latency.clock.is_some();
+        if has_answered_last_probe && reported.is_some() {
+            return reported;
+        }
+        Some(LinkFault::NOT_CONNECTED)
+    }
+
+    /// Returns what the other member's last report says about its connections to this one.
+    fn reported_incoming_fault(&self) -> Option<LinkFault> {
+        let own_id = hex(self.wiring.own_id);
+        let links = self.state.report.links.as_ref()?;
+        let link = links.iter().find(|link| link.peer == own_id)?;
+        link.outgoing.clone()
     }
 
     fn publish(&mut self) {
@@ -295,34 +347,46 @@ impl Peer {
     pub(super) fn stop(&mut self) {
         self.mark_disconnected();
         self.accepted = [None, None];
-        self.diallers.iter_mut().for_each(Dialler::end);
+        for dialler in &mut self.diallers {
+            dialler.end();
+        }
         self.has_changed = false;
         self.publish();
         self.wiring.handle.hints.set_prefixes([]);
     }
 
+    /// Starts all work that is due, and tells others what has changed in this turn.
     pub(super) fn end_turn(&mut self, turn: &mut Turn<Self>) {
         self.dial_if_due(turn);
         self.probe_if_due(turn);
         self.end_retry_delay_if_due(turn.now);
-        if self.announce_at.take_if(|at| turn.now >= *at).is_some() {
-            self.announce(turn.now);
-        }
+        self.announce_if_due(turn.now);
         if !self.hints.is_empty() {
             self.send_hints();
         }
-        if std::mem::take(&mut self.has_changed) {
+        if self.has_changed {
+            self.has_changed = false;
             self.publish();
         }
-        if std::mem::take(&mut self.has_lost_messages) {
+        if self.has_lost_messages {
+            self.has_lost_messages = false;
             self.wiring.events.on_unreachable(self.wiring.id);
         }
     }
 
+    /// Returns the next time at which [`Self::end_turn`] has work.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let calls = [self.diallers[0].due_at(), self.diallers[1].due_at(), self.probes.due_at()];
-        let calls = calls.into_iter().filter(|_| !self.state.urls.is_empty());
-        let timers = [self.transfer.as_ref().and_then(Transfer::due_at), self.announce_at];
-        calls.chain(timers).flatten().min()
+        let transfer_at = self.transfer.as_ref().and_then(Transfer::due_at);
+        let timer_at = earliest([transfer_at, self.announce_at]);
+        // Without a URL, dials and probes stay due but cannot start. The actor would wake without pause.
+        if self.state.urls.is_empty() {
+            return timer_at;
+        }
+        let dial_at = earliest(self.diallers.iter().map(Dialler::due_at));
+        earliest([timer_at, dial_at, self.probes.due_at()])
     }
+}
+
+fn earliest(times: impl IntoIterator<Item = Option<Instant>>) -> Option<Instant> {
+    times.into_iter().flatten().min()
 }

@@ -1,4 +1,4 @@
-//! The messages and effects of a peer actor.
+//! The mailbox and the messages of a peer actor, and its effects with their results.
 
 use std::time::Duration;
 
@@ -46,11 +46,13 @@ impl actor::Message for Message {
     const KINDS: &'static [&'static str] = &["append", "snapshot", "proposal", "result"];
 
     fn kind(&self) -> usize {
-        let Self::Send(message) = self else { return 3 };
-        match message.r#type() {
-            MessageType::MsgApp => 0,
-            MessageType::MsgSnap => 1,
-            _ => 2,
+        match self {
+            Self::Send(message) => match message.r#type() {
+                MessageType::MsgApp => 0,
+                MessageType::MsgSnap => 1,
+                _ => 2,
+            },
+            Self::Done(..) => 3,
         }
     }
 
@@ -87,6 +89,7 @@ pub(super) enum Control {
 }
 
 pub(super) struct Effect {
+    /// Comes back in [`Message::Done`], so that the core can ignore outdated results.
     pub number: u64,
     pub task: Task,
 }
@@ -110,6 +113,7 @@ pub(super) enum Task {
 
 pub(super) type StreamBytes = BoxStream<'static, Result<Bytes, Failure>>;
 
+/// The result of a [`Task`].
 pub(super) enum Outcome {
     Dialled(Result<Box<OpenedStream>, Failure>),
     StreamEnded(Failure),

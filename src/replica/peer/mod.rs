@@ -1,4 +1,4 @@
-//! Connections to the other members, in etcd's own peer protocol over HTTP/1.1.
+//! The peer actors: one for each other member. They own the connections, in etcd's own peer protocol over HTTP/1.1.
 //!
 //! Each member dials two streams to every other member, and receives raft messages on them: appends on one stream, all
 //! other messages on the second. A stream is an HTTP response whose body does not end. If no stream is open, messages
@@ -6,12 +6,28 @@
 //!
 //! ```text
 //! peers        owns the list of connections; the applier and `membership` send it messages
-//!   └─ peer    owns the URLs, streams, posts and the one transfer of one member, and its report, round trip and process id
+//!   └─ peer    owns one member's URLs, streams, posts and snapshot transfer, and its report, round trip and process id
 //! ```
 //!
-//! * [`transport`] is the handle of both actors. It passes raft's messages on, and reads what they publish ([`state`]).
-//! * [`peers`] and [`core`] decide. [`actor`] moves the bytes, with [`reader`], [`post`] and [`probe`].
-//! * [`listener`] serves the peer port, [`accept`] handles requests under `/raft`, and [`stream`] writes the accepted streams.
+//! **Ownership.** Both actors run on raft's thread. Only the core of a peer writes its state. Received messages go to
+//! raft without passing the actor. `raft` interprets the messages, and `snapshotter` reads and writes the databases.
+//!
+//! **Mailbox.** Raft fills the data lane of each peer actor, up to 4,096 messages or 64 MiB. Messages without entries
+//! use the control lane, which has no limit, and overtake the others. So do new URLs from `peers`, the streams that the
+//! peer port accepts, and hints.
+//!
+//! **When the mailbox or a queue is full**, further messages are dropped and counted, and raft is told that the other
+//! member is unreachable. No sender waits.
+//!
+//! The peer actor:
+//! * [`messages`] has its messages, its mailbox and its effects.
+//! * [`core`] has [`Peer`](core::Peer), which makes all decisions, and publishes them as [`state`].
+//! * [`actor`] has the shell. Its effects move the bytes, with [`reader`], [`post`] and [`probe`].
+//!
+//! Around it:
+//! * [`peers`] starts and stops the peer actors.
+//! * [`transport`] is the handle of both actors. It passes raft's messages on, and reads what they publish.
+//! * [`listener`] serves the peer port, and [`accept`] the requests under `/raft`. [`stream`] writes accepted streams.
 //! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
 //! * [`resume`] continues a snapshot whose connection has broken.
 //! * [`hints`] tells members when their watchers need a progress notification.
@@ -19,12 +35,9 @@
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
 //!   [`errors`] lists the errors that they return.
 //!
-//! **Ownership.** Both actors run on raft's thread. Only the core of a peer writes its state. Received messages go to raft
-//! without passing the actor. `raft` interprets the messages, and `snapshot` reads and writes the databases.
-//!
-//! **Links.** A peer knows whether connections work in each direction, and why not (`admin::links`). This member's own ones work
-//! while its stream for messages is open and large probes pass. Those of the other member work while its stream is open. Each
-//! member reports its links, so a leader knows which voters reach each other.
+//! **Links.** A peer knows whether connections work in each direction, and why not (`admin::links`). This member's own
+//! ones work while its stream for messages is open and large probes pass. Those of the other member work while its
+//! stream is open. Each member reports its links, so a leader knows which voters reach each other.
 //!
 //! **Locks.** Six values have a mutex, which is never held across an `await`:
 //!
@@ -34,15 +47,10 @@
 //! | `transport`, `post` | the snapshot whose reception can be resumed; the chunks of a snapshot that is being sent |
 //! | `wire`, `listener` | the limits on log lines about refusals; the read half of one connection |
 //!
-//! **Mailbox.** Raft's thread fills the mailbox of each peer actor. The limit is 4,096 messages or 64 MiB. Messages without
-//! entries use the control lane, which has no limit, and overtake the others.
-//!
-//! **When a queue is full**, further messages are dropped and counted, and raft is told that the other member is
-//! unreachable. No sender waits.
-//!
-//! **When the other member is down**, its streams are dialled again, first after 5 ms and later every 100 ms, each time with the
-//! next URL of the member. Until a stream is open, messages are sent as POST requests. If a request fails, its message is dropped.
-//! If the member refuses connections and its own streams have closed, raft is told, and need not wait for a timeout.
+//! **When the other member is down**, its streams are dialled again, first after 5 ms and later every 100 ms, each time
+//! with the next URL of the member. Until a stream is open, messages are sent as POST requests. If a request fails, its
+//! message is dropped. If the member refuses connections and its own streams have closed, raft is told, and need not
+//! wait for a timeout.
 //!
 //! **Invariants.**
 //! 1. Raft's thread never waits for the network.
@@ -92,7 +100,6 @@ use actd_store::{
     cluster::{Member, identity::Identity, version::ACTD_VERSION},
     watch_hub::hints::{Hint, PrefixId},
 };
-use bytes::Bytes;
 pub use hints::ANNOUNCED_PREFIXES_MAX;
 pub use listener::{BoundSockets, ListenerGuard, OtherPathHandler, TrustedCertificate};
 pub use probe::PeerClock;
@@ -116,8 +123,8 @@ pub trait PeerEvents: Send + Sync + 'static {
     fn on_unreachable(&self, id: u64);
     /// The streams of the member `id` have closed, and its port refuses new ones. So its process has probably ended.
     fn on_connection_refused(&self, _id: u64) {}
-    /// The transfer of a database snapshot has ended. `delivered` is false if it has failed. Called once for each request,
-    /// unless a newer one for the same member has replaced it.
+    /// The transfer of a database snapshot has ended. `delivered` is false if it has failed. Called once for each
+    /// request, unless a newer one for the same member has replaced it.
     fn on_snapshot_sent(&self, request: SnapshotRequest, delivered: bool);
     /// Returns true if the member `id` is in this member's list.
     fn is_listed(&self, id: u64) -> bool;
@@ -333,8 +340,8 @@ pub trait MemberConnections: Send + Sync + 'static {
     /// Returns the time at which the member `id` connected, or `None` if it is not connected.
     fn connected_since(&self, id: u64) -> Option<Instant>;
 
-    /// Returns a number that grows at least every 1.7 s while the process of the member `id` runs, because streams carry
-    /// heartbeats of their own. `None` if no stream from there is open.
+    /// Returns a number that grows at least every 1.7 s while the process of the member `id` runs, because streams
+    /// carry heartbeats of their own. `None` if no stream from there is open.
     fn signs_of_life(&self, _id: u64) -> Option<u64> {
         None
     }
@@ -394,7 +401,12 @@ pub fn is_control(message: &raftpb::Message) -> bool {
 
 /// Size of the message's data in memory, without the `Message` struct itself.
 fn message_bytes(message: &raftpb::Message) -> usize {
-    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-    let entries: usize = message.entries.iter().map(|e| length(&e.data) + std::mem::size_of::<raftpb::Entry>()).sum();
-    entries + length(&message.context) + message.snapshot.as_ref().map_or(0, |s| length(&s.data))
+    let mut bytes = message.context().len();
+    for entry in &message.entries {
+        bytes += std::mem::size_of::<raftpb::Entry>() + entry.data().len();
+    }
+    if let Some(snapshot) = &message.snapshot {
+        bytes += snapshot.data().len();
+    }
+    bytes
 }

@@ -1,15 +1,17 @@
 //! The actor `peers`: owns the list of connections, and starts and stops one peer actor for each other member.
 //!
-//! The applier sends it each new member list, and `membership` admits members that had to wait. It runs on raft's thread, and
-//! cannot be paused. Raft may learn of a new member first. Its messages for an unknown member therefore pass through this mailbox,
-//! behind the list.
+//! The applier sends it each new member list, and `membership` admits members that had to wait. It runs on raft's
+//! thread, and cannot be paused. Raft may learn of a new member first. Its messages for an unknown member therefore
+//! pass through this mailbox, behind the list.
 //!
-//! **Members that are missing from the list.** A member's list can be old: the member was down while others joined, or it has just
-//! joined and has no log yet. So it may not know the leader that sends messages to it. etcd accepts raft messages from every
-//! sender. But a wrong message can change the term or replace log entries, so this actor first looks for the sender in the lists
-//! of the other members. Until it is found there, its requests are refused. Raft sends its messages again.
+//! **Members that are missing from the list.** A member's list can be old: the member was down while others joined, or
+//! it has just joined and has no log yet. So it may not know the leader that sends messages to it. etcd accepts raft
+//! messages from every sender. But a wrong message can change the term or replace log entries, so this actor first
+//! looks for the sender in the lists of the other members. Until it is found there, its requests are refused. Raft
+//! sends its messages again.
 //!
-//! **This member's own address.** If this member reaches others, but none reaches it, the actor probes its own peer URLs.
+//! **This member's own address.** If this member reaches others, but none reaches it, the actor probes its own peer
+//! URLs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +45,8 @@ const MAILBOX_MESSAGES_MAX: usize = 256;
 const MAILBOX_BYTES_MAX: usize = 64 << 20;
 /// Limit on peers that are not in this member's list.
 const UNLISTED_PEERS_MAX: usize = 64;
-/// Limit on members with metrics of their own, because those of removed members are kept. Further ones share the label 0.
+/// Limit on members with metrics of their own, because those of removed members are kept. Further ones share the label
+/// 0.
 const LABELS_MAX: usize = 256;
 /// Minimum time between two requests for the lists. Otherwise each refused request would cause several others.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,7 +66,8 @@ pub(super) struct PeerList {
 
 impl PeerList {
     pub(super) fn own_address_fault(&self) -> Option<AddressFault> {
-        self.address_fault.filter(|_| !self.is_dialled())
+        // A stream that another member has dialled shows that the URLs work, whatever the last probe has found.
+        if self.is_dialled() { None } else { self.address_fault }
     }
 
     fn is_dialled(&self) -> bool {
@@ -71,7 +75,12 @@ impl PeerList {
     }
 
     pub(super) fn urls(&self) -> Vec<String> {
-        self.peers.values().flat_map(|peer| peer.state.load().urls.clone()).map(|url| url.to_string()).collect()
+        let mut urls = Vec::new();
+        for peer in self.peers.values() {
+            let state = peer.state.load();
+            urls.extend(state.urls.iter().map(Url::to_string));
+        }
+        urls
     }
 }
 
@@ -199,6 +208,7 @@ impl Peers {
         }
         for (id, peer) in old_peers {
             if peer.is_unlisted {
+                // This peer did not come from the list, so its absence does not mean that it was removed.
                 self.list.peers.insert(id, peer);
             } else {
                 peer.actor.control(messages::Control::Stop);
@@ -209,15 +219,23 @@ impl Peers {
     }
 
     fn add_unlisted(&mut self, id: u64, peer_urls: &[String], turn: &mut Turn<Self>) {
-        let urls = parse_urls(peer_urls);
-        let is_new = !self.list.peers.contains_key(&id) && id != self.shared.member_id && id != 0;
-        let has_room = self.list.peers.values().filter(|peer| peer.is_unlisted).count() < UNLISTED_PEERS_MAX;
-        if is_new && has_room && !urls.is_empty() && !self.shared.events.is_removed(id) {
-            tracing::info!(peer = hex(id), urls = ?peer_urls, "connecting to a member that is not in the member list yet");
-            let peer = self.start_peer(id, urls, turn);
-            self.list.peers.insert(id, peer);
-            self.publish();
+        let is_other_member = id != 0 && id != self.shared.member_id;
+        if !is_other_member || self.list.peers.contains_key(&id) {
+            return;
         }
+        let unlisted_count = self.list.peers.values().filter(|peer| peer.is_unlisted).count();
+        if unlisted_count >= UNLISTED_PEERS_MAX {
+            return;
+        }
+        let urls = parse_urls(peer_urls);
+        // The list of another member can be old, too, and still contain a removed member.
+        if urls.is_empty() || self.shared.events.is_removed(id) {
+            return;
+        }
+        tracing::info!(peer = hex(id), urls = ?peer_urls, "connecting to a member that is not in the member list yet");
+        let peer = self.start_peer(id, urls, turn);
+        self.list.peers.insert(id, peer);
+        self.publish();
     }
 
     /// Messages can be sent to the result at once. They wait in the mailbox until the actor runs.
@@ -229,7 +247,7 @@ impl Peers {
         if self.labels.len() < LABELS_MAX {
             self.labels.insert(id);
         }
-        let label = hex(if self.labels.contains(&id) { id } else { 0 });
+        let label = if self.labels.contains(&id) { hex(id) } else { hex(0) };
         let peer = PeerHandle {
             actor,
             state: Arc::new(ArcSwap::from_pointee(PeerState::new(urls))),
@@ -238,7 +256,8 @@ impl Peers {
             is_unlisted: true,
         };
         turn.run(Effect::StartPeer { id, peer: peer.clone(), mailbox }, NO_TIMEOUT, Message::PeerStarted);
-        if !std::mem::replace(&mut self.is_checking_address, true) {
+        if !self.is_checking_address {
+            self.is_checking_address = true;
             turn.after(ADDRESS_CHECK_INTERVAL, Message::CheckAddress);
         }
         peer
@@ -250,8 +269,12 @@ impl Peers {
 
     fn forward(&self, message: raftpb::Message) {
         let snapshot = SnapshotRequest::of(&message);
-        let is_sent = self.list.peers.get(&message.to()).is_some_and(|peer| peer.send(message));
-        if let Some(request) = snapshot.filter(|_| !is_sent) {
+        let is_sent = match self.list.peers.get(&message.to()) {
+            Some(peer) => peer.send(message),
+            None => false,
+        };
+        // Raft must learn of a dropped snapshot, because it waits for the result.
+        if !is_sent && let Some(request) = snapshot {
             self.shared.events.on_snapshot_sent(request, false);
         }
     }
@@ -260,11 +283,20 @@ impl Peers {
         let urls = self.list.urls();
         // If this is the only member of its cluster, its own list is the newest.
         let is_alone = urls.is_empty() && self.shared.events.is_listed(self.shared.member_id);
-        let has_just_fetched = self.fetched_at.is_some_and(|at| turn.now < at + FETCH_INTERVAL);
-        if is_alone || has_just_fetched || self.list.peers.contains_key(&id) {
+        if is_alone {
+            return;
+        }
+        // The sender got its peer actor after its request was refused.
+        if self.list.peers.contains_key(&id) {
+            return;
+        }
+        if let Some(fetched_at) = self.fetched_at
+            && turn.now < fetched_at + FETCH_INTERVAL
+        {
             return;
         }
         self.fetched_at = Some(turn.now);
+        // A member that has just joined knows no other member, so it can only ask the sender.
         let effect = if urls.is_empty() {
             Effect::FetchSendersList(sender_urls)
         } else {
@@ -274,7 +306,11 @@ impl Peers {
     }
 
     fn on_lists_fetched(&mut self, members: &[Member], sender_urls: Vec<String>, turn: &mut Turn<Self>) {
-        self.unanswered_fetches = if members.is_empty() { self.unanswered_fetches.saturating_add(1) } else { 0 };
+        if members.is_empty() {
+            self.unanswered_fetches = self.unanswered_fetches.saturating_add(1);
+        } else {
+            self.unanswered_fetches = 0;
+        }
         // All members can have been replaced while this member was down.
         if self.unanswered_fetches > UNANSWERED_FETCHES_MAX {
             turn.run(Effect::FetchSendersList(sender_urls), NO_TIMEOUT, Message::SendersListFetched(Vec::new()));
@@ -300,7 +336,8 @@ impl Peers {
     }
 
     fn set_address_fault(&mut self, fault: Option<AddressFault>, turn: &mut Turn<Self>) {
-        if std::mem::replace(&mut self.list.address_fault, fault) != fault {
+        if self.list.address_fault != fault {
+            self.list.address_fault = fault;
             self.publish();
         }
         self.is_checking_address = !self.list.peers.is_empty();
@@ -339,9 +376,10 @@ impl Actor for Peers {
             }
             Control::AddUnlisted { id, urls } => self.add_unlisted(id, &urls, turn),
             Control::Stop => {
-                for peer in std::mem::take(&mut self.list.peers).values() {
+                for peer in self.list.peers.values() {
                     peer.actor.control(messages::Control::Stop);
                 }
+                self.list.peers.clear();
                 self.publish();
                 return Flow::Stop;
             }
@@ -380,8 +418,13 @@ impl PeersEffects {
     /// Returns the members in the lists that are available at `urls`.
     async fn fetch_members(&self, urls: &[String]) -> Vec<Member> {
         let lists = ask_all(urls, |url| self.client.members(url, FETCH_TIMEOUT)).await;
-        let of_this_cluster = lists.into_iter().flatten().filter(|list| list.cluster_id == self.shared.cluster_id);
-        of_this_cluster.flat_map(|list| list.members).collect()
+        let mut members = Vec::new();
+        for list in lists.into_iter().flatten() {
+            if list.cluster_id == self.shared.cluster_id {
+                members.extend(list.members);
+            }
+        }
+        members
     }
 }
 

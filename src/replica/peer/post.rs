@@ -1,10 +1,11 @@
-//! The effects that send POST requests to another member. Each request contains one raft message, or a database snapshot.
+//! The effects that send POST requests to another member. Each request contains one raft message, or a database
+//! snapshot.
 
 use std::{
     io,
     pin::Pin,
     sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -12,14 +13,14 @@ use actd_client::pb::raftpb::Message;
 use actd_kit::go::Url;
 use actd_store::cluster::ids::hex;
 use bytes::{Bytes, BytesMut};
-use http::{Method, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::{self, Body, Frame, SizeHint};
 use prost::Message as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    actor::{IdleConnections, Target},
+    actor::{Connection, IdleConnections, Target},
     codec, dial, identity,
     messages::Failure,
     metrics::PeerMetrics,
@@ -27,7 +28,10 @@ use super::{
     resume::{self, SentChunks},
     wire::STREAM_IO_TIMEOUT,
 };
-use crate::snapshotter::{Database, Format};
+use crate::snapshotter::{
+    Database, Format,
+    transfer::{NO_ROOM, snapshot_index},
+};
 
 impl Target {
     pub(super) async fn post(&self, url: Url, message: Message, idle: &IdleConnections) -> Result<(), Failure> {
@@ -36,31 +40,35 @@ impl Target {
         let request =
             self.shared.request(Method::POST, &url, "/raft").header(header::CONTENT_TYPE, "application/protobuf");
         let request = request.body(Full::new(body.clone())).map_err(Failure::other)?;
-        let mut answered = None;
-        if let Some(mut connection) = idle.take(&url)
-            && connection.ready().await.is_ok()
-        {
-            match connection.try_send_request(request.clone()).await {
-                Ok(response) => answered = Some((connection, response)),
-                // The other member closed the idle connection before anything was sent, so it is safe to use a new one.
-                Err(e) if e.message().is_some() => {}
-                // The message may have arrived, so do not send it again: a forwarded proposal must not take effect twice.
-                Err(e) => return Err(Failure::of_connection(e.error())),
-            }
-        }
-        let (connection, response) = match answered {
-            Some(answered) => answered,
-            None => {
-                let connecting = dial::connect(&url, self.shared.post_options());
-                let mut connection = connecting.await.map_err(|e| Failure::of_connection(&e))?;
-                let response = connection.send_request(request).await.map_err(|e| Failure::of_connection(&e))?;
-                (connection, response)
-            }
-        };
+        let (connection, response) = self.send_post(&url, request, idle).await?;
         check_response(response).await?;
         idle.add(url, connection);
         self.peer.metrics.sent_bytes.increment(body.len() as u64);
         Ok(())
+    }
+
+    /// Sends the request on an idle connection, or else on a new one. Returns the connection with the response.
+    async fn send_post(
+        &self,
+        url: &Url,
+        request: Request<Full<Bytes>>,
+        idle: &IdleConnections,
+    ) -> Result<(Connection, Response<body::Incoming>), Failure> {
+        if let Some(mut connection) = idle.take(url)
+            && connection.ready().await.is_ok()
+        {
+            match connection.try_send_request(request.clone()).await {
+                Ok(response) => return Ok((connection, response)),
+                // The other member closed the idle connection before anything was sent, so a new one is safe.
+                Err(e) if e.message().is_some() => {}
+                // The message may have arrived. It is not sent again, because a proposal must not take effect twice.
+                Err(e) => return Err(Failure::of_connection(e.error())),
+            }
+        }
+        let connecting = dial::connect(url, self.shared.post_options());
+        let mut connection = connecting.await.map_err(|e| Failure::of_connection(&e))?;
+        let response = connection.send_request(request).await.map_err(|e| Failure::of_connection(&e))?;
+        Ok((connection, response))
     }
 
     /// Sends a database snapshot to the other member. `message` is the `MsgSnap` that this member's raft wants to send.
@@ -88,11 +96,12 @@ impl Target {
         self.peer.state.load().urls.first().cloned().ok_or_else(|| Failure::other("no URL"))
     }
 
-    /// Returns the size of the database.
+    /// Posts the database, and resumes the transfer if its connection breaks. Returns the size of the database.
     async fn post_snapshot(&self, message: &Message, database: Database, format: Format) -> Result<u64, Failure> {
         let mut head = BytesMut::new();
         codec::put_length_prefixed(message, &mut head);
-        let transfer_id = (format == Format::Records).then(identity::random);
+        // Only records can be resumed on a new connection. The id tells the receiver which transfer continues.
+        let transfer_id = if format == Format::Records { Some(identity::random()) } else { None };
         let shared_chunks = Arc::new(Mutex::new(SentChunks::new(database.chunks, transfer_id.is_some())));
         let chunks = || shared_chunks.lock().unwrap_or_else(PoisonError::into_inner);
         let path = if transfer_id.is_some() { resume::RECORDS_PATH } else { "/raft/snapshot" };
@@ -108,18 +117,25 @@ impl Target {
                 metrics: self.peer.metrics.clone(),
             };
             let transfer = transfer_id.map(|id| resume::TransferHeader { id, position });
-            let reason = match self.post_transfer(&self.current_url()?, path, transfer, body).await {
-                Ok(response) => return check_response(response).await.map(|()| chunks().end),
+            let url = self.current_url()?;
+            let reason = match self.post_transfer(&url, path, transfer, body).await {
+                Ok(response) => {
+                    check_response(response).await?;
+                    return Ok(chunks().end);
+                }
                 Err(e) => dial::error_chain(&e),
             };
+
+            // The connection has broken. The transfer continues at the first byte that the receiver lacks.
             let failure = |detail: &str| Failure::other(format!("{reason}; {detail}"));
-            let (can_resume, sent) = {
-                let chunks = chunks();
-                (chunks.can_resume, chunks.end)
-            };
-            let Some(id) = transfer_id.filter(|_| can_resume && sent > 0) else { return Err(Failure::other(reason)) };
+            let Some(id) = transfer_id else { return Err(Failure::other(reason)) };
+            let SentChunks { can_resume, end: sent, .. } = *chunks();
+            if !can_resume || sent == 0 {
+                return Err(Failure::other(reason));
+            }
             let received = match self.ask_position(id).await {
                 Ok(Some(received)) => received,
+                // The transfer has succeeded, and only its response was lost.
                 Ok(None) => return Ok(sent),
                 Err(no_room @ Failure::NoRoom(_)) => return Err(no_room),
                 Err(e) => return Err(failure(&e.to_string())),
@@ -147,14 +163,19 @@ impl Target {
             let ask = self.post_transfer(&url, resume::POSITION_PATH, Some(transfer), Full::<Bytes>::default());
             match timeout(STREAM_IO_TIMEOUT, ask).await {
                 Ok(Ok(response)) if response.status() == StatusCode::OK => {
-                    // This fails if the connection breaks again.
-                    if let Ok(position) = read_refusal_text(response.into_body()).await.parse() {
+                    let text = read_refusal_text(response.into_body()).await;
+                    // The text is no number if the connection has broken again.
+                    if let Ok(position) = text.parse() {
                         return Ok(Some(position));
                     }
                 }
-                Ok(Ok(response)) => return check_response(response).await.map(|()| None),
+                Ok(Ok(response)) => {
+                    check_response(response).await?;
+                    return Ok(None);
+                }
                 // The receiver's process has ended, so its incomplete store is lost.
                 Ok(Err(e)) if e.kind() == io::ErrorKind::ConnectionRefused => return Err(Failure::of_connection(&e)),
+                // The network may recover before the deadline.
                 Ok(Err(_)) | Err(_) => {}
             }
         }
@@ -188,18 +209,11 @@ async fn check_response(response: Response<body::Incoming>) -> Result<(), Failur
         StatusCode::NO_CONTENT => Ok(()),
         StatusCode::FORBIDDEN => Err(Failure::OwnRemoval),
         status => {
-            let reason = format!("{status}: {}", read_refusal_text(response.into_body()).await);
-            Err(if reason.contains(crate::snapshotter::transfer::NO_ROOM) {
-                Failure::NoRoom(reason)
-            } else {
-                Failure::other(reason)
-            })
+            let text = read_refusal_text(response.into_body()).await;
+            let reason = format!("{status}: {text}");
+            if reason.contains(NO_ROOM) { Err(Failure::NoRoom(reason)) } else { Err(Failure::other(reason)) }
         }
     }
-}
-
-fn snapshot_index(message: &Message) -> u64 {
-    message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).map_or(0, |m| m.index())
 }
 
 /// The body of the POST request that sends a database snapshot: the encoded raft message, followed by the database.
@@ -218,24 +232,25 @@ impl Body for SnapshotBody {
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        let next = match self.head.take() {
-            Some(head) => Poll::Ready(Some(Ok(head))),
+        let bytes = match self.head.take() {
+            Some(head) => head,
             None => {
-                let next = self.chunks.lock().unwrap_or_else(PoisonError::into_inner).poll_at(self.position, cx);
-                if let Poll::Ready(Some(Ok(chunk))) = &next {
-                    self.position += chunk.len() as u64;
-                }
-                next
+                let polled = self.chunks.lock().unwrap_or_else(PoisonError::into_inner).poll_at(self.position, cx);
+                let Some(chunk) = ready!(polled) else { return Poll::Ready(None) };
+                let chunk = chunk?;
+                self.position += chunk.len() as u64;
+                chunk
             }
         };
-        next.map_ok(|bytes| {
-            self.metrics.snapshot_steps.fetch_add(1, Relaxed);
-            self.metrics.sent_bytes.increment(bytes.len() as u64);
-            Frame::data(bytes)
-        })
+        self.metrics.snapshot_steps.fetch_add(1, Relaxed);
+        self.metrics.sent_bytes.increment(bytes.len() as u64);
+        Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.length.map_or_else(SizeHint::default, SizeHint::with_exact)
+        match self.length {
+            Some(length) => SizeHint::with_exact(length),
+            None => SizeHint::default(),
+        }
     }
 }

@@ -38,9 +38,10 @@ pub(super) struct PeerHandle {
 impl PeerHandle {
     /// Puts a message of raft into the mailbox. Returns false if it was dropped.
     pub(super) fn send(&self, message: raftpb::Message) -> bool {
-        let is_accepted = match is_control(&message) {
-            true => self.actor.control(Control::Send(Box::new(message))),
-            false => self.actor.try_send(Message::Send(message)).is_ok(),
+        let is_accepted = if is_control(&message) {
+            self.actor.control(Control::Send(Box::new(message)))
+        } else {
+            self.actor.try_send(Message::Send(message)).is_ok()
         };
         if !is_accepted {
             self.metrics.sent_failures.increment(1);
@@ -95,8 +96,12 @@ impl PeerState {
     }
 
     pub(super) fn current_address_fault(&self, now: Instant) -> Option<AddressFault> {
-        let ReportedFault { fault, reported_at } = self.address_fault.filter(|_| !self.answers_at_url())?;
-        (now < reported_at + ADDRESS_FAULT_AGE_MAX).then_some(fault)
+        // A stream from the member's URL shows that the URL works, whatever the member has reported before.
+        if self.answers_at_url() {
+            return None;
+        }
+        let ReportedFault { fault, reported_at } = self.address_fault?;
+        if now < reported_at + ADDRESS_FAULT_AGE_MAX { Some(fault) } else { None }
     }
 
     /// Returns the link to this peer, whose member ID is `id`.

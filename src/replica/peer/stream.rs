@@ -69,19 +69,26 @@ impl StreamQueue {
             return self.control.try_send(message).is_ok();
         }
         let bytes = message_bytes(&message);
-        let queued = self.state.queued_bytes.fetch_add(bytes, Relaxed);
-        let has_room = queued == 0 || queued + bytes <= buffer_bytes(QUEUE_BYTES_MAX);
-        let accepted = has_room && self.messages.try_send(message).is_ok();
-        if !accepted {
-            self.state.queued_bytes.fetch_sub(bytes, Relaxed);
+        // The bytes are counted before the message is queued, because the body subtracts them as soon as it has it.
+        let earlier_bytes = self.state.queued_bytes.fetch_add(bytes, Relaxed);
+        let has_room = earlier_bytes == 0 || earlier_bytes + bytes <= buffer_bytes(QUEUE_BYTES_MAX);
+        if has_room {
+            let sent = self.messages.try_send(message);
+            if sent.is_ok() {
+                return true;
+            }
         }
-        accepted
+        self.state.queued_bytes.fetch_sub(bytes, Relaxed);
+        false
     }
 
     /// Queues a message without entries, unless the stream is slow and the space may be needed for raft's messages.
     pub(crate) fn push_if_idle(&self, message: Message) -> bool {
         let queued = QUEUE_MAX - self.control.capacity();
-        queued < IDLE_QUEUE_MAX && self.try_push(message)
+        if queued >= IDLE_QUEUE_MAX {
+            return false;
+        }
+        self.try_push(message)
     }
 
     pub(crate) fn is_disconnected(&self) -> bool {
@@ -120,6 +127,7 @@ pub(crate) fn new_stream(
     let state = Arc::new(QueueState::default());
     let mut heartbeat = interval(LINK_HEARTBEAT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Without a reset, the first tick would come at once.
     heartbeat.reset();
     let body = StreamBody {
         control,
@@ -134,10 +142,13 @@ pub(crate) fn new_stream(
     (StreamQueue { control: control_sender, messages: sender, state }, body)
 }
 
-/// Polls for the next message. `try_recv` comes first, because `poll_recv` returns `Pending` if tokio wants this task to
-/// yield, even if messages are queued.
+/// Polls for the next message. `try_recv` comes first, because `poll_recv` returns `Pending` if tokio wants this task
+/// to yield, even if messages are queued.
 fn poll_message(messages: &mut mpsc::Receiver<Message>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
-    messages.try_recv().map_or_else(|_| messages.poll_recv(cx), |message| Poll::Ready(Some(message)))
+    match messages.try_recv() {
+        Ok(message) => Poll::Ready(Some(message)),
+        Err(_) => messages.poll_recv(cx),
+    }
 }
 
 impl StreamBody {
@@ -178,12 +189,14 @@ impl Body for StreamBody {
         if this.chunk.is_empty() {
             return Poll::Pending;
         }
-        Poll::Ready(Some(Ok(Frame::data(this.chunk.split().freeze()))))
+        let chunk = this.chunk.split().freeze();
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 }
 
 impl Drop for StreamBody {
     fn drop(&mut self) {
+        // The flag is set first. The core reads it to tell this stream from a newer one.
         self.state.disconnected.store(true, Relaxed);
         if let Some(on_disconnect) = self.on_disconnect.take() {
             on_disconnect();

@@ -29,8 +29,9 @@ pub fn start(
     storage: Arc<dyn Storage>,
     metrics: Metrics,
 ) {
-    let environment =
-        Threads { storage, metrics, stats: mailbox.stats.clone(), rate: mailbox.stats.knob("bytes_per_second") };
+    let stats = mailbox.stats.clone();
+    let rate = stats.knob("bytes_per_second");
+    let environment = Threads { storage, metrics, stats, rate };
     actor_threads.start(mailbox, environment, move || SnapshotterActor::new(handle));
 }
 
@@ -56,7 +57,8 @@ impl Actor for SnapshotterActor {
     fn on_message(&mut self, message: Message, _: &mut Turn<Self>) {
         match message {
             Message::Start(job) => {
-                if !self.core.add(job) {
+                let is_queued = self.core.add(job);
+                if !is_queued {
                     self.handle.sender.stats.count_refusal(Refusal::Dropped);
                 }
             }
@@ -76,6 +78,7 @@ impl Actor for SnapshotterActor {
     }
 }
 
+/// Carries out the effects of the snapshotter: runs each job on a new thread.
 struct Threads {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
@@ -100,7 +103,9 @@ impl Environment<SnapshotterActor> for Threads {
                 send_download(&*storage, &mut *client, &rate, &metrics);
             }
         };
-        if let Err(e) = self.stats.run_job(jobs::run_on_thread(kind.name(), run)).await {
+        let running = jobs::run_on_thread(kind.name(), run);
+        let ended = self.stats.run_job(running).await;
+        if let Err(e) = ended {
             tracing::warn!(job = kind.name(), "cannot transfer the store: {e}");
         }
         Message::JobEnded(kind)

@@ -65,21 +65,25 @@ impl<J> JobQueue<J> {
 
     /// Adds a job. Returns false if the job was dropped, because too many wait.
     fn add(&mut self, job: J) -> bool {
-        let has_room = self.waiting.len() < WAITING_MAX;
-        if has_room {
-            self.waiting.push_back(job);
+        if self.waiting.len() >= WAITING_MAX {
+            return false;
         }
-        has_room
+        self.waiting.push_back(job);
+        true
     }
 
     /// Returns the next job if it may run now. The caller must call [`Self::end`] when the job has ended.
     fn start_next(&mut self) -> Option<J> {
-        let job = if self.running < self.kind.running_max() { self.waiting.pop_front() } else { None };
-        self.running += usize::from(job.is_some());
-        job
+        if self.running >= self.kind.running_max() {
+            return None;
+        }
+        let job = self.waiting.pop_front()?;
+        self.running += 1;
+        Some(job)
     }
 
     fn end(&mut self) {
+        debug_assert!(self.running > 0, "only a running job can end");
         self.running -= 1;
     }
 }

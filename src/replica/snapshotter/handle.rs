@@ -39,7 +39,8 @@ impl SnapshotterHandle {
     /// Returns why this member has no room for the snapshots that the leader sends.
     pub fn refusal(&self, now: Instant) -> Option<String> {
         let refusal = self.last_refusal.load_full()?;
-        (now.saturating_duration_since(refusal.at) < REFUSAL_AGE_MAX).then(|| refusal.reason.clone())
+        let age = now.saturating_duration_since(refusal.at);
+        if age < REFUSAL_AGE_MAX { Some(refusal.reason.clone()) } else { None }
     }
 
     /// Runs `job` as soon as the limit of its kind allows this. If the job cannot run, it is dropped.

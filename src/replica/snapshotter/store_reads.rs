@@ -1,4 +1,5 @@
-//! Shows whether the snapshots for other members wait for this member's own disk, and not for a receiver or a rate limit.
+//! Shows whether the snapshots for other members wait for this member's own disk, and not for a receiver or a rate
+//! limit.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
@@ -12,12 +13,17 @@ pub struct StoreReads {
 }
 
 /// Exists while a job reads the store.
-pub(super) struct Reading<'a>(&'a StoreReads);
+pub(super) struct Reading<'a> {
+    reads: &'a StoreReads,
+}
 
 impl StoreReads {
     /// Returns `None` if no job reads the store. If the result stays the same number, a read hangs.
     pub fn current_step(&self) -> Option<u64> {
-        (self.in_progress.load(Relaxed) > 0).then(|| self.step.load(Relaxed))
+        if self.in_progress.load(Relaxed) == 0 {
+            return None;
+        }
+        Some(self.step.load(Relaxed))
     }
 
     pub(super) fn begin(&self) -> Reading<'_> {
@@ -28,7 +34,7 @@ impl StoreReads {
         {
             machine.sleep(delay);
         }
-        Reading(self)
+        Reading { reads: self }
     }
 
     pub(super) fn count_step(&self) {
@@ -38,6 +44,6 @@ impl StoreReads {
 
 impl Drop for Reading<'_> {
     fn drop(&mut self) {
-        self.0.in_progress.fetch_sub(1, Relaxed);
+        self.reads.in_progress.fetch_sub(1, Relaxed);
     }
 }

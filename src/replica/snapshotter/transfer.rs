@@ -8,7 +8,8 @@
 //!    completes the installation.
 //! 4. The applier calls [`install`], which replaces the store.
 //!
-//! If only the connection breaks, the transfer continues (`peer::resume`). If a step fails, the leader's raft starts again after a pause.
+//! If only the connection breaks, the transfer continues (`peer::resume`). If a step fails, the leader's raft starts
+//! again after a pause.
 
 use std::{
     fs::File,
@@ -95,31 +96,37 @@ pub struct StoreTransfers {
     pub incoming_file: PathBuf,
 }
 
-/// The refusal of a member that has no room for a snapshot. The leader then waits before it tries again. This text is a part of the
-/// peer protocol, so it must not change.
+/// The refusal of a member that has no room for a snapshot. The leader then waits before it tries again. This text is a
+/// part of the peer protocol, so it must not change.
 pub(crate) const NO_ROOM: &str = "not enough disk space for the database";
 
 /// How long to wait until this member has applied all entries that the database must contain.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of chunks that are queued between the thread that reads rows and the connection that sends them.
 const CHUNKS_MAX: usize = 8;
-/// The size of chunks while their rate is limited. Larger ones would fill a narrow link for a moment, and the pauses between them
-/// could reach the timeout of the receiver.
+/// The size of chunks while their rate is limited. Larger ones would fill a narrow link for a moment, and the pauses
+/// between them could reach the timeout of the receiver.
 const LIMITED_CHUNK_BYTES: usize = 32 << 10;
 
 impl DatabaseSnapshots for StoreTransfers {
     fn open(&self, message: Message, format: Format) -> BoxFuture<'static, io::Result<(Message, Database)>> {
-        let (view, snapshotter) = (self.view.clone(), self.snapshotter.clone());
+        let view = self.view.clone();
+        let snapshotter = self.snapshotter.clone();
         async move {
-            let index = message.snapshot.as_ref().and_then(|s| s.metadata.as_ref()).and_then(|m| m.index).unwrap_or(0);
+            // The database must contain at least the entries that raft has asked for.
+            let index = snapshot_index(&message);
             let applied = view.until(|view| view.applied_index >= index);
             tokio::time::timeout(APPLY_TIMEOUT, applied).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
             let (prepared_sender, prepared) = oneshot::channel();
             let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
             let reads = snapshotter.store_reads.clone();
-            snapshotter.run(Job::Send(Box::new(SendJob { message, format, view, reads, prepared_sender, chunks })));
-            let no_answer = |_| io::Error::other("the snapshotter could not read the store");
-            let (message, length) = prepared.await.map_err(no_answer)??;
+            let job = SendJob { message, format, view, reads, prepared_sender, chunks };
+            snapshotter.run(Job::Send(Box::new(job)));
+            // The channel closes without an answer if the job was dropped, or has panicked.
+            let Ok(prepared) = prepared.await else {
+                return Err(io::Error::other("the snapshotter could not read the store"));
+            };
+            let (message, length) = prepared?;
             Ok((message, Database { length, chunks: receiver }))
         }
         .boxed()
@@ -128,13 +135,23 @@ impl DatabaseSnapshots for StoreTransfers {
     fn receive(&self, message: Message, database: Database) -> BoxFuture<'static, Result<(), String>> {
         let transfers = self.clone();
         let (result_sender, result) = oneshot::channel();
-        self.snapshotter.run(Job::Receive(Box::new(ReceiveJob { transfers, message, database, result_sender })));
+        let job = ReceiveJob { transfers, message, database, result_sender };
+        self.snapshotter.run(Job::Receive(Box::new(job)));
         async {
-            let result =
-                result.await.unwrap_or_else(|_| Err(anyhow::anyhow!("the snapshotter could not receive the database")));
-            result.map_err(|e| format!("{e:#}"))
+            match result.await {
+                Ok(result) => result.map_err(|e| format!("{e:#}")),
+                Err(_) => Err("the snapshotter could not receive the database".to_owned()),
+            }
         }
         .boxed()
+    }
+}
+
+/// Returns the index of the snapshot in a `MsgSnap`, or 0 if it has none.
+pub(crate) fn snapshot_index(message: &Message) -> u64 {
+    match &message.snapshot {
+        Some(Snapshot { metadata: Some(metadata), .. }) => metadata.index(),
+        _ => 0,
     }
 }
 
@@ -157,14 +174,15 @@ pub struct ReceiveJob {
 impl ReceiveJob {
     pub(super) fn run(self) {
         // The other member may have disconnected while this job was waiting.
-        if !self.result_sender.is_closed() {
-            let last_refusal = &self.transfers.snapshotter.last_refusal;
-            let earlier_refusal = last_refusal.load_full();
-            let result = self.transfers.receive_database(self.message, self.database);
-            // Only the refusal of the newest snapshot counts.
-            last_refusal.compare_and_swap(&earlier_refusal, None);
-            let _ = self.result_sender.send(result);
+        if self.result_sender.is_closed() {
+            return;
         }
+        let last_refusal = &self.transfers.snapshotter.last_refusal;
+        let earlier_refusal = last_refusal.load_full();
+        let result = self.transfers.receive_database(self.message, self.database);
+        // Only the newest snapshot counts. This clears an earlier refusal, but keeps one that this job has stored.
+        last_refusal.compare_and_swap(&earlier_refusal, None);
+        let _ = self.result_sender.send(result);
     }
 }
 
@@ -174,53 +192,36 @@ enum Content {
     Records(Arc<apply::View>),
 }
 
-/// Sends the store to `chunks`. Before the first chunk, adds the index, term and members
-/// of this data to `message`, and passes the completed message and the length of the database to `prepared_sender`.
+/// Sends the store to `chunks`. Before the first chunk, adds the index, term and members of this data to `message`, and
+/// passes the completed message and the length of the database to `prepared_sender`.
 pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
     let SendJob { mut message, format, view, reads, prepared_sender, chunks } = job;
     let mut reading = Some(reads.begin());
-    // Load the view first, because its key index must not be newer than the rows.
-    let view = (format == Format::Records).then(|| view.load_full());
-    let prepare = || -> Result<_, Error> {
-        let export = Export::take(storage)?;
-        let content = match view {
-            Some(view) => Content::Records(view),
-            None => Content::File(export.measure(&mut || {
-                reads.count_step();
-                !prepared_sender.is_closed()
-            })?),
-        };
-        Ok((export, content))
-    };
-    let (export, content) = match prepare() {
-        Ok(prepared) => prepared,
+    let taken = take_export(storage, format, &view, &mut || {
+        reads.count_step();
+        !prepared_sender.is_closed()
+    });
+    let (export, content) = match taken {
+        Ok(taken) => taken,
         Err(e) => {
             let _ = prepared_sender.send(Err(io::Error::other(e)));
             return;
         }
     };
-    let metadata = SnapshotMetadata {
-        conf_state: Some(export.members().conf_state()),
-        index: Some(export.index()),
-        term: Some(export.term()),
+    describe_export(&mut message, &export, &content);
+    let length = match &content {
+        Content::File(layout) => Some(layout.file_len()),
+        Content::Records(_) => None,
     };
-    let (context, length) = match &content {
-        Content::File(layout) => (layout.checksum.to_context(), Some(layout.file_len())),
-        Content::Records(view) => (records::to_context(view.kv.sizes.in_use), None),
-    };
-    message.context = Some(context.into());
-    message.snapshot =
-        Some(Snapshot { data: Some(v2_member_tree::encode(export.members()).into()), metadata: Some(metadata) });
-    if prepared_sender.send(Ok((message, length))).is_err() {
+    let answered = prepared_sender.send(Ok((message, length)));
+    if answered.is_err() {
+        // The transfer was cancelled meanwhile.
         return;
     }
-    let sink = &mut |mut chunk: Bytes| {
+    let sink = &mut |chunk: Bytes| {
+        // A wait for the receiver or for the rate must not look like a disk that hangs.
         drop(reading.take());
-        while !chunk.is_empty() {
-            let length = if rate.value() == UNLIMITED { chunk.len() } else { chunk.len().min(LIMITED_CHUNK_BYTES) };
-            rate.sleep_for(length);
-            block_on(chunks.send(Ok(chunk.split_to(length)))).map_err(|_| Error::Disconnected)?;
-        }
+        send_chunk(chunk, &chunks, rate)?;
         reading = Some(reads.begin());
         Ok(())
     };
@@ -243,26 +244,73 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
     }
 }
 
+/// Takes a snapshot of the store. For a file, also measures it, as long as `is_connected` returns true.
+fn take_export(
+    storage: &dyn Storage,
+    format: Format,
+    view: &ViewCell,
+    is_connected: &mut dyn FnMut() -> bool,
+) -> Result<(Export, Content), Error> {
+    match format {
+        Format::Records => {
+            // Load the view first, because its key index must not be newer than the rows.
+            let view = view.load_full();
+            let export = Export::take(storage)?;
+            Ok((export, Content::Records(view)))
+        }
+        Format::File => {
+            let export = Export::take(storage)?;
+            let layout = export.measure(is_connected)?;
+            Ok((export, Content::File(layout)))
+        }
+    }
+}
+
+/// Writes the index, term and members of the export into the `MsgSnap`. They can be newer than raft has asked for.
+fn describe_export(message: &mut Message, export: &Export, content: &Content) {
+    let metadata = SnapshotMetadata {
+        conf_state: Some(export.members().conf_state()),
+        index: Some(export.index()),
+        term: Some(export.term()),
+    };
+    let context = match content {
+        Content::File(layout) => layout.checksum.to_context(),
+        Content::Records(view) => records::to_context(view.kv.sizes.in_use),
+    };
+    let member_tree = v2_member_tree::encode(export.members());
+    message.context = Some(context.into());
+    message.snapshot = Some(Snapshot { data: Some(member_tree.into()), metadata: Some(metadata) });
+}
+
+/// Passes a chunk to the connection. Blocks until the rate allows this, and the connection has room.
+fn send_chunk(mut chunk: Bytes, chunks: &mpsc::Sender<io::Result<Bytes>>, rate: &Knob) -> Result<(), Error> {
+    while !chunk.is_empty() {
+        let length = if rate.value() == UNLIMITED { chunk.len() } else { chunk.len().min(LIMITED_CHUNK_BYTES) };
+        rate.sleep_for(length);
+        let part = chunk.split_to(length);
+        block_on(chunks.send(Ok(part))).map_err(|_| Error::Disconnected)?;
+    }
+    Ok(())
+}
+
 impl StoreTransfers {
     /// Builds a store from a database of another member, and passes the snapshot message to raft. Returns when the new
     /// store is in use, or was ignored because raft does not need it.
     fn receive_database(&self, message: Message, database: Database) -> anyhow::Result<()> {
-        let meta = message.snapshot.as_ref().and_then(|s| s.metadata.clone()).unwrap_or_default();
-        let expected = ExpectedSnapshot {
-            index: meta.index.unwrap_or(0),
-            term: meta.term.unwrap_or(0),
-            conf_state: meta.conf_state.unwrap_or_default(),
-            checksum: message.context.as_deref().and_then(Checksum::from_context),
-        };
+        let expected = expected_snapshot(&message);
         // The new store needs space beside the current one.
-        ensure!(!(self.is_disk_full)(), self.refuse_for_lack_of_room("the disk is almost full"));
+        if (self.is_disk_full)() {
+            bail!(self.refuse_for_lack_of_room("the disk is almost full"));
+        }
         let index = expected.index;
         let is_newer = index > self.view.load().applied_index;
         let began = Instant::now();
-        let built = match records::from_context(message.context()) {
-            _ if !is_newer => skip_database(database),
-            Some(store_bytes) => self.build_from_records(database, store_bytes, &expected),
-            None => self.build_from_file(database, &expected),
+        let built = if !is_newer {
+            skip_database(database)
+        } else if let Some(store_bytes) = records::from_context(message.context()) {
+            self.build_from_records(database, store_bytes, &expected)
+        } else {
+            self.build_from_file(database, &expected)
         };
         // etcd has the same text. The reason follows in parentheses.
         built.map_err(|e| anyhow::anyhow!("failed to save KV snapshot ({e:#})"))?;
@@ -332,19 +380,35 @@ impl StoreTransfers {
 
     /// Fails if the disk has no room for `bytes` more bytes and [`FREE_SPACE_MIN`].
     fn check_free_space(&self, bytes: u64) -> anyhow::Result<()> {
-        let free = disk::space(&self.incoming_file.with_file_name("."))?.usable_bytes();
+        let dir = self.incoming_file.with_file_name(".");
+        let free = disk::space(&dir)?.usable_bytes();
         let needed = bytes.saturating_add(FREE_SPACE_MIN);
-        ensure!(free >= needed, self.refuse_for_lack_of_room(&format!("{needed} bytes needed, {free} free")));
+        if free < needed {
+            bail!(self.refuse_for_lack_of_room(&format!("{needed} bytes needed, {free} free")));
+        }
         Ok(())
     }
 
     /// Notes the refusal for the monitor, and returns its text.
     fn refuse_for_lack_of_room(&self, details: &str) -> String {
         let reason = format!("{NO_ROOM}: {details}");
-        self.snapshotter
-            .last_refusal
-            .store(Some(Arc::new(RefusedSnapshot { at: Instant::now(), reason: reason.clone() })));
+        let refusal = RefusedSnapshot { at: Instant::now(), reason: reason.clone() };
+        self.snapshotter.last_refusal.store(Some(Arc::new(refusal)));
         reason
+    }
+}
+
+/// Returns what the `MsgSnap` says about the database that follows it.
+fn expected_snapshot(message: &Message) -> ExpectedSnapshot {
+    let metadata = match &message.snapshot {
+        Some(Snapshot { metadata: Some(metadata), .. }) => metadata.clone(),
+        _ => SnapshotMetadata::default(),
+    };
+    ExpectedSnapshot {
+        index: metadata.index(),
+        term: metadata.term(),
+        conf_state: metadata.conf_state.unwrap_or_default(),
+        checksum: message.context.as_deref().and_then(Checksum::from_context),
     }
 }
 
@@ -431,7 +495,8 @@ pub fn install(
     // miss a row retry with the new view.
     let old_store = current_store.replace(new_store);
     core.use_storage(current_store.clone());
-    if let Some(path) = old_name.map(|name| dir.path(&name)) {
+    if let Some(old_name) = old_name {
+        let path = dir.path(&old_name);
         // Delete the old store when the last read or download that uses it has ended. If the process ends earlier, the
         // next start deletes it.
         jobs::start_thread("old-store", move || {
@@ -447,7 +512,7 @@ pub fn install(
 
 /// Deletes a replaced store. If reads or downloads still use it, returns it instead.
 fn delete_if_unused(store: Arc<FjallStorage>, path: &Path) -> Result<(), Arc<FjallStorage>> {
-    // Only a holder of the store can take a new snapshot.
+    // Only a holder of the store can take a new snapshot of it. So without other holders, no new reader can appear.
     if Arc::strong_count(&store) > 1 || store.has_readers() {
         return Err(store);
     }

@@ -29,9 +29,10 @@ pub fn start<M, C>(
     let (sender, mut mailbox) = messages::mailbox();
     mailbox.wake_when_free(raft);
     let mailbox_stats = sender.stats.clone();
-    // The registry takes the value that it first sees for the default.
+    // The knob must fit the memory limit before the actor starts: the registry takes its first value as the default.
     let unsynced_bytes = mailbox_stats.knob("unsynced_bytes");
-    unsynced_bytes.set(actd_kit::memory::buffer_bytes(unsynced_bytes.value() as usize) as u64);
+    let fitted_bytes = actd_kit::memory::buffer_bytes(unsynced_bytes.value() as usize);
+    unsynced_bytes.set(fitted_bytes as u64);
     actor_threads.start(mailbox, (), move || WalWriterActor::new(writer, mailbox_stats, wait_max, notify_raft));
     sender
 }
@@ -39,7 +40,9 @@ pub fn start<M, C>(
 struct WalWriterActor {
     writer: WalWriter,
     mailbox_stats: Arc<Stats>,
+    /// The knob `syncs_per_second`.
     syncs: Knob,
+    /// The longest time that a batch waits for the rate of syncs.
     wait_max: Duration,
     /// The time at which the batch is written, if it waits.
     write_at: Option<Instant>,
@@ -80,7 +83,23 @@ impl WalWriterActor {
         if let Err(e) = self.writer.finish() {
             self.exit_on_error(e);
         }
+        // Dropping the signal tells the server that the log is complete.
         self.stopped_tx = None;
+    }
+
+    /// Returns the time until which the batch waits for the rate of syncs, or `None` if it must be written now.
+    fn next_write_at(&self, now: Instant) -> Option<Instant> {
+        let is_urgent = self.written_number < self.urgent_number;
+        if is_urgent || !self.writer.must_sync() {
+            return None;
+        }
+        // A batch that already waits keeps its time as the deadline, so later appends cannot delay it further.
+        let deadline = self.write_at.unwrap_or(now + self.wait_max);
+        if now >= deadline {
+            return None;
+        }
+        let allowed_at = self.syncs.wait(now)?;
+        Some(allowed_at.min(deadline))
     }
 
     fn exit_on_error(&self, error: Error) -> ! {
@@ -118,46 +137,40 @@ impl Actor for WalWriterActor {
                     self.exit_on_error(e);
                 }
                 (self.notify_raft)(WalNotice::SnapshotRecorded(record.index()));
-                Flow::Continue
             }
-            Control::Hurry(number) => {
-                self.urgent_number = number;
-                Flow::Continue
-            }
-            Control::Idle => {
-                self.writer.wal.free_deleted_segment();
-                Flow::Continue
-            }
+            Control::Hurry(number) => self.urgent_number = number,
+            Control::Idle => self.writer.wal.free_deleted_segment(),
             Control::Stop(stopped_tx) => {
+                // The queued appends must still be written, and a paused actor would leave them in its mailbox.
                 self.mailbox_stats.set_state(ActorState::Running);
                 self.stopped_tx = Some(stopped_tx);
                 self.write_at = None;
-                Flow::Continue
             }
         }
+        Flow::Continue
     }
 
     fn on_turn_end(&mut self, turn: &mut Turn<Self>) {
         if self.stopped_tx.is_some() {
-            return self.finish_stop();
-        }
-        let has_next_turn = self.mailbox_stats.controls.next_batch_max() > 0;
-        if has_next_turn && self.mailbox_stats.depth() >= QUEUED_APPENDS_MAX {
+            self.finish_stop();
             return;
         }
-        let must_sync = self.writer.must_sync();
-        let is_urgent = self.written_number < self.urgent_number;
-        let deadline = self.write_at.take().unwrap_or(turn.now + self.wait_max);
-        if must_sync && !is_urgent && turn.now < deadline {
-            self.write_at = self.syncs.wait(turn.now).map(|until| until.min(deadline));
+        // A long queue joins the batch in the next turn, and shares its sync. A paused actor takes no more appends, so
+        // its batch must not wait for them.
+        let is_paused = self.mailbox_stats.controls.next_batch_max() == 0;
+        if !is_paused && self.mailbox_stats.depth() >= QUEUED_APPENDS_MAX {
+            return;
         }
-        if self.write_at.is_none() {
-            if must_sync {
-                self.syncs.spend_without_debt(1.0, turn.now);
-            }
-            let durable_number = self.writer.write();
-            self.report_durable(durable_number);
+        self.write_at = self.next_write_at(turn.now);
+        if self.write_at.is_some() {
+            return;
         }
+        if self.writer.must_sync() {
+            // This sync may be earlier than the rate allows. Later batches do not wait longer because of that.
+            self.syncs.spend_without_debt(1.0, turn.now);
+        }
+        let durable_number = self.writer.write();
+        self.report_durable(durable_number);
     }
 
     fn next_wake(&self) -> Option<Instant> {

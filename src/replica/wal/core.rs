@@ -38,33 +38,40 @@ impl WalWriter {
             // would use them, although the snapshot has replaced them.
             durable_number = self.write()?;
             let hard_state = append.hard_state.as_ref().expect("a snapshot comes with the hard state that commits it");
-            (self.on_write)(&self.wal.install_snapshot(snapshot, hard_state)?);
+            let stats = self.wal.install_snapshot(snapshot, hard_state)?;
+            (self.on_write)(&stats);
         }
         self.batch.add(append);
-        Ok(if self.batch.bytes < BATCH_BYTES_MAX { durable_number } else { self.write()? })
+        if self.batch.bytes >= BATCH_BYTES_MAX {
+            durable_number = self.write()?;
+        }
+        Ok(durable_number)
     }
 
     /// Writes the batch, and syncs it if one of its appends requires this. Returns the number of the newest append, or
     /// `None` if the batch is empty.
     pub fn write(&mut self) -> Result<Option<u64>, Error> {
         let batch = std::mem::take(&mut self.batch);
-        if batch.number.is_some() {
-            (self.on_write)(&self.wal.append(&batch.entries, batch.hard_state.as_ref(), batch.must_sync)?);
-            if !batch.must_sync {
-                // A commit index needs no sync, but should survive a kill.
-                (self.on_write)(&self.wal.write_buffered()?);
-            }
+        let Some(number) = batch.number else { return Ok(None) };
+        let stats = self.wal.append(&batch.entries, batch.hard_state.as_ref(), batch.must_sync)?;
+        (self.on_write)(&stats);
+        if !batch.must_sync {
+            // A commit index needs no sync, but should survive a kill.
+            let stats = self.wal.write_buffered()?;
+            (self.on_write)(&stats);
         }
-        Ok(batch.number)
+        Ok(Some(number))
     }
 
     /// Writes a snapshot record and deletes the segments that are no longer needed.
     pub(super) fn write_snapshot_record(&mut self, record: &walpb::Snapshot) -> Result<(), Error> {
         self.wal.append_snapshot(record)?;
+        let purged = self.wal.purge(record.index(), self.keep_files);
         // If old segments cannot be deleted now, the writer tries again after the next snapshot record.
-        if let Err(e) = self.wal.purge(record.index(), self.keep_files) {
+        if let Err(e) = purged {
             tracing::warn!("cannot delete old segments of the write-ahead log: {e}");
         }
+        // A failed sync of the directory is different: it has poisoned the log.
         self.wal.check_not_poisoned()
     }
 
@@ -76,7 +83,8 @@ impl WalWriter {
     /// Writes and syncs the batch and all buffered records.
     pub fn finish(&mut self) -> Result<(), Error> {
         self.write()?;
-        self.wal.sync_all().map(drop)
+        self.wal.sync_all()?;
+        Ok(())
     }
 }
 
@@ -100,7 +108,10 @@ impl AppendBatch {
             self.entries.truncate(kept);
         }
         self.entries.extend(append.entries);
-        self.hard_state = append.hard_state.or(self.hard_state.take());
+        // A hard state replaces all earlier ones, so only the newest is written.
+        if append.hard_state.is_some() {
+            self.hard_state = append.hard_state;
+        }
         self.must_sync |= append.must_sync;
         self.number = Some(append.number);
     }

@@ -28,13 +28,16 @@ pub struct Append {
     pub must_sync: bool,
 }
 
+/// The memory that an append and each of its entries count for, besides their data.
 const APPEND_OVERHEAD_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 impl Message for Append {
     const KINDS: &'static [&'static str] = &["append"];
 
     fn bytes(&self) -> usize {
-        self.entries.iter().map(|e| e.data.as_ref().map_or(0, |d| d.len()) + 64).sum::<usize>() + APPEND_OVERHEAD_BYTES
+        let entry_bytes: usize = self.entries.iter().map(|entry| entry.data().len() + ENTRY_OVERHEAD_BYTES).sum();
+        entry_bytes + APPEND_OVERHEAD_BYTES
     }
 }
 
@@ -47,8 +50,8 @@ pub enum Control {
     Hurry(u64),
     /// Writes have paused, so the space of deleted segments can be freed at once.
     Idle,
-    /// Writes and syncs all queued appends, and then drops the channel. The applier may have applied their entries, so the
-    /// store's last checkpoint must wait for this.
+    /// Writes and syncs all queued appends, and then drops the channel. The applier may have applied their entries, so
+    /// the store's last checkpoint must wait for this.
     Stop(StopSignal),
 }
 

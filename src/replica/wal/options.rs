@@ -31,11 +31,14 @@ impl Options {
         }
     }
 
-    /// Makes the segments smaller if the current and the next one would not fit beside the reserve, which is a third of a small
-    /// disk. The member would then refuse writes although it has hardly any data.
+    /// Makes the segments smaller if the current and the next one would not fit beside the reserve, which is a third of
+    /// a small disk. The member would then refuse writes although it has hardly any data.
     pub fn fit_to_disk(&mut self, total_bytes: u64) {
         // Some file systems report a size of 0.
-        if (1..3 * self.segment_bytes).contains(&total_bytes) {
+        if total_bytes == 0 {
+            return;
+        }
+        if total_bytes < 3 * self.segment_bytes {
             self.segment_bytes = total_bytes.div_ceil(16);
         }
     }

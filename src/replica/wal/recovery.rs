@@ -27,7 +27,8 @@ pub struct Recovered {
     pub snapshot: walpb::Snapshot,
     /// All snapshot records up to the commit index, in log order.
     pub snapshots: Vec<walpb::Snapshot>,
-    /// The entries after `last_released`, or else after `snapshot`, without gaps. Those above the commit index may still be replaced.
+    /// The entries after `last_released`, or else after `snapshot`, without gaps. Those above the commit index may
+    /// still be replaced.
     pub entries: Vec<raftpb::Entry>,
     /// See [`ReadLog::release_entries`](super::ReadLog::release_entries).
     pub last_released: Option<EntryId>,

@@ -1,10 +1,11 @@
 //! Reads the intact entries of a damaged log, for `actdctl export --skip-damaged`. Changes no file.
 //!
 //! The checksum of a record continues that of the previous record. So the record after a damaged one can be verified if
-//! either the checksum or the data of the damaged one is intact. Otherwise it is dropped, too, and its checksum verifies the next one.
+//! either the checksum or the data of the damaged one is intact. Otherwise it is dropped, too, and its checksum
+//! verifies the next one.
 //!
-//! A value can contain bytes that look like records. So the reader skips a damaged record by its length field, and searches
-//! for the next record only if that field leads to none.
+//! A value can contain bytes that look like records. So the reader skips a damaged record by its length field, and
+//! searches for the next record only if that field leads to none.
 
 use actd_client::pb::{etcdserverpb::Metadata, raftpb::Entry};
 use actd_kit::disk::File;

@@ -14,8 +14,8 @@
 //! 3. The indexes of appended entries have no gaps.
 //! 4. Segments that are needed for a restart are never purged.
 //!
-//! While its writes are small, the log keeps some zeros written ahead of its last record. A file system with a journal then
-//! needs one flush of the device for a sync instead of two, because it need not record that a block is now in use.
+//! While its writes are small, the log keeps some zeros written ahead of its last record. A file system with a journal
+//! then needs one flush of the device for a sync instead of two, because it need not record that a block is now in use.
 //!
 //! A torn end is truncated as in etcd, with one exception. A damaged length field can look like the end of the log. But
 //! if valid records follow it, [`Wal::open`] reports damage, because truncating the log there would silently drop
@@ -39,6 +39,7 @@ use prost::Message;
 use super::{
     Error, Options, ReadLog, Recovered, Result,
     options::usual_segment_bytes,
+    read_log::last_index_of,
     record::Encoder,
     recovery,
     segment::{self, Segment, SegmentName},
@@ -50,7 +51,8 @@ pub(super) const BUFFERED_BYTES_MAX: usize = 128 << 10;
 /// After a large write, the capacity of the write buffer is reduced to this size.
 const BUFFER_CAPACITY_MAX: usize = 4 << 20;
 
-/// Zeros are written ahead only after writes up to this size. With larger ones, writing everything twice costs more than it saves.
+/// Zeros are written ahead only after writes up to this size. With larger ones, writing everything twice costs more
+/// than it saves.
 const SMALL_WRITE_BYTES: u64 = 16 << 10;
 /// Zeros are written in steps of this size, when less than [`SMALL_WRITE_BYTES`] of them are left.
 pub(super) const ZEROS_STEP_BYTES: u64 = 256 << 10;
@@ -105,6 +107,7 @@ pub struct Wal {
     snapshot_indexes: VecDeque<u64>,
     written_bytes: u64,
     pub(super) deleted_segment: Option<DeletedSegment>,
+    /// The error of the write or sync that has failed. From then on, the log accepts no writes.
     poison_reason: Option<String>,
 }
 
@@ -138,9 +141,11 @@ impl Wal {
         if Wal::exists(disk.as_ref(), &dir)? {
             return Err(Error::Exists { dir });
         }
+        // The log is built in a temporary directory, which gets its final name when all records are synced.
         let mut tmp_dir = dir.clone().into_os_string();
         tmp_dir.push(".tmp");
         let tmp_dir = PathBuf::from(tmp_dir);
+        // An earlier attempt may have crashed and left this directory behind.
         disk.remove_dir(&tmp_dir).map_err(Error::io("remove", &tmp_dir))?;
         disk.create_dir(&tmp_dir).map_err(Error::io("create", &tmp_dir))?;
 
@@ -171,13 +176,12 @@ impl Wal {
         wal.encoder.put_metadata(&wal.metadata);
         wal.encoder.put_snapshot(&walpb::Snapshot::default());
         wal.encode_entries_and_state(entries, hard_state);
-        let mut stats = AppendStats::default();
-        wal.flush(&mut stats)?;
-        wal.sync(&mut stats)?;
+        wal.flush_and_sync(&mut AppendStats::default())?;
 
         disk.sync_dir(&tmp_dir).map_err(Error::io("sync", &tmp_dir))?;
         disk.rename(&tmp_dir, &dir).map_err(Error::io("move the new log to", &dir))?;
         if let Some(parent) = dir.parent() {
+            // The parent of a relative path with one component is empty.
             let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
             disk.sync_dir(parent).map_err(Error::io("sync", parent))?;
         }
@@ -216,16 +220,11 @@ impl Wal {
             last.file.sync().map_err(Error::io("sync", &path))?;
             disk.sync_dir(&dir).map_err(Error::io("sync", &dir))?;
         }
-        // Removes preallocated segments that the previous process did not use.
-        for leftover in ["0.tmp", "1.tmp"] {
-            let path = dir.join(leftover);
-            match disk.remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(Error::io("remove", &path)(error)),
-                _ => {}
-            }
-        }
+        remove_unused_segments(disk.as_ref(), &dir)?;
 
-        let last_index = recovered.entries.last().map_or(recovered.snapshot.index(), raftpb::Entry::index);
+        let last_index = last_index_of(&recovered);
+        // The log was once longer if a new leader has replaced entries. The indexes in names of segments must not fall.
+        let highest_index = last_index.max(last.name.index.saturating_sub(1));
         let mut wal = Wal {
             offset: log.end,
             zeros_end: 0,
@@ -237,7 +236,7 @@ impl Wal {
             hard_state: recovered.hard_state,
             durable_commit: recovered.hard_state.commit(),
             last_index,
-            highest_index: last_index.max(segments.back().map_or(0, |last| last.name.index.saturating_sub(1))),
+            highest_index,
             snapshot_indexes: VecDeque::from([recovered.snapshot.index()]),
             written_bytes: 0,
             deleted_segment: None,
@@ -246,6 +245,7 @@ impl Wal {
             options,
         };
         if log.end == 0 {
+            // The last segment had at most a CRC record, and is empty now.
             wal.put_segment_header();
         }
         if log.has_unusable_snapshots {
@@ -281,8 +281,9 @@ impl Wal {
         self.check_not_poisoned()?;
         self.encode_snapshot(snapshot);
         let mut stats = AppendStats::default();
-        let result = self.flush(&mut stats).and_then(|()| self.sync(&mut stats)).map(|()| stats);
-        self.poison_on_error(result)
+        let result = self.flush_and_sync(&mut stats);
+        self.poison_on_error(result)?;
+        Ok(stats)
     }
 
     /// Appends the record of a snapshot from the leader, together with the hard state that commits it, in one synced
@@ -301,8 +302,9 @@ impl Wal {
     pub fn write_buffered(&mut self) -> Result<AppendStats> {
         self.check_not_poisoned()?;
         let mut stats = AppendStats::default();
-        let result = self.flush(&mut stats).map(|()| stats);
-        self.poison_on_error(result)
+        let result = self.flush(&mut stats);
+        self.poison_on_error(result)?;
+        Ok(stats)
     }
 
     /// Writes and syncs all appended records.
@@ -314,25 +316,36 @@ impl Wal {
     /// `keep_files` is 0, all segments are kept. Never deletes a segment that is needed for a restart, and keeps no
     /// others if the disk has little space. Returns the number of deleted segments.
     pub fn purge(&mut self, below_index: u64, keep_files: usize) -> Result<usize> {
-        /// The disk has little space if fewer usual segments fit on it. This covers the reserve of a small disk, the margin above
-        /// the reserve at which writes resume, and the next two segments.
+        /// The disk has little space if fewer usual segments fit on it. This covers the reserve of a small disk, the
+        /// margin above the reserve at which writes resume, and the next two segments.
         const FREE_SEGMENTS_MIN: u64 = 5;
         self.check_not_poisoned()?;
-        let lacks_space = self.options.disk.free_bytes(&self.options.dir) < FREE_SEGMENTS_MIN * usual_segment_bytes();
-        let keep_files = if lacks_space { keep_files.min(1) } else { keep_files };
-        let bound = below_index.min(self.restart_snapshot_index());
+        let free_bytes = self.options.disk.free_bytes(&self.options.dir);
+        let lacks_space = free_bytes < FREE_SEGMENTS_MIN * usual_segment_bytes();
+        if keep_files == 0 {
+            return Ok(0);
+        }
+        let keep_files = if lacks_space { 1 } else { keep_files };
+        // A restart reads the log from its snapshot on, so these entries must stay whatever the caller asks for.
+        let first_needed_index = below_index.min(self.restart_snapshot_index());
         let mut deleted = 0;
         let mut last_deleted = None;
-        // If the second segment starts at index `bound` or below, the oldest segment contains only entries below
-        // `bound` and can be deleted.
-        while keep_files > 0 && self.segments.len() > keep_files.max(1) && self.segments[1].name.index <= bound {
+        // The oldest segment is deleted first, so that a crash leaves no gap.
+        while self.segments.len() > keep_files {
+            // All entries of the oldest segment are below the index in the name of the second one.
+            if self.segments[1].name.index > first_needed_index {
+                break;
+            }
             let path = self.path_of(&self.segments[0].name);
-            // Deletes the oldest segment first, so that a crash leaves no gap.
             self.options.disk.remove_file(&path).map_err(Error::io("remove", &path))?;
             last_deleted = self.segments.pop_front();
             deleted += 1;
         }
-        if let Some(segment) = last_deleted.filter(|_| !self.options.unsafe_no_fsync) {
+        debug_assert!(!self.segments.is_empty(), "the open segment is never purged");
+        if let Some(segment) = last_deleted
+            && !self.options.unsafe_no_fsync
+        {
+            // The deletion must be durable before the file shrinks. Otherwise a crash could leave a truncated segment.
             let synced = self.options.disk.sync_dir(&self.options.dir).map_err(Error::io("sync", &self.options.dir));
             self.poison_on_error(synced)?;
             self.deleted_segment = Some(DeletedSegment { file: segment.file, shrink_at_bytes: self.written_bytes });
@@ -344,15 +357,16 @@ impl Wal {
         self.deleted_segment = None;
     }
 
-    /// Frees the space of the last deleted segment in small steps, twice as fast as the log grows. Freeing it at once can
-    /// block the disk for 70 ms.
+    /// Frees the space of the last deleted segment in small steps, twice as fast as the log grows. Freeing it at once
+    /// can block the disk for 70 ms.
     fn shrink_deleted_segment(&mut self) {
         let step_bytes = self.options.segment_bytes.div_ceil(64);
         while let Some(segment) = &mut self.deleted_segment
             && segment.shrink_at_bytes <= self.written_bytes
         {
             segment.shrink_at_bytes += step_bytes.div_ceil(2);
-            if !shrink_if_deleted(&mut *segment.file, step_bytes) {
+            let can_shrink_further = shrink_if_deleted(&mut *segment.file, step_bytes);
+            if !can_shrink_further {
                 self.free_deleted_segment();
             }
         }
@@ -375,7 +389,8 @@ impl Wal {
 
     /// Returns the size of the segments, if [`Options::fit_to_disk`] has reduced it.
     pub fn reduced_segment_bytes(&self) -> Option<u64> {
-        Some(self.options.segment_bytes).filter(|bytes| *bytes < usual_segment_bytes())
+        let bytes = self.options.segment_bytes;
+        if bytes < usual_segment_bytes() { Some(bytes) } else { None }
     }
 
     /// Index of the last entry, or of a later snapshot.
@@ -390,8 +405,15 @@ impl Wal {
 
     /// Index of the snapshot from which raft would start if the process restarted now.
     pub(crate) fn restart_snapshot_index(&self) -> u64 {
-        let usable = |index: &&u64| **index <= self.durable_commit;
-        self.snapshot_indexes.iter().rev().find(usable).copied().unwrap_or(0)
+        match self.restart_snapshot_position() {
+            Some(position) => self.snapshot_indexes[position],
+            None => 0,
+        }
+    }
+
+    /// Position of that snapshot in `snapshot_indexes`. A restart uses the last one that is durably committed.
+    fn restart_snapshot_position(&self) -> Option<usize> {
+        self.snapshot_indexes.iter().rposition(|index| *index <= self.durable_commit)
     }
 
     pub(super) fn check_not_poisoned(&self) -> Result<()> {
@@ -440,7 +462,8 @@ impl Wal {
             self.flush(&mut stats)?;
         }
         if sync {
-            if (1..=SMALL_WRITE_BYTES).contains(&stats.bytes) && !self.options.unsafe_no_fsync {
+            let is_small_write = (1..=SMALL_WRITE_BYTES).contains(&stats.bytes);
+            if is_small_write && !self.options.unsafe_no_fsync {
                 self.write_zeros_ahead()?;
             }
             self.sync(&mut stats)?;
@@ -449,17 +472,18 @@ impl Wal {
         if is_full {
             self.start_segment(&mut stats)?;
         } else if !self.has_tried_preallocation && self.offset >= self.options.segment_bytes / 2 {
-            // Preallocate the next segment, which takes about 50 µs. If this fails, the log tries again when the
-            // current segment is full.
-            self.has_tried_preallocation = true;
-            match self.create_next_file() {
-                Ok(created) => self.next_file = Some(created),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot preallocate the next segment of the write-ahead log")
-                }
-            }
+            self.preallocate_next_segment();
         }
         Ok(stats)
+    }
+
+    /// Takes about 50 µs. If it fails, the log tries again when the current segment is full.
+    fn preallocate_next_segment(&mut self) {
+        self.has_tried_preallocation = true;
+        match self.create_next_file() {
+            Ok(created) => self.next_file = Some(created),
+            Err(error) => tracing::warn!(%error, "cannot preallocate the next segment of the write-ahead log"),
+        }
     }
 
     /// Writes zeros beyond the last record, if few are left. The next sync makes them durable.
@@ -472,12 +496,20 @@ impl Wal {
         // A segment that could not be preallocated must leave the rest of the disk to records.
         let end_max = file.size().unwrap_or(0).min(start + ZEROS_STEP_BYTES);
         let end = end_max / PAGE_BYTES * PAGE_BYTES;
+        self.zeros_end = start + ZEROS_STEP_BYTES;
         // One page at a time. After a larger write, the kernel would cache these pages as one unit, and write all of
         // them at each sync.
-        let mut pages = (start..end).step_by(PAGE_BYTES as usize);
-        let written = pages.try_for_each(|offset| file.write_at(offset, &[0; PAGE_BYTES as usize]).map(drop));
-        self.zeros_end = start + ZEROS_STEP_BYTES;
-        written.map_err(|source| self.segment_error("write to", source))
+        for offset in (start..end).step_by(PAGE_BYTES as usize) {
+            if let Err(source) = file.write_at(offset, &[0; PAGE_BYTES as usize]) {
+                return Err(self.segment_error("write to", source));
+            }
+        }
+        Ok(())
+    }
+
+    fn flush_and_sync(&mut self, stats: &mut AppendStats) -> Result<()> {
+        self.flush(stats)?;
+        self.sync(stats)
     }
 
     /// Writes all buffered records to the last segment, but does not sync them.
@@ -518,7 +550,7 @@ impl Wal {
         self.is_dirty = false;
         self.durable_commit = self.hard_state.commit();
         // Forget all snapshot records before the one from which a restart would start.
-        if let Some(start) = self.snapshot_indexes.iter().rposition(|index| *index <= self.durable_commit) {
+        if let Some(start) = self.restart_snapshot_position() {
             self.snapshot_indexes.drain(..start);
         }
         Ok(())
@@ -526,6 +558,8 @@ impl Wal {
 
     /// Completes the last segment and starts the next one.
     fn start_segment(&mut self, stats: &mut AppendStats) -> Result<()> {
+        debug_assert!(self.encoder.buffer.is_empty(), "a segment is complete only when its records are written");
+        // Only the last segment may have a torn end. So this one is truncated and synced before the next one exists.
         let last = self.segments.back_mut().expect("there is a last segment");
         if let Err(source) = last.file.set_size(self.offset) {
             return Err(self.segment_error("truncate", source));
@@ -543,8 +577,7 @@ impl Wal {
         self.offset = 0;
         self.zeros_end = 0;
         self.put_segment_header();
-        self.flush(stats)?;
-        self.sync(stats)?;
+        self.flush_and_sync(stats)?;
         // The new segment gets its final name only now, so that every segment has a complete header.
         let path = self.path_of(&name);
         self.options.disk.rename(&tmp_path, &path).map_err(Error::io("rename the new segment to", &path))?;
@@ -560,6 +593,7 @@ impl Wal {
     fn put_segment_header(&mut self) {
         self.encoder.put_crc();
         self.encoder.put_metadata(&self.metadata);
+        // The hard state is repeated, because the older segments that contain it will be purged.
         if term_vote_commit(&self.hard_state) != (0, 0, 0) {
             self.encoder.put_state(&self.hard_state);
         }
@@ -567,7 +601,8 @@ impl Wal {
 
     /// Creates the file of the next segment, with a temporary name.
     fn create_next_file(&self) -> Result<(PathBuf, Box<dyn File>)> {
-        let path = self.options.dir.join(format!("{}.tmp", (self.last_segment_name().sequence + 1) % 2));
+        let next_sequence = self.last_segment_name().sequence + 1;
+        let path = self.options.dir.join(format!("{}.tmp", next_sequence % 2));
         let file = create_segment_file(&self.options, &path)?;
         Ok((path, file))
     }
@@ -590,6 +625,19 @@ fn term_vote_commit(state: &raftpb::HardState) -> (u64, u64, u64) {
     (state.term(), state.vote(), state.commit())
 }
 
+/// Removes the segments that the previous process has preallocated, but not used.
+fn remove_unused_segments(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    for name in ["0.tmp", "1.tmp"] {
+        let path = dir.join(name);
+        match disk.remove_file(&path) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(source) => return Err(Error::Io { action: "remove", path, source }),
+        }
+    }
+    Ok(())
+}
+
 /// Creates, locks and preallocates the file of a segment.
 fn create_segment_file(options: &Options, path: &Path) -> Result<Box<dyn File>> {
     let mut file = options.disk.open(path, OpenMode::Create).map_err(Error::io("create", path))?;
@@ -601,7 +649,8 @@ fn create_segment_file(options: &Options, path: &Path) -> Result<Box<dyn File>> 
 /// Preallocates the file of a segment. If the disk has not enough free space, the file grows with each write instead,
 /// so that the log can use the remaining space.
 fn preallocate(file: &mut dyn File, size: u64, path: &Path) -> Result<()> {
-    if !file.preallocate(size).map_err(Error::io("preallocate", path))? {
+    let has_space = file.preallocate(size).map_err(Error::io("preallocate", path))?;
+    if !has_space {
         tracing::warn!(path = %path.display(), bytes = size, "not enough disk space to preallocate a segment of the write-ahead log; writes go on until the disk is full");
     }
     Ok(())

@@ -20,8 +20,8 @@ use crate::peer::{
 
 /// Time between two attempts to open a stream.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// After the end of a stream, the interval begins with this value, and grows by a quarter with each attempt. An exiting process
-/// may still accept a connection, and a short fault should be over before the leader counts as silent.
+/// After the end of a stream, the interval begins with this value, and grows by a quarter with each attempt. An exiting
+/// process may still accept a connection, and a short fault should be over before the leader counts as silent.
 const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copied disk. A
 /// restarted member is refused, too, but only until its old stream times out, which takes half as long.
@@ -36,6 +36,7 @@ pub(super) struct Dialler {
     interval: Duration,
     /// The URL of the last stream, until it has refused a connection.
     stream_url: Option<Url>,
+    /// The number of [`Failure::OwnCopy`] in a row.
     refusals_as_copy: u128,
     log_filter: StreamLogFilter,
 }
@@ -91,23 +92,27 @@ impl Dialler {
 impl Peer {
     pub(super) fn dial_if_due(&mut self, turn: &mut Turn<Self>) {
         for index in 0..self.diallers.len() {
-            if self.diallers[index].due_at().is_some_and(|at| turn.now >= at)
-                && let Some(url) = self.state.urls.first().cloned()
-            {
-                let number = self.start(Task::Dial(self.diallers[index].kind, url.clone()), turn);
-                self.diallers[index].stage = Stage::Dialling(Attempt { number, url, began_at: turn.now });
+            let Some(due_at) = self.diallers[index].due_at() else { continue };
+            if turn.now < due_at {
+                continue;
             }
+            let Some(url) = self.state.urls.first().cloned() else { return };
+            let kind = self.diallers[index].kind;
+            let number = self.start(Task::Dial(kind, url.clone()), turn);
+            self.diallers[index].stage = Stage::Dialling(Attempt { number, url, began_at: turn.now });
         }
     }
 
     /// Returns the index of the dialler that waits for this effect, and its attempt.
     fn find_attempt(&self, number: u64) -> Option<(usize, Attempt)> {
-        self.diallers.iter().enumerate().find_map(|(index, dialler)| match &dialler.stage {
-            Stage::Dialling(attempt) | Stage::Open(attempt) if attempt.number == number => {
-                Some((index, attempt.clone()))
+        for (index, dialler) in self.diallers.iter().enumerate() {
+            if let Stage::Dialling(attempt) | Stage::Open(attempt) = &dialler.stage
+                && attempt.number == number
+            {
+                return Some((index, attempt.clone()));
             }
-            _ => None,
-        })
+        }
+        None
     }
 
     pub(super) fn on_dialled(
@@ -116,24 +121,31 @@ impl Peer {
         result: Result<Box<OpenedStream>, Failure>,
         turn: &mut Turn<Self>,
     ) {
+        // After a change of the URLs, no dialler waits for this result.
         let Some((index, attempt)) = self.find_attempt(number) else { return };
-        let failure = match result {
-            Ok(stream) => return self.on_stream_opened(index, attempt, *stream, turn),
-            Err(failure) => failure,
-        };
+        match result {
+            Ok(stream) => self.on_stream_opened(index, attempt, *stream, turn),
+            Err(failure) => self.on_dial_failed(index, &attempt, &failure, turn.now),
+        }
+    }
+
+    fn on_dial_failed(&mut self, index: usize, attempt: &Attempt, failure: &Failure, now: Instant) {
         let dialler = &mut self.diallers[index];
         dialler.stage = Stage::Waiting { until: attempt.began_at + dialler.interval };
         dialler.interval = REDIAL_INTERVAL.min(dialler.interval * 5 / 4);
         // Only a refusal at the stream's own URL suggests a crash: other URLs may never have worked.
-        if failure.is(LinkCause::Refused) && dialler.stream_url.take_if(|url| *url == attempt.url).is_some() {
+        let is_url_of_last_stream = dialler.stream_url.as_ref() == Some(&attempt.url);
+        if failure.is(LinkCause::Refused) && is_url_of_last_stream {
+            dialler.stream_url = None;
             self.is_refused = true;
             self.report_if_crashed();
         }
-        self.on_stream_failed(index, &attempt.url, &failure, turn.now);
+        self.on_stream_failed(index, &attempt.url, failure, now);
     }
 
     fn on_stream_opened(&mut self, index: usize, attempt: Attempt, stream: OpenedStream, turn: &mut Turn<Self>) {
         let kind = self.diallers[index].kind;
+        // The report must be set first, because it decides the format of a waiting transfer.
         self.set_report(stream.report, attempt.began_at);
         self.mark_connected(turn.now);
         self.start_waiting_transfer(turn);
@@ -145,7 +157,8 @@ impl Peer {
         }
         let number = self.start(Task::Read(kind, stream.bytes), turn);
         let dialler = &mut self.diallers[index];
-        if dialler.log_filter.should_log_connected() {
+        let should_log = dialler.log_filter.should_log_connected();
+        if should_log {
             let peer = hex(self.wiring.id);
             let url = attempt.url.as_str();
             tracing::info!(peer, stream = kind.path(), url, "stream to a peer connected");
@@ -157,13 +170,18 @@ impl Peer {
     pub(super) fn on_stream_ended(&mut self, number: u64, failure: &Failure, now: Instant) {
         let Some((index, attempt)) = self.find_attempt(number) else { return };
         let dialler = &mut self.diallers[index];
+        // The interval counts from the dial. So a stream that was open for longer is dialled again at once.
         dialler.stage = Stage::Waiting { until: attempt.began_at + REDIAL_INTERVAL };
         dialler.interval = FIRST_REDIAL_INTERVAL;
         dialler.stream_url = Some(attempt.url.clone());
         if dialler.kind == StreamKind::Message {
-            self.state.process_id.take_if(|_| !sim::has(Bug::ProcessIdOutlivesStream));
+            // The member may restart with a new process id. While the old one is known, it is refused as a copy.
+            if self.state.process_id.is_some() && !sim::has(Bug::ProcessIdOutlivesStream) {
+                self.state.process_id = None;
+            }
             self.wiring.handle.hints.set_prefixes([]);
         }
+        // A wrong MTU stalls a stream at its first packet of full size. A large probe shows whether that is the cause.
         if failure.is(LinkCause::TimedOut) {
             self.probes.on_stream_timed_out(now);
         }
@@ -177,26 +195,38 @@ impl Peer {
             let contact = Contact { url: url.to_string(), identity: identity.clone(), is_trusted: self.is_trusted() };
             self.wiring.events.on_other_cluster(contact);
         }
-        let is_removed = matches!(failure, Failure::OwnRemoval) && self.on_own_removal();
+        let is_removed = self.proves_own_removal(failure);
+        if is_removed {
+            self.wiring.events.on_own_removal();
+        }
         let dialler = &mut self.diallers[index];
         dialler.fault = Some(failure.fault());
-        dialler.refusals_as_copy = if matches!(failure, Failure::OwnCopy) { dialler.refusals_as_copy + 1 } else { 0 };
+        if matches!(failure, Failure::OwnCopy) {
+            dialler.refusals_as_copy += 1;
+            // Both streams are refused, but only one reports it.
+            if dialler.refusals_as_copy == REFUSALS_AS_COPY_MAX && dialler.kind == StreamKind::Message {
+                self.wiring.events.on_own_copy(self.wiring.id);
+            }
+            return;
+        }
+        dialler.refusals_as_copy = 0;
+
         let peer = hex(self.wiring.id);
         let stream = dialler.kind.path();
-        match failure {
-            Failure::OwnCopy => {
-                if dialler.refusals_as_copy == REFUSALS_AS_COPY_MAX && dialler.kind == StreamKind::Message {
-                    self.wiring.events.on_own_copy(self.wiring.id);
-                }
-            }
-            _ if is_removed => {
-                dialler.stage = Stage::Ended;
-                tracing::warn!(peer, stream, "{failure}");
-            }
-            _ if !dialler.log_filter.should_log_failure(&failure.to_string(), now) => {}
-            // Dial again, because the list is incomplete during a first start.
-            Failure::OwnRemoval => tracing::warn!(peer, stream, "{failure}, but that peer is not in the member list"),
-            _ => tracing::warn!(peer, stream, url = url.as_str(), "stream to a peer failed: {failure}"),
+        if is_removed {
+            dialler.stage = Stage::Ended;
+            tracing::warn!(peer, stream, "{failure}");
+            return;
+        }
+        let should_log = dialler.log_filter.should_log_failure(&failure.to_string(), now);
+        if !should_log {
+            return;
+        }
+        if matches!(failure, Failure::OwnRemoval) {
+            // The stream is dialled again, because the list is incomplete during a first start.
+            tracing::warn!(peer, stream, "{failure}, but that peer is not in the member list");
+        } else {
+            tracing::warn!(peer, stream, url = url.as_str(), "stream to a peer failed: {failure}");
         }
     }
 }
@@ -224,17 +254,20 @@ impl StreamLogFilter {
     /// Records that the stream is connected. Returns true if this should be logged.
     fn should_log_connected(&mut self) -> bool {
         self.last_logged = None;
-        !std::mem::replace(&mut self.connected, true)
+        let was_connected = self.connected;
+        self.connected = true;
+        !was_connected
     }
 
     /// Records that the stream failed. Returns true if this should be logged.
     fn should_log_failure(&mut self, reason: &str, now: Instant) -> bool {
         let first_failure = *self.first_failure.get_or_insert(now);
-        let should_log = match &self.last_logged {
-            _ if self.connected => true,
+        let is_log_due = match &self.last_logged {
             None => now.saturating_duration_since(first_failure) >= START_TIME,
             Some(last) => last.reason != reason && now.saturating_duration_since(last.at) >= LOG_INTERVAL_MIN,
         };
+        // The end of a connection is always logged.
+        let should_log = self.connected || is_log_due;
         self.connected = false;
         if should_log {
             self.last_logged = Some(LoggedFailure { reason: reason.to_owned(), at: now });

@@ -1,7 +1,8 @@
 //! Decides when the other member is probed, and whether large messages pass.
 //!
-//! With a wrong MTU, connections open and heartbeats arrive, but every packet of full size is lost. A large probe finds this. It
-//! follows a small one that was answered quickly, and fails only if no byte at all arrives. So a slow link does not fail it.
+//! With a wrong MTU, connections open and heartbeats arrive, but every packet of full size is lost. A large probe finds
+//! this. It follows a small one that was answered quickly, and fails only if no byte at all arrives. So a slow link
+//! does not fail it.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,8 @@ pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 pub(super) const LARGE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// A link with a longer round trip gets no large probes, because they could stall even with a correct MTU.
 const ROUND_TRIP_MAX_FOR_LARGE_PROBE: Duration = Duration::from_millis(500);
-/// Number of stalled large probes in a row that count as a fault. One is not enough: the whole link may have failed just then.
+/// Number of stalled large probes in a row that count as a fault. One is not enough: the whole link may have failed
+/// just then.
 const STALLS_MIN: u32 = 2;
 /// A warning is logged if the clocks of two members differ by more than this.
 const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
@@ -33,6 +35,7 @@ pub(super) struct Probes {
     next_large_at: Instant,
     /// Large probes in a row that have stalled.
     stalls: u32,
+    /// What the last answer has shown. A difference is logged only when it begins.
     clocks_differed: bool,
     settings_differed: bool,
 }
@@ -57,7 +60,7 @@ impl Probes {
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.running.is_none().then_some(self.next_at)
+        if self.running.is_some() { None } else { Some(self.next_at) }
     }
 
     pub(super) fn make_due(&mut self, now: Instant) {
@@ -75,33 +78,41 @@ impl Probes {
     }
 
     pub(super) fn large_message_fault(&self) -> Option<LinkFault> {
+        if self.stalls < STALLS_MIN {
+            return None;
+        }
         let reason = "small messages pass and large ones do not; check the MTU";
-        (self.stalls >= STALLS_MIN).then(|| LinkFault::new(LinkCause::LargeMessages, reason.to_owned()))
+        Some(LinkFault::new(LinkCause::LargeMessages, reason.to_owned()))
     }
 }
 
 impl Peer {
     pub(super) fn probe_if_due(&mut self, turn: &mut Turn<Self>) {
-        if self.probes.due_at().is_some_and(|at| turn.now >= at)
-            && let Some(url) = self.state.urls.first().cloned()
-        {
-            let number = self.start(Task::Probe(url.clone()), turn);
-            self.probes.running = Some(Running { number, url, began_at: turn.now });
-            self.probes.next_at = turn.now + PROBE_INTERVAL;
+        let Some(due_at) = self.probes.due_at() else { return };
+        if turn.now < due_at {
+            return;
         }
+        let Some(url) = self.state.urls.first().cloned() else { return };
+        let number = self.start(Task::Probe(url.clone()), turn);
+        self.probes.running = Some(Running { number, url, began_at: turn.now });
+        self.probes.next_at = turn.now + PROBE_INTERVAL;
     }
 
     pub(super) fn on_probed(&mut self, number: u64, result: Result<Box<ProbeAnswer>, Failure>, turn: &mut Turn<Self>) {
-        let Some(probe) = self.probes.running.take_if(|probe| probe.number == number) else { return };
+        let awaited = self.probes.running.take_if(|probe| probe.number == number);
+        // A new stream makes the running probe outdated: its answer may come from the previous process.
+        let Some(probe) = awaited else { return };
         match result {
             Ok(answer) => self.on_probe_answered(probe, *answer, turn),
             Err(failure) => self.on_probe_failed(&probe.url, &failure),
         }
+        // A transfer waits for only one probe. If that has failed, it uses the format that every member can read.
         self.start_waiting_transfer(turn);
     }
 
     fn on_probe_answered(&mut self, probe: Running, answer: ProbeAnswer, turn: &mut Turn<Self>) {
-        self.warn_about_differences(&answer, turn);
+        self.warn_if_clocks_differ(&answer, turn);
+        self.warn_if_settings_differ(&answer);
         self.wiring.handle.metrics.round_trip.record(answer.round_trip);
         self.state.latency.add(answer.round_trip);
         self.state.latency.clock = Some(answer.clock);
@@ -109,11 +120,14 @@ impl Peer {
         let accepts_connections = answer.report.problems.iter().all(|id| id != CANNOT_ACCEPT.id);
         let answers_large_probes = answer.report.links.is_some() && accepts_connections;
         self.set_report(answer.report, probe.began_at);
-        let is_large_probe_due = self.probes.large.is_none() && turn.now >= self.probes.next_large_at;
         if !answers_large_probes {
             self.probes.stalls = 0;
-        } else if is_large_probe_due && answer.round_trip <= ROUND_TRIP_MAX_FOR_LARGE_PROBE {
-            self.probes.large = Some(self.start(Task::ProbeLarge(probe.url), turn));
+            return;
+        }
+        let is_large_probe_due = self.probes.large.is_none() && turn.now >= self.probes.next_large_at;
+        if is_large_probe_due && answer.round_trip <= ROUND_TRIP_MAX_FOR_LARGE_PROBE {
+            let number = self.start(Task::ProbeLarge(probe.url), turn);
+            self.probes.large = Some(number);
         }
     }
 
@@ -130,26 +144,34 @@ impl Peer {
 
     pub(super) fn on_probed_large(&mut self, number: u64, result: LargeProbe, now: Instant) {
         let probes = &mut self.probes;
+        // If a small probe has failed meanwhile, this result says nothing about the MTU.
+        if probes.large != Some(number) {
+            return;
+        }
+        probes.large = None;
         let peer = hex(self.wiring.id);
-        if probes.large.take_if(|large| *large == number).is_none() {
-            return;
-        }
-        if result == LargeProbe::Stalled {
-            probes.stalls = probes.stalls.saturating_add(1);
-            if probes.stalls == STALLS_MIN {
-                tracing::warn!(peer, "small messages of a peer arrive and large ones do not; check the MTU");
+        match result {
+            LargeProbe::Stalled => {
+                probes.stalls = probes.stalls.saturating_add(1);
+                if probes.stalls == STALLS_MIN {
+                    tracing::warn!(peer, "small messages of a peer arrive and large ones do not; check the MTU");
+                }
             }
-            return;
+            LargeProbe::Passed => {
+                if probes.stalls >= STALLS_MIN {
+                    tracing::info!(peer, "large messages of a peer arrive again");
+                }
+                probes.stalls = 0;
+            }
+            LargeProbe::Unknown => {}
         }
-        if result == LargeProbe::Passed && std::mem::take(&mut probes.stalls) >= STALLS_MIN {
-            tracing::info!(peer, "large messages of a peer arrive again");
-        }
+        // After a stall, the next large probe stays due, so that a fault is soon confirmed or cleared.
         if probes.stalls == 0 {
             probes.next_large_at = now + LARGE_PROBE_INTERVAL;
         }
     }
 
-    fn warn_about_differences(&mut self, answer: &ProbeAnswer, turn: &Turn<Self>) {
+    fn warn_if_clocks_differ(&mut self, answer: &ProbeAnswer, turn: &Turn<Self>) {
         let peer = hex(self.wiring.id);
         let difference = answer.clock.seconds_ahead(turn.now, turn.unix_time);
         let clocks_differ = difference.abs() > CLOCK_DIFFERENCE_SECONDS_MAX;
@@ -157,15 +179,20 @@ impl Peer {
             tracing::warn!(peer, "the clock of a peer differs from the local one by {difference:.3} s");
         }
         self.probes.clocks_differed = clocks_differ;
+    }
+
+    fn warn_if_settings_differ(&mut self, answer: &ProbeAnswer) {
         let own = &self.wiring.common_settings;
-        let other = answer.settings.as_ref().filter(|settings| *settings != own);
-        if let Some(settings) = other.filter(|_| !self.probes.settings_differed) {
+        // etcd reports no settings, so there is nothing to compare.
+        let settings = answer.settings.as_ref().unwrap_or(own);
+        let settings_differ = settings != own;
+        if settings_differ && !self.probes.settings_differed {
             tracing::warn!(
-                peer,
+                peer = hex(self.wiring.id),
                 "a peer has other settings, so the data can differ if a member runs etcd; give all members the same \
                  values. This member has {own}; the peer has {settings}"
             );
         }
-        self.probes.settings_differed = other.is_some();
+        self.probes.settings_differed = settings_differ;
     }
 }

@@ -1,4 +1,5 @@
-//! Sends raft's messages: on a stream if the other member has opened one, otherwise as posts. A snapshot is always a post.
+//! Sends raft's messages: on a stream if the other member has opened one, otherwise as posts. A snapshot is always a
+//! post.
 //!
 //! The core never waits. If a queue is full, the message is dropped and counted, and raft is told.
 
@@ -23,6 +24,7 @@ use crate::{
         codec::StreamKind,
         message_bytes,
         messages::{Failure, Task},
+        stream::StreamQueue,
     },
     raft::SnapshotRequest,
     snapshotter::Format,
@@ -52,25 +54,37 @@ struct Post {
 }
 
 impl Posts {
+    /// Queues the message. Returns false if the queue is full.
     fn try_push(&mut self, message: Message) -> bool {
-        let bytes = self.queued_bytes + message_bytes(&message);
-        let is_within_limits = self.queue.len() < QUEUE_MAX && bytes <= buffer_bytes(QUEUE_BYTES_MAX);
-        let has_room = self.queue.is_empty() || is_within_limits;
-        if has_room {
-            self.queue.push_back(message);
-            self.queued_bytes = bytes;
+        let queued_bytes = self.queued_bytes + message_bytes(&message);
+        let is_within_limits = self.queue.len() < QUEUE_MAX && queued_bytes <= buffer_bytes(QUEUE_BYTES_MAX);
+        // An empty queue accepts any message. Otherwise a message above the limit could never be sent.
+        if !is_within_limits && !self.queue.is_empty() {
+            return false;
         }
-        has_room
+        self.queue.push_back(message);
+        self.queued_bytes = queued_bytes;
+        true
+    }
+
+    fn pop(&mut self) -> Option<Message> {
+        let message = self.queue.pop_front()?;
+        self.queued_bytes -= message_bytes(&message);
+        debug_assert!(!self.queue.is_empty() || self.queued_bytes == 0, "an empty queue has no bytes");
+        Some(message)
     }
 
     pub(super) fn on_new_stream(&mut self) {
-        self.running.iter_mut().for_each(|post| post.is_outdated = true);
+        for post in &mut self.running {
+            post.is_outdated = true;
+        }
     }
 }
 
 pub(super) enum Transfer {
-    /// Waits for a probe or a new stream to tell whether the member runs actd or etcd. If the probe fails, etcd's format is
-    /// used. actd can read that format, too, but the transfer takes more than twice as long and cannot be resumed.
+    /// Waits for a probe or a new stream to tell whether the member runs actd or etcd. If the probe fails, etcd's
+    /// format is used. actd can read that format, too, but the transfer takes more than twice as long and cannot be
+    /// resumed.
     Waiting { request: SnapshotRequest, message: Box<Message> },
     /// Dropping this cancels the effect.
     Running { number: u64, cancel: oneshot::Sender<()> },
@@ -89,10 +103,10 @@ impl Peer {
         if let Some(request) = SnapshotRequest::of(&message) {
             return self.send_snapshot(request, message, turn);
         }
-        let append_stream = self.accepted(StreamKind::Append).filter(|_| message.r#type() == MessageType::MsgApp);
-        let is_queued = match append_stream.or(self.accepted(StreamKind::Message)) {
+        let is_queued = match self.stream_for(&message) {
             Some(stream) => stream.try_push(message),
-            None => !self.state.urls.is_empty() && self.posts.try_push(message),
+            None if self.state.urls.is_empty() => false,
+            None => self.posts.try_push(message),
         };
         if !is_queued {
             self.has_lost_messages = true;
@@ -102,14 +116,25 @@ impl Peer {
         self.start_posts(turn);
     }
 
-    fn start_posts(&mut self, turn: &mut Turn<Self>) {
-        while self.posts.running.len() < RUNNING_POSTS_MAX
-            && !self.state.urls.is_empty()
-            && let Some(message) = self.posts.queue.pop_front()
+    /// Appends have a stream of their own. While it is closed, they share the stream of all other messages.
+    fn stream_for(&self, message: &Message) -> Option<&StreamQueue> {
+        if message.r#type() == MessageType::MsgApp
+            && let Some(stream) = self.accepted(StreamKind::Append)
         {
-            self.posts.queued_bytes -= message_bytes(&message);
+            return Some(stream);
+        }
+        self.accepted(StreamKind::Message)
+    }
+
+    fn start_posts(&mut self, turn: &mut Turn<Self>) {
+        if self.state.urls.is_empty() {
+            return;
+        }
+        while self.posts.running.len() < RUNNING_POSTS_MAX {
+            let Some(message) = self.posts.pop() else { return };
             let url = self.state.urls[0].clone();
             let number = self.start(Task::Post(url.clone(), message), turn);
+            // A message is queued only while this stream is closed. So if it is open now, it is newer than the message.
             let is_outdated = self.accepted(StreamKind::Message).is_some();
             self.posts.running.push(Post { number, url, is_outdated });
         }
@@ -123,7 +148,8 @@ impl Peer {
             Err(failure) => {
                 tracing::debug!(peer = hex(self.wiring.id), "cannot post a message: {failure}");
                 self.on_send_failed(&failure);
-                // A post to an old address can fail after the member has connected again. Nothing would correct the state.
+                // A post to an old address can fail after the member has connected again. Nothing would correct the
+                // state.
                 if !post.is_outdated {
                     self.on_url_failed(&post.url);
                     self.mark_disconnected();
@@ -136,29 +162,33 @@ impl Peer {
     fn on_send_failed(&mut self, failure: &Failure) {
         self.has_lost_messages = true;
         self.wiring.handle.metrics.sent_failures.increment(1);
-        if matches!(failure, Failure::OwnRemoval) {
-            self.on_own_removal();
+        if self.proves_own_removal(failure) {
+            self.wiring.events.on_own_removal();
         }
     }
 
     /// Ends an older transfer, because a member receives only one snapshot at a time.
     fn send_snapshot(&mut self, request: SnapshotRequest, message: Message, turn: &mut Turn<Self>) {
-        if let Some(Transfer::Running { cancel, .. }) = self.transfer.take() {
+        let older_transfer = self.transfer.take();
+        if let Some(Transfer::Running { cancel, .. }) = older_transfer {
             tracing::info!(peer = hex(self.wiring.id), "replacing a database snapshot by a newer one");
             if sim::has(Bug::TransfersCancelEachOther) {
                 std::mem::forget(cancel);
             }
         }
         self.transfer = Some(Transfer::Waiting { request, message: Box::new(message) });
-        match self.state.report.asked_at {
-            Some(_) => self.start_waiting_transfer(turn),
-            None => self.probes.make_due(turn.now),
+        // The format depends on whether the member runs actd, which only its report tells.
+        let has_report = self.state.report.asked_at.is_some();
+        if has_report {
+            self.start_waiting_transfer(turn);
+        } else {
+            self.probes.make_due(turn.now);
         }
     }
 
     pub(super) fn start_waiting_transfer(&mut self, turn: &mut Turn<Self>) {
-        let is_waiting = |transfer: &mut Transfer| matches!(transfer, Transfer::Waiting { .. });
-        let Some(Transfer::Waiting { request, message }) = self.transfer.take_if(is_waiting) else { return };
+        let waiting = self.transfer.take_if(|transfer| matches!(transfer, Transfer::Waiting { .. }));
+        let Some(Transfer::Waiting { request, message }) = waiting else { return };
         let format = if self.state.report.runs_actd() { Format::Records } else { Format::File };
         let (cancel, cancelled) = oneshot::channel();
         let number = self.start(Task::SendSnapshot { request, message: *message, format, cancelled }, turn);
@@ -172,18 +202,21 @@ impl Peer {
         result: Result<(), Failure>,
         now: Instant,
     ) {
-        let is_awaited = |transfer: &mut Transfer| matches!(transfer, Transfer::Running { number: awaited, .. } if *awaited == number);
-        if self.transfer.take_if(is_awaited).is_none() {
+        let is_awaited = matches!(self.transfer, Some(Transfer::Running { number: awaited, .. }) if awaited == number);
+        // A newer transfer has replaced this one. Raft waits only for the result of the newer one.
+        if !is_awaited {
             if sim::has(Bug::TransfersCancelEachOther) {
                 self.wiring.events.on_snapshot_sent(request, result.is_ok());
             }
             return;
         }
+        self.transfer = None;
         let Err(failure) = result else {
             self.mark_connected(now);
-            return self.wiring.events.on_snapshot_sent(request, true);
+            self.wiring.events.on_snapshot_sent(request, true);
+            return;
         };
-        // The streams show whether the member is connected. It may have refused only this snapshot.
+        // The member stays connected: it may have refused only this snapshot. Its streams show whether it is down.
         tracing::warn!(peer = hex(self.wiring.id), "cannot send a database snapshot: {failure}");
         self.wiring.handle.metrics.snapshot_failures.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         self.on_send_failed(&failure);
@@ -191,11 +224,14 @@ impl Peer {
         self.transfer = Some(Transfer::Failed { request, report_at: now + delay });
     }
 
+    /// Tells raft of a failed transfer when the delay has passed. Raft then starts the next one.
     pub(super) fn end_retry_delay_if_due(&mut self, now: Instant) {
-        let is_due = |transfer: &mut Transfer| transfer.due_at().is_some_and(|at| now >= at);
-        if let Some(Transfer::Failed { request, .. }) = self.transfer.take_if(is_due)
-            && !sim::has(Bug::FailedTransferIsNotReported)
-        {
+        let Some(Transfer::Failed { request, report_at }) = self.transfer else { return };
+        if now < report_at {
+            return;
+        }
+        self.transfer = None;
+        if !sim::has(Bug::FailedTransferIsNotReported) {
             self.wiring.events.on_snapshot_sent(request, false);
         }
     }

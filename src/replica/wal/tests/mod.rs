@@ -13,8 +13,9 @@ use std::{
 };
 
 use actd_client::pb::{etcdserverpb::Metadata, raftpb, walpb};
-use actd_kit::disk::{Disk, sim::SimDisk};
+use actd_kit::disk::{Disk, RealDisk, sim::SimDisk};
 use bytes::Bytes;
+use prost::Message;
 
 use super::{
     record::Encoder,
