@@ -2,10 +2,7 @@
 
 use std::{error::Error, io, time::Duration};
 
-use actd_client::{
-    Client, ConnectionFault,
-    admin::{fallback, problems::NOT_SERVING_HEADER},
-};
+use actd_client::{Client, ConnectionFault, admin::problems::NOT_SERVING_HEADER};
 use actd_kit::go::Url;
 use actd_replica::peer::{dial, dial::DialOptions};
 use bytes::Bytes;
@@ -96,7 +93,7 @@ pub async fn request(
     if is_missing_page {
         return Err(failed(&"this server has no such page; it may be etcd").because(Cause::NoSuchPage));
     }
-    let is_not_serving = head.headers.contains_key(NOT_SERVING_HEADER) || fallback::is_not_serving(&text);
+    let is_not_serving = head.headers.contains_key(NOT_SERVING_HEADER);
     Err(failed(&text).because(is_not_serving.then_some(Cause::NotServing)))
 }
 

@@ -19,7 +19,7 @@ pub struct LoadReport {
     pub problems: Vec<Problem>,
     pub actors: Vec<ActorLoad>,
     pub knobs: Vec<KnobLoad>,
-    /// The worst first. Empty up to release 0.3.0.
+    /// The worst first.
     pub parts: Vec<Part>,
     /// For each kind of request that the member has served in the last five seconds. Empty up to release 0.4.0.
     pub latencies: Vec<Latency>,
@@ -30,7 +30,7 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    /// Converts the name `peer-ID`, which release 0.2.0 uses, to `peer-NAME`.
+    /// Converts the name `peer-ID`, which operators may use, too, to `peer-NAME`.
     pub fn actor_title(&self, actor: &str) -> String {
         let member = self.members.iter().find(|member| actor.strip_prefix("peer-") == Some(&member.id));
         let named = member.filter(|member| !member.name.is_empty());
@@ -72,7 +72,7 @@ pub struct MemberConnection {
     /// Number of log entries that the member has not received yet. Only the leader knows it.
     pub lag_entries: Option<u64>,
     /// The member's links to the others, from its last report. `None` if they are unknown: the member does not answer, or runs
-    /// etcd or release 0.1.0.
+    /// etcd.
     pub links: Option<Vec<super::links::Link>>,
 }
 

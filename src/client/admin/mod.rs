@@ -2,7 +2,6 @@
 //!
 //! Missing fields get their default values and unknown ones are ignored, so that a client can read a newer server.
 
-pub mod fallback;
 pub mod incidents;
 pub mod keys;
 pub mod limits;
@@ -64,7 +63,7 @@ pub struct MemberStatus {
     pub problems: Vec<Problem>,
     /// Why the member does not serve, as far as it knows without asking the others.
     pub not_ready_reason: Option<String>,
-    /// The member's links to the others. Empty if it runs etcd or release 0.1.0.
+    /// The member's links to the others. Empty if it runs etcd.
     pub links: Vec<Link>,
     /// `cost`, `owners` and `prefixes` are what `/actors` shows to a caller without a login.
     pub cost: f64,

@@ -4,7 +4,7 @@
 //! `monitor::problems` decides which problems exist. All that depends on the kind of a problem is a column of the table below. So a
 //! new diagnosis needs its row, a function that returns [`Details`], and a call of that function.
 //!
-//! Texts are only for people. Code decides by the id, the cause and [`About`]. For older releases, see [`super::fallback`].
+//! Texts are only for people. Code decides by the id, the cause and [`About`].
 
 use std::fmt;
 
@@ -236,7 +236,7 @@ pub struct Problem {
     /// For a problem that is about several members, owners or prefixes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_about: Vec<About>,
-    /// Whether `/causes` may tell root more. Releases up to 0.2.0 send `None`, and nothing in `about`.
+    /// Whether `/causes` may tell root more. Members always send it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_more_for_root: Option<bool>,
 }

@@ -198,7 +198,6 @@ impl Guard {
         self.state.lacks_space_quorum = now.lacks_space_quorum();
         self.state.has_joined = now.has_joined;
         self.state.commit = now.commit;
-        self.state.has_old_peer = now.members.iter().any(|member| member.is_old);
         self.state.speed = self.slow_leader.speed;
         self.state.slow_hand_over = self.slow_leader.recent_hand_over(&now);
         self.observed = now;

@@ -63,8 +63,6 @@ pub struct State {
     pub has_joined: bool,
     /// The commit index at the last observation. A voter that has this entry counts as caught up.
     pub commit: u64,
-    /// Whether a member runs a release up to 0.2.0, which learns of obstacles only by the ids of problems.
-    pub has_old_peer: bool,
     /// How slow this member was, if it has handed over because of that in the last hour.
     pub slow_hand_over: Option<String>,
 }

@@ -64,8 +64,6 @@ pub struct MemberObservation {
     pub obstacle: Obstacle,
     pub is_disk_full: bool,
     pub is_stopping: bool,
-    /// Whether it runs a release of actd up to 0.2.0.
-    pub is_old: bool,
 }
 
 impl Observation {

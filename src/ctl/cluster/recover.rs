@@ -19,7 +19,7 @@ use actd_cli::{
 };
 use actd_client::{
     admin::{
-        ClusterStatus, DataFault, MemberStatus, fallback,
+        ClusterStatus, DataFault, MemberStatus,
         problems::{DISK_HANGS, NO_QUORUM, WRITES_PAUSED},
     },
     pb::etcdserverpb::{MemberListRequest, StatusRequest},
@@ -262,8 +262,7 @@ impl Survey {
         let target = self.target.at(endpoint);
         match get(Some(ASK_TIMEOUT), &target, None, "/cluster").await {
             Ok(body) => {
-                let ClusterStatus { mut members } = parse_printable(&body).ok()?;
-                fallback::complete(&mut members);
+                let ClusterStatus { members } = parse_printable(&body).ok()?;
                 Some(members)
             }
             Err(exit) if exit.is(Cause::NoSuchPage) => self.ask_etcd(target).await,

@@ -94,10 +94,7 @@ fn ranking(members: &[(String, LoadReport)]) -> String {
     slow.sort_by_key(|problem| problem.rank());
     if !has_leader {
         text += "Writes wait for a leader. `actdctl doctor` says why there is none.\n";
-    } else if slow.is_empty()
-        && bottlenecks.iter().all(|bottleneck| bottleneck.intended)
-        && members.iter().any(|(_, report)| !report.parts.is_empty())
-    {
+    } else if slow.is_empty() && bottlenecks.iter().all(|bottleneck| bottleneck.intended) {
         text += &format!("No bottleneck found.{}\n", describe_latencies(members));
     }
     for same in slow.chunk_by(|a, b| a.advice == b.advice) {
@@ -154,17 +151,11 @@ fn part_row(member: &str, part: &Part) -> Vec<String> {
 
 /// Sums up the parts that have no row.
 fn describe_rest(members: &[(String, LoadReport)]) -> String {
-    let names = |is_old: bool| {
-        let members = members.iter().filter(|(_, report)| report.parts.is_empty() == is_old);
-        Vec::from_iter(members.map(|(name, _)| name.as_str())).join(", ")
-    };
     let count = members.iter().flat_map(|(_, report)| &report.parts).filter(|part| !has_row(part)).count();
     let mut text = String::new();
     if count > 0 {
-        text += &format!("No work waits long for {count} parts of {}. ", names(false));
-    }
-    if !names(true).is_empty() {
-        text += &format!("The release of {} does not look for bottlenecks. ", names(true));
+        let names = Vec::from_iter(members.iter().map(|(name, _)| name.as_str())).join(", ");
+        text += &format!("No work waits long for {count} parts of {names}. ");
     }
     text + "`actdctl actors --all` shows all actors and limits.\n"
 }
@@ -261,9 +252,8 @@ Intended: on a, some requests wait for budget.
 └────────┴────────┴────────────┴─────────────────────┴─────────┴────────────┘
 ";
         assert_eq!(ranking(&members), expected);
-        let rest = "No work waits long for 2 parts of a, b. The release of c does not look for bottlenecks. ";
-        assert!(describe_rest(&members).starts_with(rest));
-        assert_eq!(ranking(&members[2..]), "");
+        assert!(describe_rest(&members).starts_with("No work waits long for 2 parts of a, b, c. "));
+        assert_eq!(ranking(&members[2..]), "No bottleneck found.\n");
         assert!(ranking(&members[..2]).starts_with("Writes wait for a leader."));
     }
 }

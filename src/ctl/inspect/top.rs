@@ -309,7 +309,7 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, block: Block<'_>, state: &Scre
     let Some((member, report)) = state.reports.get(state.selected % state.reports.len().max(1)) else { return };
     let rows = report.actors.iter().filter(|actor| !actor.is_housekeeping).map(|actor| {
         vec![
-            report.actor_title(&actor.name),
+            actor.name.clone(),
             actor.messages.to_string(),
             format_seconds(actor.wait_p99_seconds),
             format_seconds(actor.service_p99_seconds),
@@ -457,7 +457,7 @@ mod tests {
             let leader = json!({
                 "member": { "term": 2, "requests_per_second": 1200.0, "keys": 7, "store_bytes": 20480, "revision": 9 },
                 "members": [{ "id": "7f", "name": "b", "role": "follower", "lag_entries": 12 }, { "name": "c", "role": "follower" }],
-                "actors": [{ "name": "wal", "messages": 3, "busy": 0.5, "per_second": per_second, "wait_p99_seconds": 0.0005 }, { "name": "peer-7f" }],
+                "actors": [{ "name": "wal", "messages": 3, "busy": 0.5, "per_second": per_second, "wait_p99_seconds": 0.0005 }, { "name": "peer-b" }],
                 "owners": owners,
                 "prefixes": [{ "prefix": "/registry/pods/", "lists_per_second": 77.0 }],
             });

@@ -11,7 +11,6 @@ use std::{
 };
 
 use actd_client::{
-    admin::fallback,
     pb::{
         etcdserverpb::{
             LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
@@ -582,7 +581,7 @@ fn error_of_response(url: &str, errors: ErrorTable, head: &http::response::Parts
         None if head.status == StatusCode::PRECONDITION_FAILED && text == identity::MISMATCH => {
             Error::OtherCluster { url: url.to_owned(), identity: identity::from_headers(&head.headers) }
         }
-        None if head.headers.contains_key(errors::NEEDS_CERTIFICATE_HEADER) || fallback::needs_certificate(&text) => {
+        None if head.headers.contains_key(errors::NEEDS_CERTIFICATE_HEADER) => {
             Error::NeedsCertificate { url: url.to_owned(), reason: text }
         }
         None if head.status == StatusCode::NOT_FOUND => Error::Unsupported { url: url.to_owned() },
@@ -610,17 +609,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_certificate_is_known_by_its_header_or_by_the_text_of_older_releases() {
+    fn a_missing_certificate_is_known_by_its_header() {
         let needs_certificate = |header: &str, text: &str| {
             let response = http::Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).header(header, "true");
             let (head, ()) = response.body(()).unwrap().into_parts();
             matches!(error_of_response("url", JOIN_ERRORS, &head, text.as_bytes()), Error::NeedsCertificate { .. })
         };
         assert!(needs_certificate(errors::NEEDS_CERTIFICATE_HEADER, "any text"));
-        assert!(needs_certificate(
-            "other",
-            "authentication is enabled, but the new member has shown no certificate; use"
-        ));
         assert!(!needs_certificate("other", "etcdserver: no leader"));
     }
 }

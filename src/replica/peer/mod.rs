@@ -88,13 +88,7 @@ pub mod without_data;
 use std::time::Instant;
 
 pub use accept::Body;
-use actd_client::{
-    admin::{
-        links::Link,
-        problems::{DISK_HANGS, DISK_SLOW, ProblemKind, STORE_DAMAGED, WRITES_PAUSED},
-    },
-    pb::raftpb,
-};
+use actd_client::{admin::links::Link, pb::raftpb};
 use actd_store::{
     apply::RevisionMark,
     cluster::{Member, identity::Identity, version::ACTD_VERSION},
@@ -167,9 +161,9 @@ pub struct MemberReport {
     /// Whether the member accepts no writes, because its disk is almost full.
     #[serde(skip_serializing_if = "is_default")]
     pub is_disk_full: bool,
-    /// `None` if the member cannot read its disk, or runs release 0.1.0.
+    /// `None` if the member cannot read its disk, or runs etcd.
     pub disk_room: Option<DiskRoom>,
-    /// The last log entry that the member has synced. `None` if it runs etcd or release 0.1.0.
+    /// The last log entry that the member has synced. `None` if it runs etcd.
     pub synced_index: Option<u64>,
     /// Whether the member stops or leaves the cluster, so that it should not become the leader.
     #[serde(skip_serializing_if = "is_default")]
@@ -197,19 +191,18 @@ pub struct MemberReport {
     /// `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
-    /// The member's links to the others. `None` if it runs etcd or release 0.1.0, which also answer no large probes.
+    /// The member's links to the others. `None` if it runs etcd, which also answers no large probes.
     pub links: Option<Vec<Link>>,
     /// The values of the flags that should be equal on all members, with commas between them. The monitor knows their order.
-    /// Empty if the member runs etcd or release 0.1.0.
+    /// Empty if the member runs etcd.
     pub flags: String,
     /// Whether the member's Lock and Election services put a key again when a call adopts it (`node::recipes`). False if it
-    /// runs etcd or a release up to 0.2.0.
+    /// runs etcd.
     pub puts_adopted_keys: bool,
-    /// Whether the member serves clients, and its disk works. False if it runs etcd or a release up to 0.2.0.
+    /// Whether the member serves clients, and its disk works. False if it runs etcd.
     pub serves: bool,
-    /// `None` if the member runs etcd or a release up to 0.2.0. See [`Self::obstacle`].
-    #[serde(rename = "obstacle")]
-    pub stated_obstacle: Option<Obstacle>,
+    /// Always sent, also if there is none: release 0.4.0 takes a member without this field for a much older one.
+    pub obstacle: Obstacle,
     /// Whether the member's own log or CPU is a bottleneck, so that late acknowledgements say nothing about its links.
     #[serde(skip_serializing_if = "is_default")]
     pub is_log_late: bool,
@@ -239,14 +232,6 @@ pub enum Obstacle {
     #[serde(other)]
     HangingDisk,
 }
-
-/// Releases up to 0.2.0 report these obstacles only as problems, and read only those.
-static OBSTACLE_PROBLEMS: [(Obstacle, &ProblemKind); 4] = [
-    (Obstacle::SlowDisk, &DISK_SLOW),
-    (Obstacle::DamagedStore, &STORE_DAMAGED),
-    (Obstacle::PausedWrites, &WRITES_PAUSED),
-    (Obstacle::HangingDisk, &DISK_HANGS),
-];
 
 impl Obstacle {
     /// Returns whether a member with this obstacle stores log entries.
@@ -299,26 +284,6 @@ impl MemberReport {
             puts_adopted_keys: true,
             ..Self::default()
         }
-    }
-
-    pub fn obstacle(&self) -> Obstacle {
-        self.stated_obstacle.unwrap_or_else(|| {
-            let reported = OBSTACLE_PROBLEMS.iter().filter(|(_, kind)| self.has_problem(kind));
-            let full = self.is_disk_full.then_some(Obstacle::FullDisk);
-            reported.map(|(obstacle, _)| *obstacle).chain(full).max().unwrap_or_default()
-        })
-    }
-
-    /// Makes the obstacle readable for releases up to 0.2.0.
-    pub fn add_obstacle_to_problems(&mut self) {
-        let found = OBSTACLE_PROBLEMS.iter().find(|(obstacle, _)| Some(*obstacle) == self.stated_obstacle);
-        if let Some((_, kind)) = found.filter(|(_, kind)| !self.has_problem(kind)) {
-            self.problems.push(kind.id.to_owned());
-        }
-    }
-
-    fn has_problem(&self, kind: &ProblemKind) -> bool {
-        self.problems.iter().any(|id| id == kind.id)
     }
 
     pub fn runs_actd(&self) -> bool {

@@ -41,7 +41,7 @@ pub(crate) const SETTINGS_HEADER: HeaderName = HeaderName::from_static("x-actd-s
 /// JSON. Members that run etcd do not send it.
 pub(crate) const REPORT_HEADER: HeaderName = HeaderName::from_static("x-actd-member");
 
-/// Header of a probe whose sender is not the process at its peer URL. Release 0.1.0 always sends `true`.
+/// Header of a probe whose sender is not the process at its peer URL.
 const WRONG_ADDRESS_HEADER: HeaderName = HeaderName::from_static("x-actd-wrong-address");
 const OTHER_PROCESS: &str = "other-process";
 
@@ -214,14 +214,9 @@ mod tests {
     }
 
     #[test]
-    fn obstacles_pass_between_this_release_and_0_2_0() {
-        use crate::peer::{MemberReport, Obstacle};
-        for obstacle in [Obstacle::None, Obstacle::SlowDisk, Obstacle::DamagedStore, Obstacle::HangingDisk] {
-            let mut report = MemberReport { stated_obstacle: Some(obstacle), ..MemberReport::default() };
-            report.add_obstacle_to_problems();
-            let old: MemberReport = serde_json::from_value(serde_json::json!({ "problems": report.problems })).unwrap();
-            assert_eq!((old.obstacle(), old.serves), (obstacle, false));
-        }
+    fn the_report_names_an_obstacle_even_if_there_is_none() {
+        let report = serde_json::to_value(crate::peer::MemberReport::default()).unwrap();
+        assert_eq!(report["obstacle"], "none");
     }
 
     #[test]

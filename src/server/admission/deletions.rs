@@ -107,7 +107,7 @@ fn room_for_deletion(replica: &Replica, reserved: u64) -> u64 {
         let report = replica.member_connections().report(voter.id);
         let free_bytes = match report.disk_room {
             Some(room) => free_bytes_now(room, used_now),
-            // Release 0.1.0 reports only whether its disk is full, and etcd nothing. Members mostly have equal disks.
+            // etcd reports no room, nor does a member that cannot read its disk. Members mostly have equal disks.
             None if report.is_disk_full => 0,
             None => own_free_bytes,
         };

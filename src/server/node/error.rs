@@ -124,7 +124,6 @@ pub enum Invalid {
     LearnerLimitUnknown,
     #[error("the member with this peer URL was replaced, so it can only join as a standby")]
     MemberWasReplaced,
-    /// Members of releases up to 0.3.0 know this error only by its whole text, and then join as root.
     #[error(
         "authentication is enabled, but the new member has shown no certificate; use peer URLs with https and \
          --peer-client-cert-auth, or add the member with `actdctl member add --learner` and promote it; if it has lost \

@@ -65,7 +65,7 @@ impl Membership {
             member.round_trip = report.map(|_| member.round_trip.unwrap_or_default());
             if let Some(report) = report {
                 member.is_stopping = report.is_stopping;
-                member.obstacle = report.obstacle();
+                member.obstacle = report.obstacle;
             }
         }
         successor::ranking(&now, earlier_commit).first().map(|member| member.id)

@@ -379,7 +379,7 @@ where
 
 /// Returns whether a member with this report can store log entries.
 pub(super) fn can_store(report: &MemberReport) -> bool {
-    report.obstacle().can_store()
+    report.obstacle.can_store()
 }
 
 /// Returns the error for a learner that would exceed `limit`.

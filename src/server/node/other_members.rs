@@ -39,10 +39,9 @@ pub(crate) async fn observe(replica: &Replica) -> guard::Observation {
             reaches: reached_by(replica, id),
             report_age: report.asked_at.map(|at| now - at),
             speed: report.speed,
-            obstacle: report.obstacle(),
+            obstacle: report.obstacle,
             is_disk_full: report.is_disk_full,
             is_stopping: report.is_stopping,
-            is_old: report.runs_actd() && report.stated_obstacle.is_none(),
         }
     };
     let members = replica.view.load().members.iter().map(observe).collect();

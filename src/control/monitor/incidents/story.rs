@@ -13,7 +13,6 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use actd_client::admin::{
-    fallback,
     incidents::{Incident, Kind, Story, Witness},
     problems::{MEMBER_AWAY, STORE_FILLS, STORE_FULL, Severity},
 };
@@ -130,8 +129,16 @@ fn group_of(record: &Record) -> (Kind, u64, String) {
 
 /// A member that has missed a change of a setting knows another old value than the others.
 fn without_old_value(record: &Record, text: &str) -> String {
-    let old_value = record.old_value.as_deref().or_else(|| fallback::old_value_in(text));
+    let old_value = record.old_value.as_deref().or_else(|| old_value_in(text));
     text.replacen(old_value.unwrap_or_default(), "", 1)
+}
+
+/// Finds the old value in the text of a record that an early release has stored without the field `old_value`.
+///
+/// The wording here is that of the stored records. It must stay when the current one changes.
+fn old_value_in(text: &str) -> Option<&str> {
+    let start = text.find(" (was ")?;
+    text[start..].split_inclusive(')').next()
 }
 
 fn end_of(record: &Record) -> u64 {

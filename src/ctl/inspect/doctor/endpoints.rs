@@ -112,8 +112,8 @@ fn problem_of_error(visit: &Visit, error: &Exit, members: &[MemberStatus]) -> Op
     }
 }
 
-/// Returns whether a member has told another one that it serves. Silence is no evidence: etcd tells the others nothing about its
-/// health, and release 0.1.0 does not say whether it is ready. Neither reports links.
+/// Returns whether a member has told another one that it serves. Silence is no evidence: etcd tells the others nothing
+/// about its health, and reports no links.
 fn is_reported_healthy(member: &MemberStatus) -> bool {
     let reports_readiness = !member.links.is_empty();
     let is_ready = reports_readiness && member.not_ready_reason.is_none();

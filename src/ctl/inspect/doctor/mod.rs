@@ -20,7 +20,7 @@ mod visits;
 
 use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
-    DataFault, MemberStatus, fallback,
+    DataFault, MemberStatus,
     problems::{
         About, LEASES, LINK_BROKEN, MEMBER_AWAY, MEMBER_TROUBLE, NO_QUORUM, POSSIBLE_LEAK, PROBLEM_KINDS, Problem,
         Severity, TOO_FEW_PODS, URL_UNREACHABLE,
@@ -107,7 +107,6 @@ fn diagnose(visits: &mut Vec<Visit>) -> (Vec<MemberStatus>, Findings) {
     let mut found = Findings::default();
     endpoints::remove_other_clusters(visits, &mut found);
     let mut members = endpoints::members(visits, &mut found);
-    fallback::complete(&mut members);
     add_reported_problems(&mut members);
     add_member_problems(&members, &mut found);
     add_load_problems(&members, &mut found);

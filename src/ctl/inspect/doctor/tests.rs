@@ -122,7 +122,7 @@ fn cluster() -> Vec<MemberStatus> {
     let status = |name: &str| MemberStatus {
         client_urls: vec![format!("http://{name}:2379")],
         peer_urls: vec![format!("http://{name}:2380")],
-        release: "0.2.0".to_owned(),
+        release: "0.4.0".to_owned(),
         links: names
             .iter()
             .filter(|peer| **peer != name)
@@ -133,9 +133,12 @@ fn cluster() -> Vec<MemberStatus> {
     names.map(status).to_vec()
 }
 
-/// Adds a problem as release 0.2.0 sends it.
 fn report(member: &mut MemberStatus, kind: &ProblemKind, details: &str) {
-    member.problems.push(Problem { has_more_for_root: None, ..Problem::new(kind, String::new(), details) });
+    report_about(member, kind, details, About::default());
+}
+
+fn report_about(member: &mut MemberStatus, kind: &ProblemKind, details: &str, about: About) {
+    member.problems.push(Problem { about, ..Problem::new(kind, String::new(), details) });
 }
 
 fn break_direction(members: &mut [MemberStatus], from: usize, to: usize, cause: LinkCause) {
@@ -165,13 +168,12 @@ fn visit_with(members: &[MemberStatus], change: impl FnOnce(&mut [Visit])) -> Fi
     found
 }
 
-/// Gives an answer the fields of the current release, and makes all its sentences unreadable.
+/// Makes all sentences of an answer unreadable.
 fn scramble(visit: &mut Visit) {
     let scramble = |text: &mut String| *text = text.bytes().map(|byte| format!("{byte:03}")).collect();
     visit.readiness.as_mut().err().into_iter().for_each(scramble);
     match &mut visit.answer {
         Ok(Answer::Cluster(members)) => {
-            fallback::complete(members);
             for MemberStatus { problems, error, not_ready_reason, links, .. } in members {
                 problems.iter_mut().flat_map(|p| [&mut p.text, &mut p.effect, &mut p.advice]).for_each(scramble);
                 error.iter_mut().chain(not_ready_reason).for_each(scramble);
@@ -247,7 +249,8 @@ fn all_links_to_one_member_are_one_fault() {
     // Only small reports of c arrive, and only at the other members.
     let mut members = with(LinkCause::LargeMessages);
     members[2] = MemberStatus { answers: false, links: Vec::new(), ..members[2].clone() };
-    report(&mut members[0], &MEMBER_TROUBLE, "c: Requests fail");
+    let about = About { member: Some("c".to_owned()), subject: Some(REQUESTS_FAIL.id.to_owned()), ..About::default() };
+    report_about(&mut members[0], &MEMBER_TROUBLE, "c: Requests fail", about);
     let text = only_finding(&members);
     assert!(text.starts_with("critical") && text.contains("MTU") && text.contains("Clients of c get"), "{text}");
 }
@@ -279,7 +282,6 @@ fn the_exit_code_is_zero_only_if_all_voters_serve() {
 #[test]
 fn a_voter_that_does_not_report_its_readiness_must_be_reached() {
     let mut members = cluster();
-    // This is how release 0.1.0 answers.
     members[2].links = Vec::new();
     assert_eq!(visit_with(&members, |_| ()).exit_code(), 0);
     assert_eq!(visit_with(&members, |visits| visits[2].answer = Err(Exit::failed("no route"))).exit_code(), WARNINGS);
@@ -288,9 +290,11 @@ fn a_voter_that_does_not_report_its_readiness_must_be_reached() {
 #[test]
 fn leaked_leases_are_one_finding_with_their_client() {
     let mut members = cluster();
-    report(&mut members[0], &POSSIBLE_LEAK, "the cluster has 2977 leases, 2977 more than 2 minutes ago");
+    let leases = About { subject: Some(LEASES.to_owned()), ..About::default() };
+    report_about(&mut members[0], &POSSIBLE_LEAK, "the cluster has 2977 leases", leases.clone());
     assert!(only_finding(&members).contains("2977 leases"));
-    report(&mut members[1], &POSSIBLE_LEAK, "the cluster has 2990 leases, 2990 more than 2 minutes ago, mostly of bob");
+    let leases_of_bob = About { owner: Some("bob".to_owned()), ..leases };
+    report_about(&mut members[1], &POSSIBLE_LEAK, "the cluster has 2990 leases, mostly of bob", leases_of_bob);
     assert!(only_finding(&members).contains("mostly of bob"));
 }
 

@@ -89,7 +89,7 @@ function box(part) {
 function showDiagram(member) {
   $("diagram-title").textContent = `Actors and gates of ${nameOf(member)}: the p99 of waiting and of working`;
   if (!hasParts(member)) {
-    const reason = !member.answers ? "does not answer" : `runs ${member.release ? `actd ${member.release}` : "etcd"}, which does not report its parts`;
+    const reason = !member.answers ? "does not answer" : "runs etcd, which does not report its parts";
     return setContent($("flow"), el("p", { class: "soft" }, `${nameOf(member)} ${reason}.`));
   }
   const { rpc, writes, reads, others } = diagram(member.parts);

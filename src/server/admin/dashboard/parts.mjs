@@ -8,7 +8,7 @@ const SHOWN_SHARE = .05;
 const PEERS_MAX = 3;
 
 export const nameOf = member => member.name || member.id;
-/** Members of etcd and of release 0.3.0 have no parts, and neither have those that do not answer. */
+/** Members that run etcd have no parts, and neither have those that do not answer. */
 export const hasParts = member => member.parts?.length > 0;
 
 /** Returns all members. For the one that serves the page, `/actors` is newer, and does not wait for the others. */

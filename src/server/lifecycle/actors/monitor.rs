@@ -295,7 +295,7 @@ fn observe(node: &Node) -> Observation {
             failed_probes: latency.failures,
             speed: report.speed,
             stalls: report.stalls,
-            obstacle: report.obstacle(),
+            obstacle: report.obstacle,
             is_log_late: report.is_log_late,
             matched: None,
             address_fault: replica.member_connections().address_fault(member.id),

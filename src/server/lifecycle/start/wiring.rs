@@ -280,7 +280,7 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
     let view = handles.view.load();
     let backup = handles.backup.status.load();
     let is_stopping = handles.is_stopping.load(Ordering::Relaxed);
-    let mut report = MemberReport {
+    MemberReport {
         is_standby: handles.settings.is_standby,
         disk_room: deletions::own_room(&guard, &handles.storage, &view.kv),
         synced_index: Some(raft.durable_index),
@@ -299,18 +299,14 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
             && (raft.leader != 0 || raft.is_electing)
             && !raft.is_disk_stalled
             && !is_stopping,
-        stated_obstacle: Some(guard.obstacle),
+        obstacle: guard.obstacle,
         is_log_late: handles.monitor.health().is_log_late(),
         stalls: Some(Stalls {
             frozen_ms: freezes::total(Instant::now()).as_millis() as u64,
             disk_ms: handles.metrics.wal_sync_excess.with(&[]).sum().as_millis() as u64,
         }),
         ..MemberReport::new(guard.is_disk_full, handles.monitor.health().reported_problems())
-    };
-    if guard.has_old_peer {
-        report.add_obstacle_to_problems();
     }
-    report
 }
 
 fn common_flags(config: &Config) -> CommonFlags {

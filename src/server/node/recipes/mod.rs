@@ -33,7 +33,7 @@
 //! | the call is canceled in its first transaction | is deleted when the member learns that this transaction has created it |
 //! | the same, but the result stays unknown, or a member may ignore rule 1 | stays |
 //!
-//! etcd and release 0.2.0 ignore both rules, so beside them a lock can have two holders.
+//! etcd ignores both rules, so beside it a lock can have two holders.
 //!
 //! `Unlock` and `Resign` can be late, too. They delete only the mod revision that they have seen before their call ended.
 //! By rule 1, the next call with the same lease changes it. This cannot help while the member believes that the client still waits.
