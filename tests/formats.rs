@@ -186,9 +186,9 @@ fn a_backup_of_a_newer_release_is_refused() {
     assert!(!output.status.success() && error.contains("it has format 2") && error.contains("newer"), "{error}");
 }
 
-/// Starts three members, in whose traffic these texts are replaced, and lets one of them need a snapshot. Returns how many others
-/// it takes for etcd, and whether the snapshot was sent as records.
-fn members_that_announce(changes: &'static [(&str, &str)]) -> (usize, bool) {
+/// Starts three members, in whose traffic these texts are replaced, and lets one of them need a snapshot. Checks how
+/// many others it takes for etcd. Returns whether the snapshot was sent as records.
+fn members_that_announce(changes: &'static [(&str, &str)], taken_for_etcd: usize) -> bool {
     static HAS_SEEN_RECORDS: std::sync::Mutex<Vec<usize>> = std::sync::Mutex::new(Vec::new());
     let forward = async |mut from: tcp::OwnedReadHalf, mut to: tcp::OwnedWriteHalf, changes: &[(&str, &str)]| {
         let mut buffer = vec![0; 64 << 10];
@@ -233,18 +233,23 @@ fn members_that_announce(changes: &'static [(&str, &str)]) -> (usize, bool) {
         );
         members[2].log().contains("received a database snapshot")
     });
-    let taken_for_etcd = get_json(&members[2], "/budgets")["members_without_budgets"].as_array().unwrap().len();
-    (taken_for_etcd, HAS_SEEN_RECORDS.lock().unwrap().contains(&changes.len()))
+    // The report of a member that counts as etcd is not read, so its links stay unknown.
+    eventually("the reports", || {
+        let load = get_json(&members[2], "/actors");
+        let without_links = load["members"].as_array().unwrap().iter().filter(|member| member["links"].is_null());
+        without_links.count() == taken_for_etcd
+    });
+    HAS_SEEN_RECORDS.lock().unwrap().contains(&changes.len())
 }
 
 #[test]
 fn members_that_announce_more_work_together() {
     let more = &[("x-actd-protocol: 1", "x-actd-protocol: 7"), ("x-actd-member: {", r#"x-actd-member: {"new":[1],"#)];
-    assert_eq!(members_that_announce(more), (0, true));
+    assert!(members_that_announce(more, 0));
 }
 
 /// Also shows that the texts are really replaced.
 #[test]
 fn members_that_announce_nothing_count_as_etcd() {
-    assert_eq!(members_that_announce(&[("x-actd-protocol: 1", "x-unknown: 1")]), (2, false));
+    assert!(!members_that_announce(&[("x-actd-protocol: 1", "x-unknown: 1")], 2));
 }

@@ -7,7 +7,10 @@ use std::{
     process::{Command, Output},
 };
 
-use actd_client::pb::etcdserverpb::StatusRequest;
+use actd_client::{
+    admin::limits::{LimitReport, parse_size},
+    pb::etcdserverpb::StatusRequest,
+};
 use common::{Client, Server, eventually_async};
 use serde_json::Value;
 
@@ -50,6 +53,26 @@ pub fn enable_auth(server: &Server) {
 /// Returns the JSON of an endpoint.
 pub fn get_json(server: &Server, path: &str) -> Value {
     serde_json::from_str(&common::http_get(server.client_port, path).expect("the endpoint exists")).expect("JSON")
+}
+
+/// Returns the budgets of the kind `owner` or `prefix` that are in force, such as `{ "/a/": { "keys": "5" } }`.
+pub fn budgets(server: &Server, kind: &str) -> Value {
+    let report: LimitReport = serde_json::from_value(get_json(server, "/limits")).expect("a report of the limits");
+    let mut budgets = serde_json::json!({});
+    for limit in report.limits {
+        if limit.kind.to_string() == kind && limit.is_in_force && limit.value != "default" {
+            budgets[&limit.name][&limit.setting] = limit.value.into();
+        }
+    }
+    budgets
+}
+
+/// Returns how many `keys` or `bytes` a prefix has. It must have a budget for them. Sizes are rounded.
+pub fn used_of_budget(server: &Server, prefix: &str, setting: &str) -> usize {
+    let report: LimitReport = serde_json::from_value(get_json(server, "/limits")).expect("a report of the limits");
+    let limit = report.limits.into_iter().find(|limit| limit.name == prefix && limit.setting == setting);
+    let used = limit.expect("the prefix has this budget").used.expect("the budget shows its use");
+    parse_size(&used).expect("a number or a size") as usize
 }
 
 /// Waits until a number in the state of the gate `proposals` is at least `min`. Other tasks run in the meantime.

@@ -59,7 +59,6 @@ static ACTDCTL: Command = Command::new(
             &blame::BLAME,
             &limits::LIMIT,
             &actors::ACTORS,
-            &actors::GATES,
             &bundle::BUNDLE,
         ],
     ),

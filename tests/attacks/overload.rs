@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 
 use crate::{
     attacks::scene::wait_until_alone,
-    support::{OTHER_ADDRESS, STARTED_TRANSACTIONS, get_json, run_successfully},
+    support::{OTHER_ADDRESS, STARTED_TRANSACTIONS, budgets, run_successfully},
 };
 
 const KEYS: usize = 30_000;
@@ -113,8 +113,9 @@ fn a_limit_reaches_the_overloaded_member() {
         for (server, rate) in [(&servers[0], 1_000), (&servers[1], 10)] {
             let began = Instant::now();
             run_successfully(server, &format!("limit owner {OTHER_ADDRESS} requests_per_second={rate}"));
-            let budget = || get_json(&servers[0], "/budgets")["owners"][OTHER_ADDRESS.to_string()].clone();
-            eventually("the limit is in force", || budget()["requests_per_second"] == rate);
+            let budget = || budgets(&servers[0], "owner")[OTHER_ADDRESS.to_string()].clone();
+            let expected = rate.to_string();
+            eventually("the limit is in force", || budget()["requests_per_second"] == expected);
             println!("in force after {:?}", began.elapsed());
             assert!(began.elapsed() < Duration::from_secs(3), "the limit took {:?}", began.elapsed());
         }

@@ -241,7 +241,6 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/actors/guard", r#"{"state":"paused"}"#, 400, "before the disk is full"),
         ("/actors/membership", r#"{"state":"paused"}"#, 400, "outdated answers"),
         ("/gates/proposals", r#"{"slots":1}"#, 404, "change limits at /limits"),
-        ("/budgets", "{}", 404, "change limits at /limits"),
         ("/actors", r#"{"state":"paused"}"#, 404, "at /actors/NAME"),
     ] {
         let (found, refused) = send(server.client_port, "PATCH", path, "", body);

@@ -14,7 +14,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tonic::Code;
 
-use crate::support::{OTHER_ADDRESS, authors, doctor, enable_auth, get_json, run, run_successfully, start};
+use crate::support::{
+    OTHER_ADDRESS, authors, budgets, doctor, enable_auth, get_json, run, run_successfully, start, used_of_budget,
+};
 
 #[test]
 fn a_full_prefix_refuses_only_its_own_writes() {
@@ -200,23 +202,21 @@ fn the_configuration_file_sets_budgets_at_the_start_and_after_sighup() {
         server.data_dir().display(),
         server.peer_port
     );
-    let write = |budgets: &str| fs::write(&path, format!("{settings}{budgets}")).expect("write the file");
+    let write = |limits: &str| fs::write(&path, format!("{settings}{limits}")).expect("write the file");
     write("owners:\n  alice: {weight: 7}\nprefixes:\n  /a/: {keys: 0}\n");
     server.add_flags(&[format!("--config-file={}", path.display())]);
     server.restart();
-    assert_eq!(get_json(&server, "/budgets")["owners"], json!({ "alice": { "weight": 7 } }));
+    assert_eq!(budgets(&server, "owner"), json!({ "alice": { "weight": "7" } }));
     assert!(!run(&server, "put /a/1 v").status.success());
     write("prefixes:\n  /a/: {keys: 1}\n");
     kill_process(Pid::from_raw(server.pid() as i32).expect("a process id"), Signal::HUP).expect("the process runs");
-    eventually("the new budgets", || (get_json(&server, "/budgets")["owners"] == json!({})).then_some(()));
+    eventually("the new budgets", || (budgets(&server, "owner") == json!({})).then_some(()));
     run_successfully(&server, "put /a/1 v");
 }
 
 /// Waits until a member has exactly these prefixes with budgets.
 fn wait_for_prefixes(member: &Server, prefixes: &[&str]) {
-    eventually("the budgets", || {
-        get_json(member, "/budgets")["prefixes"].as_object()?.keys().eq(prefixes).then_some(())
-    });
+    eventually("the budgets", || budgets(member, "prefix").as_object()?.keys().eq(prefixes).then_some(()));
 }
 
 #[test]
@@ -250,9 +250,7 @@ fn writes_through_an_etcd_member_are_counted_but_neither_limited_nor_named() {
     assert!(!run(&members[1], "put /a/2 v").status.success());
     run_successfully(&members[2], "put /a/2 v");
     // The applier does not refuse this write either.
-    eventually("two keys", || {
-        (get_json(&members[0], "/budgets")["prefixes"]["/a/"]["used"]["keys"] == 2).then_some(())
-    });
+    eventually("two keys", || (used_of_budget(&members[0], "/a/", "keys") == 2).then_some(()));
     eventually("a note", || {
         run_successfully(&members[0], "limit").ends_with("Cannot ask member n2: it runs etcd\n").then_some(())
     });

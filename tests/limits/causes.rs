@@ -127,8 +127,8 @@ fn a_flood_is_found_while_the_first_endpoint_is_frozen() {
         for (args, parts) in [
             ("top", ["2 of 3 members", "no answer", missing]),
             ("actors --all", ["n1 │", "n2 │", missing]),
-            ("gates", ["No work waits long for", "parts of n1, n2", missing]),
-            ("gates -w json", [r#""name":"n1""#, r#""name":"n2""#, r#""missing_members":[{"name":"n0""#]),
+            ("actors", ["No work waits long for", "parts of n1, n2", missing]),
+            ("actors -w json", [r#""name":"n1""#, r#""name":"n2""#, r#""missing_members":[{"name":"n0""#]),
             ("du", ["/flood/", "Written by 127.0.0.12", missing]),
             ("blame /flood/key", ["changed", "127.0.0.12", missing]),
         ] {

@@ -217,7 +217,7 @@ fn mistakes_are_refused_and_a_damaged_file_is_kept() {
     ] {
         assert_has(&error_of(&server, &format!("limit {args}")), &[error]);
     }
-    assert_has(&run_successfully(&server, "gates lists"), &["slots: Long lists in progress.", "gate lists slots"]);
+    assert_has(&run_successfully(&server, "actors lists"), &["slots: Long lists in progress.", "gate lists slots"]);
     assert_has(&run_successfully(&server, "actors watch_hub-0"), &["catch_up_percent: The share", " watch_hub "]);
     assert_eq!(run_successfully(&server, "limit"), "All limits have their defaults.\n");
     server.kill();

@@ -54,7 +54,7 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
         table.lines().any(|line| line.contains(" wal │") && line.contains("syncs_per_second=10")).then_some(table)
     });
     assert!(!table.contains("verifier") && table.contains("No work waits long for"), "{table}");
-    let all = run_successfully(&server, "gates --all");
+    let all = run_successfully(&server, "actors --all");
     assert!(all.lines().any(|line| line.contains("wal syncs_per_second") && line.contains(" s/s")), "{all}");
     assert!(all.contains("verifier") && all.contains("gate lists slots"), "{all}");
 }
@@ -90,7 +90,7 @@ fn the_work_in_progress_is_shown_as_the_limit_that_writes_wait_for() {
     });
     eventually("the wait is counted", || waited(&server, "proposals") > 0.0);
     assert_eq!(waited(&server, "queue_delay"), 0.0);
-    let table = run_successfully(&server, "gates proposals");
+    let table = run_successfully(&server, "actors proposals");
     assert!(table.contains("raft queue_delay") && table.contains("admitted now") && !table.contains("peer"), "{table}");
 }
 

@@ -19,16 +19,14 @@ use prost::Message;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::support::{OTHER_ADDRESS, STARTED_TRANSACTIONS, get_json, run_successfully, start, wait_for_proposals};
+use crate::support::{
+    OTHER_ADDRESS, STARTED_TRANSACTIONS, get_json, run_successfully, start, used_of_budget, wait_for_proposals,
+};
 
 const MIB: usize = 1 << 20;
 
 fn store_again(key: String) -> PutRequest {
     PutRequest { ignore_value: true, ..put(key, "") }
-}
-
-fn used(server: &Server, amount: &str) -> usize {
-    get_json(server, "/budgets")["prefixes"]["/p/"]["used"][amount].as_u64().expect("a number") as usize
 }
 
 /// Sends transactions while the applier is paused, so that all of them are in progress at once. Returns how many succeed.
@@ -67,7 +65,7 @@ fn values_that_are_stored_again_count_towards_the_budget() {
         let transaction = unconditional_txn(Vec::from_iter(keys().map(|key| store_again(key).op())));
         assert_eq!(send_at_once(&server, vec![transaction; 150]).await, 1);
     });
-    assert_eq!(used(&server, "bytes") / MIB, 8);
+    assert_eq!(used_of_budget(&server, "/p/", "bytes") / MIB, 8);
 }
 
 #[test]
@@ -81,7 +79,8 @@ fn a_value_that_grows_before_it_is_stored_again_cannot_fill_the_store() {
         wait_for_proposals(&server, "slots_used", 1).await;
         send_at_once(&server, vec![unconditional_txn([store_again("/p/a".into()).op()]); 100]).await;
     });
-    assert!(used(&server, "bytes") < 15 * MIB, "{}", used(&server, "bytes"));
+    let used = used_of_budget(&server, "/p/", "bytes");
+    assert!(used < 15 * MIB, "{used}");
 }
 
 #[test]
@@ -89,7 +88,7 @@ fn new_keys_in_progress_count_towards_the_budget() {
     let server = start_with_budget("keys=10");
     let transactions = (0..100).map(|n| unconditional_txn([put(format!("/p/{n}"), "").op()]));
     block_on(send_at_once(&server, transactions.collect()));
-    assert_eq!(used(&server, "keys"), 10);
+    assert_eq!(used_of_budget(&server, "/p/", "keys"), 10);
 }
 
 #[test]

@@ -55,7 +55,6 @@ const REQUESTS: &[(&str, &str, &str)] = &[
         "ChangeReport",
         "Changes limits of the cluster or of one member. The body is a [LimitChange](#limitchange).",
     ),
-    ("GET /budgets", "BudgetReport", "The budgets of owners and prefixes, and their use."),
     ("GET /causes", "", "The prefixes behind the current problems."),
     (
         "GET /du?prefix=/app/",
@@ -179,7 +178,7 @@ fn admin_api_reference_is_current() {
     let logins = format!("--auth-root-password-file={}", password.display());
     let metrics = format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}");
     let server = Server::start(common::actd(), &[&logins, &metrics, "--enable-pprof"]);
-    common::eventually("logins are not required", || status(server.client_port, "GET /budgets") != 200);
+    common::eventually("logins are not required", || status(server.client_port, "GET /causes") != 200);
     let unlisted = unlisted_paths(server.client_port);
     assert!(unlisted.is_empty(), "add these paths to REQUESTS in {}: {unlisted:?}", file!());
 

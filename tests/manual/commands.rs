@@ -57,8 +57,8 @@ impl Help {
             if let Some(command) = self.subcommands.iter().find(|command| command.path[self.path.len()] == words[at]) {
                 return command.find_unknown(&[&words[..at], &words[at + 1..]].concat());
             }
-            // These groups also take the name of an actor or a gate.
-            let takes_names = self.path == ["actors"] || self.path == ["gates"];
+            // This group also takes the name of an actor or a gate.
+            let takes_names = self.path == ["actors"];
             if !takes_names && words[at].bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-') {
                 return Some(words[at]);
             }

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::{
     limits::load::Load,
-    support::{get_json, knob, run_successfully},
+    support::{budgets, get_json, knob, run_successfully},
 };
 
 fn start(flags: &[&str]) -> Server {
@@ -144,7 +144,6 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
 fn owners_are_ranked_and_budgets_can_be_changed() {
     let browser = Browser::start(1280);
     let server = start(&[]);
-    let budgets = || get_json(&server, "/budgets");
     let submit = |values: &[(&str, &str)]| {
         submit(&browser, values);
         browser.wait_for(DIALOG_IS_CLOSED);
@@ -153,7 +152,7 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
     browser.wait_for_text("#limit-note", "All limits have their defaults.");
     browser.click("#limit-prefix");
     submit(&[("name", "/a/"), ("keys", "5"), ("bytes", "2 MiB")]);
-    assert_eq!(budgets()["prefixes"]["/a/"]["budget"], json!({ "keys": 5, "bytes": 2 << 20 }));
+    assert_eq!(budgets(&server, "prefix")["/a/"], json!({ "keys": "5", "bytes": "2 MiB" }));
     block_on(async {
         let mut client = Client::connect(&server).await;
         client.set("/a/1", "").await;
@@ -165,16 +164,16 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
         browser.click("#owner-table [aria-label='Limit 127.0.0.1']");
         submit(&[("requests_per_second", "100")]);
     });
-    assert_eq!(budgets()["owners"], json!({ "127.0.0.1": { "requests_per_second": 100 } }));
+    assert_eq!(budgets(&server, "owner"), json!({ "127.0.0.1": { "requests_per_second": "100" } }));
     browser.click("#tab-actors");
     browser.click("#limit-table [aria-label='Change… /a/ keys']");
     browser.wait_for("document.querySelector('dialog [name=bytes]')?.value === '2 MiB'");
     submit(&[("keys", "")]);
-    assert_eq!(budgets()["prefixes"]["/a/"]["budget"], json!({ "bytes": 2 << 20 }));
+    assert_eq!(budgets(&server, "prefix")["/a/"], json!({ "bytes": "2 MiB" }));
     browser.click("#limit-table [aria-label='Reset… /a/ bytes']");
     submit(&[]);
     browser.wait_for("!document.querySelector('#limit-table').innerText.includes('/a/')");
-    assert_eq!(budgets()["prefixes"], json!({}));
+    assert_eq!(budgets(&server, "prefix"), json!({}));
     assert_eq!(browser.errors(), [] as [Value; 0]);
 }
 

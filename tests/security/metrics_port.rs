@@ -35,7 +35,7 @@ fn only_the_client_port_checks_passwords_and_it_logs_wrong_ones() {
         status(connect(1, port), path, &format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(login)))
     };
     for login in ["root:pw", "root:wrong"] {
-        for path in ["/limits", "/limits/", "/budgets", "/causes"] {
+        for path in ["/limits", "/limits/", "/causes"] {
             assert_eq!(get(metrics_port, path, login), Some(404), "{path}");
         }
     }

@@ -1,4 +1,4 @@
-//! The requests and responses of `/limits`, `/gates` and `/budgets`.
+//! The requests and responses of `/limits` and `/gates`.
 //!
 //! Requests refuse unknown fields. Responses accept them, so that a client can read the response of a newer server.
 
@@ -214,45 +214,6 @@ pub struct GateLoad {
 pub struct ChangedValue {
     pub old: String,
     pub new: String,
-}
-
-/// The response of `/budgets`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct BudgetReport {
-    pub owners: BTreeMap<String, OwnerLimits>,
-    pub prefixes: BTreeMap<String, PrefixReport>,
-    /// Members that run etcd, or that are not connected.
-    pub members_without_budgets: Vec<String>,
-}
-
-/// `None` means no limit.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct OwnerLimits {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub weight: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub requests_per_second: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub bytes_per_second: Option<u64>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PrefixReport {
-    pub budget: PrefixAmounts,
-    pub used: PrefixAmounts,
-}
-
-/// In a budget, `None` means no limit.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PrefixAmounts {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub keys: Option<u64>,
 }
 
 #[cfg(test)]

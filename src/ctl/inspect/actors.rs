@@ -1,4 +1,4 @@
-//! Shows the bottlenecks of all members, and the load of their actors and gates, for the command `actors` and its alias `gates`.
+//! Shows the bottlenecks of all members, and the load of their actors and gates, for the command `actors`.
 
 use std::collections::BTreeSet;
 
@@ -29,11 +29,7 @@ pub(crate) static ACTORS: Command = Command::new(
     "Shows the bottlenecks: the actors and gates that work waits for, the worst first.\n\n\
      `actors NAME` says what the limits of an actor or a gate do, and `limit` changes them.",
 )
-.remote(|| Task::with_flags(|call, flags| show(call, Kind::Actor, flags)));
-
-pub(crate) static GATES: Command =
-    Command::new("gates [NAME]", "An alias of `actors`. As JSON, it shows only the gates.")
-        .remote(|| Task::with_flags(|call, flags| show(call, Kind::Gate, flags)));
+.remote(|| Task::with_flags(show));
 
 #[derive(Args)]
 struct ActorsFlags {
@@ -43,18 +39,16 @@ struct ActorsFlags {
     watch: GoDuration,
 }
 
-/// `kind` matters only for JSON.
-async fn show(call: Call, kind: Kind, flags: ActorsFlags) -> Result<(), Exit> {
+async fn show(call: Call, flags: ActorsFlags) -> Result<(), Exit> {
     if call.given.args.len() > 1 {
-        return Err(Exit::bad_args(format!("expected at most one name; `limit {kind}` changes limits")));
+        return Err(Exit::bad_args("expected at most one name; `limit actor` changes limits"));
     }
     let name = (!call.given.args.is_empty()).then(|| call.given.arg(0));
     let (format, interval) = (Format::of(&call)?, flags.watch.to_std());
     let mut admin = Admin::connect(&call).await?;
     loop {
-        let shown = match (format, kind) {
-            (Format::Json, Kind::Gate) => json_line(&admin.get_from_all::<Value>("/gates").await?.to_json("gates")),
-            (Format::Json, _) => json_line(&admin.get_from_all::<Value>("/actors").await?.to_json("load")),
+        let shown = match format {
+            Format::Json => json_line(&admin.get_from_all::<Value>("/actors").await?.to_json("load")),
             _ => {
                 let answers = admin.get_from_all("/actors").await?;
                 let text = match name.as_deref() {

@@ -150,9 +150,7 @@ impl Hider {
                 hide_in_urls(&text).into()
             }
             Value::String(text) => self.hide(&text).into(),
-            Value::Object(mut fields) => {
-                // The field names in `budgets` are prefixes, so drop it. `/limits` has the same numbers.
-                fields.remove("budgets");
+            Value::Object(fields) => {
                 let is_of_client = ["owners", "prefixes"].contains(&field)
                     || fields.get("kind").is_some_and(|kind| kind == "owner" || kind == "prefix");
                 let problem = PROBLEM_KINDS.iter().find(|kind| fields.get("id").is_some_and(|id| id == kind.id));
@@ -240,7 +238,6 @@ mod tests {
             "member": { "name": "m1", "keys": 7, "client_urls": ["http://u:secret@h:1"] },
             "owners": [{ "name": "secret user", "cost": 0.5 }],
             "limits": [{ "kind": "prefix", "name": "/secret/" }, { "kind": "gate", "name": "reads" }],
-            "budgets": { "prefixes": { "/secret/": 1 } },
             "problems": [{ "id": "store_full", "text": "The store is full: below /secret/" }],
             "new_field": ["/secret/"],
             "cmdline": ["actd", "--discovery-token", "secret", "--initial-cluster-token=secret-token", "--name=m1",

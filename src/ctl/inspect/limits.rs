@@ -32,7 +32,7 @@ pub(crate) static LIMIT: Command = Command::new(
      limit owner alice default\n\n\
      The keys are:\n  \
      actor   see `actors` and `actors NAME`\n  \
-     gate    see `gates` and `gates NAME`\n  \
+     gate    see `actors --all` and `actors NAME`\n  \
      owner   requests_per_second, bytes_per_second, weight\n  \
      prefix  bytes, keys, requests_per_second, bytes_per_second, show\n\n\
      The value `default` removes one setting, and `default` alone removes all. An owner is a user, the name in a\n\

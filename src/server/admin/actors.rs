@@ -1,5 +1,5 @@
-//! The endpoints `/actors`, `/gates`, `/budgets` and `/limits`. They show the load of each actor and gate and the use of
-//! budgets, and change their limits while the server runs. `/causes` names the keys behind problems.
+//! The endpoints `/actors`, `/gates` and `/limits`. They show the load of each actor and gate and the use of budgets,
+//! and change their limits while the server runs. `/causes` names the keys behind problems.
 //!
 //! Every client that can read `/metrics` can read these endpoints. Seeing names of keys and making changes need the
 //! role `root`, but clients on this machine may always resume a paused actor. While authentication is disabled, only
@@ -12,7 +12,7 @@ use std::{
 };
 
 use actd_client::admin::{
-    limits::{BudgetReport, GateLoad, Kind, KnobLoad, OwnerLimits, PrefixAmounts, PrefixReport},
+    limits::{GateLoad, Kind, KnobLoad},
     load::{ActorLoad, LoadReport, MemberConnection, MemberLoad, Part},
 };
 use actd_control::{
@@ -27,14 +27,11 @@ use actd_kit::{
         Gate, Stats,
         placement::{self, MailboxLimit},
         threads::{self, ThreadStats},
-        tuning::{ActorState, OwnerBudget, PrefixBudget},
+        tuning::ActorState,
     },
     web::{self, BodyError, Response},
 };
-use actd_store::{
-    cluster::{Member, ids::hex, version::ETCD_VERSION},
-    mvcc::prefix_sizes::prefix_summary,
-};
+use actd_store::cluster::{ids::hex, version::ETCD_VERSION};
 use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -60,7 +57,7 @@ pub(super) type Refusal = (StatusCode, String);
 pub(crate) fn handles_path(path: &str, endpoints: ServedEndpoints) -> bool {
     match path.split('/').nth(1) {
         Some("actors" | "gates") => true,
-        Some("budgets" | "limits" | "causes") => endpoints != ServedEndpoints::Metrics,
+        Some("limits" | "causes") => endpoints != ServedEndpoints::Metrics,
         _ => false,
     }
 }
@@ -111,13 +108,12 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             let load = report.combined_load(name, &node.find_actors(name));
             Ok(json!(load.ok_or_else(|| not_found("actor", name))?))
         }
-        ["", name @ ("budgets" | "limits" | "causes")] => {
+        ["", name @ ("limits" | "causes")] => {
             // These responses contain prefixes, which reveal names of keys.
             if node.replica.view().load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
             match name {
-                "budgets" => limits::check_joined(node).map(|()| budgets_json(node)),
                 "limits" => Ok(json!(limits::report(node).await?)),
                 _ => Ok(json!(node.keys_behind_problems())),
             }
@@ -159,29 +155,6 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
     };
     audit::record_administration(node.replica.accounts(), &caller, &audited);
     Ok(answer)
-}
-
-/// Returns all budgets, and the current use of each prefix budget.
-fn budgets_json(node: &Node) -> Value {
-    let (budgets, view) = (node.replica.accounts().budgets.current(), node.replica.view().load());
-    let owner = |name: &String| {
-        let OwnerBudget { weight, requests_per_second, bytes_per_second } = budgets.owners.of(name, false);
-        (name.clone(), OwnerLimits { weight, requests_per_second, bytes_per_second })
-    };
-    let prefix = |(prefix, &PrefixBudget { bytes, keys, .. }): (&String, &PrefixBudget)| {
-        let sum = prefix_summary(&view.kv.index, prefix.as_bytes());
-        let used = PrefixAmounts { keys: Some(sum.live_keys as u64), bytes: Some(sum.stored_bytes()) };
-        (prefix.clone(), PrefixReport { budget: PrefixAmounts { bytes, keys }, used })
-    };
-    let is_etcd = |member: &&Member| {
-        let is_self = member.id == node.replica.settings().member_id;
-        !is_self && !node.replica.member_connections().report(member.id).runs_actd()
-    };
-    json!(BudgetReport {
-        owners: budgets.owners.0.keys().map(owner).collect(),
-        prefixes: budgets.prefixes.iter().map(prefix).collect(),
-        members_without_budgets: view.members.iter().filter(is_etcd).map(|member| member.name.clone()).collect(),
-    })
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {

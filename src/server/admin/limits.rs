@@ -62,7 +62,7 @@ fn current(node: &Node) -> Limits {
 }
 
 /// Fails until a new member has caught up. Before that, it may not know that authentication is enabled.
-pub(super) fn check_joined(node: &Node) -> Result<(), Refusal> {
+fn check_joined(node: &Node) -> Result<(), Refusal> {
     // A member publishes its client URLs through the log, so it has applied all earlier entries when it sees them.
     let (view, own_id) = (node.replica.view().load(), node.replica.settings().member_id);
     let has_caught_up = view.members.get(own_id).is_some_and(|own| !own.client_urls.is_empty());
