@@ -9,13 +9,18 @@ use actd_client::pb::etcdserverpb::{MemberRemoveRequest, StatusRequest};
 use common::{Client, calls::block_on};
 use rustix::process::Signal;
 
-use crate::harness::{Column::Number, Column::Text, Options, Table, find_leader, sleep};
+use crate::harness::{
+    Cluster,
+    Column::Number,
+    Column::Text,
+    Options, Setup, Table, find_leader,
+    network::{Link, PacketFault},
+    sleep,
+};
 use crate::{
     Run,
-    cluster::{Cluster, Setup},
     faults::SETTLE_SECONDS,
     load::{Clients, Load, Report},
-    network::{Link, PacketFault},
 };
 
 /// Writes per second, and as many reads.
@@ -154,11 +159,11 @@ fn measure(run: &Run, row: &Row, length: Duration) -> Result<Cost, String> {
     let mut flags = Vec::from_iter(row.has_long_timeout.then_some("--election-timeout=5000"));
     // Otherwise members must have been connected for five seconds.
     flags.extend((row.fault == Fault::Removal).then_some("--strict-reconfig-check=false"));
-    let mut cluster = Cluster::start(run, row.setup, &flags)?;
+    let mut cluster = run.start_cluster(row.setup, &flags)?;
     run.wait(SETTLE_SECONDS);
     let load = Load::start(run.options, &cluster, Clients::OneForAll, RATE);
     run.wait(0.5);
-    let leader = cluster.leader();
+    let leader = cluster.current_leader();
     let position = (leader.position + usize::from(!row.is_at_leader)) % cluster.members.len();
     inject(&mut cluster, row.fault, position, length);
     run.wait(1.0);

@@ -3,10 +3,9 @@
 use common::calls::block_on;
 use rustix::process::Signal;
 
-use crate::harness::{Latencies, find_leader};
+use crate::harness::{Latencies, Setup, find_leader};
 use crate::{
     Run,
-    cluster::{Cluster, Setup},
     load::{Clients, Load, Report, Request, now},
     print_distributions,
 };
@@ -17,15 +16,15 @@ const RATE: usize = 200;
 pub const SETTLE_SECONDS: f64 = 3.5;
 
 pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String> {
-    let mut cluster = Cluster::start(run, setup, &[])?;
-    let first_term = cluster.leader().term;
+    let mut cluster = run.start_cluster(setup, &[])?;
+    let first_term = cluster.current_leader().term;
     let (mut total, mut times) = (Report::default(), Vec::new());
     while times.len() < run.faults() {
-        let leader = cluster.leader();
+        let leader = cluster.current_leader();
         run.wait(if signal == Signal::STOP { SETTLE_SECONDS } else { 1.0 });
         let load = Load::start(run.options, &cluster, Clients::OnePerMemberExcept(Some(leader.position)), RATE);
         run.wait(0.3);
-        if cluster.leader() != leader {
+        if cluster.current_leader() != leader {
             println!("  the leader has changed without a fault");
             total.add(load.finish());
             continue;
@@ -46,7 +45,7 @@ pub fn lose_leader(run: &Run, setup: Setup, signal: Signal) -> Result<(), String
         // This first kills a silent member.
         cluster.members[leader.position].restart();
     }
-    println!("  {} faults, {} elections", times.len(), cluster.leader().term - first_term);
+    println!("  {} faults, {} elections", times.len(), cluster.current_leader().term - first_term);
     let column = |column: usize| Latencies::from_seconds(times.iter().map(|times| times[column]));
     print_distributions([
         ("first successful write", column(0)),

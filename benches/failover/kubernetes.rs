@@ -3,14 +3,9 @@
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use crate::harness::Latencies;
 use crate::harness::kubernetes::{api::Api, control_plane::ControlPlane, programs::find};
-use crate::{
-    Run,
-    cluster::{Cluster, Setup},
-    load::now,
-    print_distributions,
-};
+use crate::harness::{Latencies, Setup};
+use crate::{Run, load::now, print_distributions};
 
 /// The names of the programs, and of their locks.
 const CONTROLLERS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
@@ -18,7 +13,7 @@ const CONTROLLERS: [&str; 2] = ["kube-controller-manager", "kube-scheduler"];
 /// Panics if a program exits or a lock changes its holder.
 pub fn crashes(run: &Run) -> Result<(), String> {
     let api_server = find("kube-apiserver")?;
-    let mut cluster = Cluster::start(run, Setup::Three, &[])?;
+    let mut cluster = run.start_cluster(Setup::Three, &[])?;
     let mut plane = ControlPlane::start_api_server(&api_server, &cluster.members, &run.options.data, &[]);
     for name in CONTROLLERS {
         // By default, they renew their locks every 2 seconds, and exit if this fails for 10 seconds.
@@ -29,7 +24,7 @@ pub fn crashes(run: &Run) -> Result<(), String> {
     for fault in 0..run.faults() {
         // The crashes happen at different times between two renewals.
         run.wait(1.0 + 2.0 * fault as f64 / run.faults() as f64);
-        let leader = cluster.leader().position;
+        let leader = cluster.current_leader().position;
         cluster.members[leader].kill();
         let crash = now();
         let locks = wait_for_renewals(&mut plane, crash);

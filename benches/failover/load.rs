@@ -11,8 +11,7 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::cluster::Cluster;
-use crate::harness::{Latencies, Options, go};
+use crate::harness::{Cluster, Latencies, Options, go};
 
 static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| go::build("failover"));
 
@@ -63,11 +62,11 @@ impl Load {
         let mut command = Command::new(&*PROGRAM);
         command.arg(format!("-rate={}", options.number("--rate", 20, default_rate)));
         command.args(options.tiny.then_some("-timeout=500ms"));
-        command.args(cluster.tls.iter().map(|tls| format!("-cacert={}", tls.file("ca", "crt").display())));
+        command.args(cluster.authority.iter().map(|tls| format!("-cacert={}", tls.file("ca", "crt").display())));
         command.args((clients == Clients::OneForAll).then_some("-one-client"));
         let is_used = |position| clients != Clients::OnePerMemberExcept(Some(position));
         for (_, member) in cluster.members.iter().enumerate().filter(|(position, _)| is_used(*position)) {
-            command.arg(if cluster.tls.is_some() { member.tls_endpoint() } else { member.endpoint() });
+            command.arg(if cluster.authority.is_some() { member.tls_endpoint() } else { member.endpoint() });
         }
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start the load");
         let mut load = Self { output: BufReader::new(child.stdout.take().expect("a pipe")), child };

@@ -1,22 +1,20 @@
 //! What clients notice when the leader fails, and whether a healthy leader stays, compared with etcd. See
 //! `benches/RUNNING.md`.
 
-mod cluster;
 mod comparison;
 mod faults;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod kubernetes;
 mod load;
-mod network;
-mod proxy;
 mod stability;
 
 use std::{path::PathBuf, thread, time::Duration};
 
-use cluster::Setup;
-use harness::{Column::Number, Column::Text, Latencies, Options, Table, format_number, processor, sleep};
-use network::Link;
+use harness::{
+    Cluster, Column::Number, Column::Text, Latencies, Options, Setup, Table, format_number, network::Link, processor,
+    sleep,
+};
 use rustix::process::Signal;
 
 const DISTANT: Setup = Setup::ThreeWith(Link { delay_ms: 30, jitter_ms: 0, loss: 0.0 });
@@ -74,6 +72,10 @@ fn main() {
 }
 
 impl Run<'_> {
+    fn start_cluster(&self, setup: Setup, flags: &[&str]) -> Result<Cluster, String> {
+        Cluster::start_with(self.options, &self.program, setup, flags)
+    }
+
     fn faults(&self) -> usize {
         self.options.number("--faults", 1, if self.is_actd { 20 } else { 5 })
     }

@@ -10,10 +10,9 @@ use actd_client::pb::etcdserverpb::CompactionRequest;
 use common::{Client, Server, calls::get_range, eventually_async};
 
 use crate::harness::storm::{self, Greedy, Sizes, Storm};
-use crate::harness::{cpu_time, sleep};
+use crate::harness::{Cluster, Setup, cpu_time, sleep};
 use crate::{
     Run,
-    cluster::{Cluster, Setup},
     load::{Clients, Load, latencies},
     print_distributions,
 };
@@ -24,7 +23,7 @@ const RATE: usize = 20;
 const STEP: Duration = Duration::from_secs(5);
 
 pub fn storms(run: &Run) -> Result<(), String> {
-    let cluster = Cluster::start(run, Setup::Three, &["--quota-backend-bytes=8000000000"])?;
+    let cluster = run.start_cluster(Setup::Three, &["--quota-backend-bytes=8000000000"])?;
     let endpoints: Vec<_> = cluster.members.iter().map(Server::endpoint).collect();
     let sizes = Sizes::parse(run.options);
     let runtime = tokio::runtime::Runtime::new().expect("create the runtime");
@@ -62,18 +61,18 @@ async fn compact(member: &Server) {
 }
 
 pub fn light_load(run: &Run, setup: Setup) -> Result<(), String> {
-    count_elections(run, &Cluster::start(run, setup, &[])?, sleep);
+    count_elections(run, &run.start_cluster(setup, &[])?, sleep);
     Ok(())
 }
 
 /// Repeats `step` beside a light load. Each new term counts as an election, including a hand-over.
 fn count_elections(run: &Run, cluster: &Cluster, mut step: impl FnMut(Duration)) {
     let load = Load::start(run.options, cluster, Clients::OnePerMemberExcept(None), RATE);
-    let first_term = cluster.leader().term;
+    let first_term = cluster.current_leader().term;
     let (mut term, start) = (first_term, Instant::now());
     while let Some(left) = run.options.duration(600.0).checked_sub(start.elapsed()) {
         step(left.min(STEP));
-        let previous = std::mem::replace(&mut term, cluster.leader().term);
+        let previous = std::mem::replace(&mut term, cluster.current_leader().term);
         if term != previous {
             println!("  term {term} after {:.0?}", start.elapsed());
         }
@@ -86,9 +85,9 @@ fn count_elections(run: &Run, cluster: &Cluster, mut step: impl FnMut(Duration))
 
 pub fn idle(run: &Run) -> Result<(), String> {
     const FIXED_TIMING: &str = "--heartbeat-interval=100";
-    let mut clusters = vec![("default flags", Cluster::start(run, Setup::Three, &[])?)];
+    let mut clusters = vec![("default flags", run.start_cluster(Setup::Three, &[])?)];
     if run.is_actd {
-        clusters.push((FIXED_TIMING, Cluster::start(run, Setup::Three, &[FIXED_TIMING])?));
+        clusters.push((FIXED_TIMING, run.start_cluster(Setup::Three, &[FIXED_TIMING])?));
     }
     run.wait(6.0);
     let used = |cluster: &Cluster| cluster.members.iter().map(|member| cpu_time(member.pid())).sum::<Duration>();

@@ -13,12 +13,15 @@ pub mod go;
 pub mod kubernetes;
 pub mod latencies;
 pub mod load;
+pub mod network;
 pub mod options;
 pub mod probe;
 pub mod process;
+pub mod proxy;
 pub mod requests;
 pub mod storm;
 pub mod svg;
+pub mod syncs;
 pub mod table;
 pub mod watchers;
 

@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use crate::{
-    Fault, HANG, Sick,
-    cluster::Cluster,
-    harness::{Column::Number, Column::Text, MIB, Options, Table, find_leader},
+    HANG, Sick,
+    experiment::Experiment,
+    harness::{Column::Number, Column::Text, DiskFault, MIB, Options, Table, find_leader},
 };
 
 const PUT_INTERVAL: Duration = Duration::from_millis(20);
@@ -26,14 +26,20 @@ const SESSION_TTL: Duration = Duration::from_secs(20);
 
 struct Row {
     name: &'static str,
-    fault: Fault,
+    fault: DiskFault,
     sick: Sick,
     seconds: f64,
     value_bytes: usize,
 }
 
 const ROWS: [Row; 6] = [
-    Row { name: "long: follower full", fault: Fault::Full, sick: Sick::Follower, seconds: 30.0, value_bytes: 40_000 },
+    Row {
+        name: "long: follower full",
+        fault: DiskFault::Full,
+        sick: Sick::Follower,
+        seconds: 30.0,
+        value_bytes: 40_000,
+    },
     Row { name: "long: beyond the limit", fault: HANG, sick: Sick::Follower, seconds: 40.0, value_bytes: 100_000 },
     Row { name: "long: all hang for 3 s", fault: HANG, sick: Sick::All, seconds: 3.0, value_bytes: 256 },
     Row { name: "long: all hang for 6 s", fault: HANG, sick: Sick::All, seconds: 6.0, value_bytes: 256 },
@@ -68,13 +74,14 @@ fn begin_table() -> Table<'static> {
 }
 
 async fn measure(options: &Options, row: &Row, server: &str) -> Result<[String; 9], String> {
-    let cluster = Cluster::start(options, server, options.number("--members", 3, 3)).await?;
-    if row.fault == Fault::Full && !cluster.has_own_disks() {
+    let experiment = Experiment::start(options, server, options.number("--members", 3, 3)).await?;
+    let cluster = &experiment.cluster;
+    if row.fault == DiskFault::Full && !cluster.has_own_disks() {
         return Err(format!("{} needs root", row.name));
     }
     let members = &cluster.members;
     let leader = find_leader(members, None).await;
-    let (sick, _) = cluster.choose(row.sick, leader.position);
+    let (sick, _) = experiment.choose(row.sick, leader.position);
     let duration = options.duration(row.seconds);
     let client = Client::new(members.iter().map(Server::endpoint)).expect("the endpoints are valid");
     let session = Session::new(&client, SESSION_TTL).await.expect("a lease");
@@ -107,7 +114,7 @@ async fn measure(options: &Options, row: &Row, server: &str) -> Result<[String; 
     let failing_time = failures.last().zip(failures.first()).map_or(Duration::ZERO, |(last, first)| *last - *first);
     let acknowledged = BTreeSet::from_iter(puts.into_iter().flatten());
     let missed: usize = watchers.join_all().await.iter().map(|seen| acknowledged.difference(seen).count()).sum();
-    let term = find_leader(members, (row.fault == Fault::Full).then_some(sick[0])).await.term;
+    let term = find_leader(members, (row.fault == DiskFault::Full).then_some(sick[0])).await.term;
     let is_healthy = || members.iter().all(|member| http_get(member.client_port, "/health").is_some());
     while !is_healthy() && repaired.elapsed() < options.wait_time(RECOVERY_TIME) {
         sleep(RETURN_INTERVAL).await;

@@ -1,20 +1,19 @@
 //! What clients notice of slow and sick disks, compared with etcd. See `benches/RUNNING.md`.
 
-mod cluster;
+mod experiment;
 #[path = "../harness/mod.rs"]
 mod harness;
 mod load;
 mod long_faults;
 mod stall_plot;
-mod syncs;
 
 use std::time::Duration;
 
-use cluster::{Cluster, Measurement};
-use harness::{Column::Number, Column::Text, Latencies, Options, Table, format_number, processor};
+use experiment::{Experiment, Measurement};
+use harness::{Column::Number, Column::Text, DiskFault, Latencies, Options, Table, format_number, processor};
 use load::Seen;
 
-const HANG: Fault = Fault::Syncs(Duration::from_secs(3600));
+const HANG: DiskFault = DiskFault::Syncs(Duration::from_secs(3600));
 const USUAL: Writes = Writes { per_second: 150.0, value_bytes: 4_000 };
 /// Each limit for a latency is higher by this.
 const SLACK_MS: f64 = 5.0;
@@ -28,13 +27,6 @@ struct Writes {
     /// In the whole cluster.
     per_second: f64,
     value_bytes: usize,
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum Fault {
-    Syncs(Duration),
-    Freeze,
-    Full,
 }
 
 #[derive(Clone, Copy)]
@@ -57,7 +49,7 @@ enum Goal {
 
 struct Row {
     name: String,
-    fault: Fault,
+    fault: DiskFault,
     sick: Sick,
     goal: Goal,
 }
@@ -72,11 +64,11 @@ struct Group {
 
 fn groups() -> [Group; 5] {
     let row = |name: &str, fault, sick, goal| Row { name: name.to_owned(), fault, sick, goal };
-    let syncs = |ms| Fault::Syncs(Duration::from_millis(ms));
+    let syncs = |ms| DiskFault::Syncs(Duration::from_millis(ms));
     let all_slow = || [10, 50].map(|ms| row(&format!("all {ms} ms"), syncs(ms), Sick::All, Goal::OneSync(ms as f64)));
     let one_sick = || {
         [("follower", Sick::Follower), ("leader", Sick::Leader)].into_iter().flat_map(|(member, sick)| {
-            let faults = [("400 ms", syncs(400)), ("hangs", HANG), ("frozen", Fault::Freeze)];
+            let faults = [("400 ms", syncs(400)), ("hangs", HANG), ("frozen", DiskFault::Freeze)];
             faults.map(|(name, fault)| row(&format!("{member} {name}"), fault, sick, Goal::Unnoticed))
         })
     };
@@ -232,19 +224,19 @@ fn begin_table() -> Table<'static> {
 }
 
 async fn run_group(options: &Options, group: &Group, server: &str, table: &mut Table<'_>) -> Result<(), String> {
-    let mut cluster = Cluster::start(options, server, group.members).await?;
-    let can_freeze = cluster.has_own_disks();
+    let mut experiment = Experiment::start(options, server, group.members).await?;
+    let can_freeze = experiment.cluster.has_own_disks();
     let mut measure = async |fault, sick| {
         let mut runs = Vec::new();
         for _ in 0..options.rounds {
-            runs.push(cluster.measure(group.writes, fault, sick, options.duration(20.0)).await);
+            runs.push(experiment.measure(group.writes, fault, sick, options.duration(20.0)).await);
         }
         Summary::of(&runs)
     };
-    let rest = measure(Fault::Syncs(Duration::ZERO), Sick::Follower).await;
+    let rest = measure(DiskFault::Syncs(Duration::ZERO), Sick::Follower).await;
     rest.print(table, &format!("{}: rest", group.name), server, "");
     for row in &group.rows {
-        if row.fault == Fault::Freeze && !can_freeze {
+        if row.fault == DiskFault::Freeze && !can_freeze {
             println!("skipped: {} needs root", row.name);
             continue;
         }

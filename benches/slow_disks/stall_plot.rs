@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     USUAL,
-    cluster::Cluster,
+    experiment::Experiment,
     harness::{
         Options, format_number,
         svg::{BLUE, GRID_COLOR, LogAxis, ORANGE, Svg},
@@ -52,8 +52,8 @@ struct Interval {
 pub async fn run(options: &Options, servers: &[String]) -> Result<(), String> {
     let mut results = Vec::new();
     for server in servers {
-        let mut cluster = Cluster::start(options, server, 3).await?;
-        let series = Series::new(server, &cluster.stall_leader(USUAL, STALL, DURATION).await);
+        let mut experiment = Experiment::start(options, server, 3).await?;
+        let series = Series::new(server, &experiment.stall_leader(USUAL, STALL, DURATION).await);
         let longest = format_number(series.latencies_ms().fold(0.0, f64::max));
         println!("{NAME}, {server}: {}; the longest successful put took {longest} ms", series.failures());
         results.push(series);

@@ -25,7 +25,7 @@ impl Proxy {
 
     pub fn restart_after(&mut self, downtime: Duration) {
         self.runtime = None;
-        crate::harness::sleep(downtime);
+        super::sleep(downtime);
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_io().build().expect("create the runtime");
         let listener = runtime.block_on(TcpListener::bind(("127.0.0.1", self.port))).expect("the port is free");
         let target_port = self.target_port;

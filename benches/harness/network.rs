@@ -66,7 +66,7 @@ impl Network {
 
     pub fn disturb(&self, peer_port: u16, fault: PacketFault, length: Duration) {
         *self.0.fault.lock().expect("no panic") = Some((peer_port, fault));
-        crate::harness::sleep(length);
+        super::sleep(length);
         *self.0.fault.lock().expect("no panic") = None;
     }
 }
