@@ -485,7 +485,7 @@ fn an_initial_member_may_have_several_urls() {
 
 #[test]
 fn errors_in_the_initial_cluster_are_explained() {
-    // Reference: ctl.md (restore), limits.md 17
+    // Reference: limits.md 17
     let refuse = |text: &str, name: &str, advertised: &[&str]| {
         initial_cluster(text).check_advertised_urls(name, &strings(advertised), str::to_owned).unwrap_err().to_string()
     };
