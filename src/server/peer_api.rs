@@ -88,7 +88,7 @@ impl MemberEndpoints {
             SLOW_LOG_PATH => {
                 json_response(&slow_log::own_answer(&self.node, has_certificate || self.may_see_names(&head.headers)))
             }
-            REPLACEMENTS_PATH => json_response(&Vec::from_iter(self.node.replica.view().load().members.replacements())),
+            REPLACEMENTS_PATH => json_response(&Vec::from_iter(self.node.local.view().load().members.replacements())),
             "/members" => self.members(),
             "/downgrade/enabled" => self.downgrade_enabled().await,
             "/members/hashkv" => match read_body(body).await {
@@ -112,27 +112,27 @@ impl MemberEndpoints {
 
     /// Returns whether a caller without a certificate may see the names of users and prefixes.
     fn may_see_names(&self, headers: &HeaderMap) -> bool {
-        let replica = &self.node.replica;
-        let is_member = |secret: &HeaderValue| replica.member_connections().is_secret_of_member(secret.as_bytes());
+        let local = &self.node.local;
+        let is_member = |secret: &HeaderValue| local.member_connections().is_secret_of_member(secret.as_bytes());
         // Before this member has caught up, it may not know that authentication is enabled.
-        let needs_no_login = self.node.has_joined.initialized() && !replica.view().load().auth.is_enabled();
+        let needs_no_login = self.node.has_joined.initialized() && !local.view().load().auth.is_enabled();
         needs_no_login || headers.get(header::AUTHORIZATION).is_some_and(is_member)
     }
 
     /// Fails if clients must log in, because a new member gets all data. This member may lag, so it asks a quorum.
     async fn check_join_without_certificate(&self) -> Result<(), Error> {
-        match self.node.replica.linearizable_view(&Caller::MEMBER).await?.auth.is_enabled() {
+        match self.node.local.linearizable_view(&Caller::MEMBER).await?.auth.is_enabled() {
             true => Err(Invalid::MemberWithoutCertificate.into()),
             false => Ok(()),
         }
     }
 
     fn members(&self) -> Response {
-        self.with_cluster_id(ok("application/json", members_json_line(self.node.replica.view().load().members.iter())))
+        self.with_cluster_id(ok("application/json", members_json_line(self.node.local.view().load().members.iter())))
     }
 
     async fn downgrade_enabled(&self) -> Response {
-        let response = match self.node.replica.linearizable_view(&Caller::MEMBER).await {
+        let response = match self.node.local.linearizable_view(&Caller::MEMBER).await {
             Ok(view) => ok("text/plain", view.members.downgrade().enabled.to_string()),
             Err(e) => {
                 text_error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed linearized read: etcdserver: {e}"))
@@ -142,7 +142,7 @@ impl MemberEndpoints {
     }
 
     async fn hash_kv(&self, headers: &HeaderMap, body: &[u8]) -> Response {
-        let own_cluster_id = ids::hex(self.node.replica.settings().cluster_id);
+        let own_cluster_id = ids::hex(self.node.local.settings().cluster_id);
         let requested_cluster_id = headers.get(CLUSTER_ID_HEADER).map(HeaderValue::as_bytes).unwrap_or_default();
         if !requested_cluster_id.is_empty() && requested_cluster_id != own_cluster_id.as_bytes() {
             return text_error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
@@ -152,7 +152,7 @@ impl MemberEndpoints {
         };
         let hashed = match slowly {
             true => self.node.maintenance.hash_kv_slowly(revision).await,
-            false => self.node.maintenance.hash_kv_at(&self.node.replica.limits().member_hashes, revision).await,
+            false => self.node.maintenance.hash_kv_at(&self.node.local.limits().member_hashes, revision).await,
         };
         match hashed {
             Ok((view, hash_kv)) => {
@@ -257,7 +257,7 @@ impl MemberEndpoints {
 
     /// Adds the cluster id as a header. As in etcd, most responses have it, but not all.
     fn with_cluster_id(&self, mut response: Response) -> Response {
-        let id = ids::hex(self.node.replica.settings().cluster_id);
+        let id = ids::hex(self.node.local.settings().cluster_id);
         response.headers_mut().insert(CLUSTER_ID_HEADER, HeaderValue::try_from(id).expect("hexadecimal digits"));
         response
     }

@@ -54,7 +54,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>, body: impl
         .map(Body::new);
     };
     if response.status() != StatusCode::METHOD_NOT_ALLOWED {
-        let id = HeaderValue::from_str(&hex(handler.node.replica.settings().cluster_id))
+        let id = HeaderValue::from_str(&hex(handler.node.local.settings().cluster_id))
             .expect("hexadecimal digits are valid in a header");
         response.headers_mut().insert(CLUSTER_ID_HEADER, id);
     }
@@ -87,14 +87,14 @@ fn redirect_to_path(request: &Request<()>, path: &str) -> Response {
 
 /// Fails if authentication is enabled and the request does not come from a user with the role `root`.
 async fn authorize(handler: &Handler, headers: &HeaderMap) -> Result<(), ()> {
-    if !handler.node.replica.view().load().auth.is_enabled() {
+    if !handler.node.local.view().load().auth.is_enabled() {
         return Ok(());
     }
     let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or(())?;
     let Some((name, password)) = basic_login(value) else {
         let mut caller = handler.caller.clone();
         caller.token = Some(value.to_owned());
-        return handler.node.replica.require_root(&caller).await.map_err(|_| ());
+        return handler.node.local.require_root(&caller).await.map_err(|_| ());
     };
     handler.node.users.require_root_password(&handler.caller, &name, &password).await.map_err(|_| ())
 }
@@ -102,7 +102,7 @@ async fn authorize(handler: &Handler, headers: &HeaderMap) -> Result<(), ()> {
 /// Returns the result of `respond`, unless this member is aside or steps aside. See `http::step_aside`.
 async fn unless_aside(handler: &Handler, respond: impl Future<Output = http::Response<Body>>) -> http::Response<Body> {
     let unavailable = |text: &str| web::text_error(StatusCode::SERVICE_UNAVAILABLE, text).map(Body::new);
-    if let Some(reason) = handler.node.replica.refusal() {
+    if let Some(reason) = handler.node.local.refusal() {
         return unavailable(reason);
     }
     let client = handler.client.clone();

@@ -206,10 +206,9 @@ impl Checker {
 
     /// Compares a member with the model. `can_read` is false if its store may be gone.
     pub fn check_member(&mut self, process: ProcessId, node: &Node, can_read: bool) {
-        let (machine, raft, view) =
-            (process.machine, node.replica.raft_status().read(), node.replica.view().load_full());
+        let (machine, raft, view) = (process.machine, node.local.raft_status().read(), node.local.view().load_full());
         if raft.is_leader {
-            let id = node.replica.settings().member_id;
+            let id = node.local.settings().member_id;
             assert_eq!(*self.leaders.entry(raft.term).or_insert(id), id, "term {} has two leaders", raft.term);
         }
         let (index, last) = (view.applied_index, self.compared.get(&machine).filter(|(known, ..)| *known == process));
@@ -238,7 +237,7 @@ impl Checker {
             "m{machine} has other v2 keys at index {index}"
         );
         if compares_rows {
-            self.check_rows(machine, &view, &**node.replica.storage());
+            self.check_rows(machine, &view, &**node.local.storage());
         }
     }
 

@@ -81,8 +81,8 @@ impl Quorums {
     }
 
     pub fn observe(&mut self, node: &Node) {
-        let (cluster, view) = (self.clusters.entry(identity(node)).or_default(), node.replica.view().load());
-        cluster.appended_at.entry(node.replica.raft_status().read().last_index).or_insert(now());
+        let (cluster, view) = (self.clusters.entry(identity(node)).or_default(), node.local.view().load());
+        cluster.appended_at.entry(node.local.raft_status().read().last_index).or_insert(now());
         if view.applied_index <= cluster.applied_index {
             return;
         }
@@ -106,7 +106,7 @@ impl World {
     pub fn check_proposed_change(&self, machine: usize, data: Bytes) {
         let (own, change) = (&self.machines[machine], Change::decode(&ConfChange::decode(data).unwrap()).unwrap());
         let (Some(node), changed) = (own.node(), change.member_id()) else { return };
-        let (leader, members) = (node.replica.settings().member_id, node.replica.view().load().members.clone());
+        let (leader, members) = (node.local.settings().member_id, node.local.view().load().members.clone());
         let is_promotion = matches!(change, Change::Promote(_)) && members.missing_voters() > 0;
         let replace_after = Duration::from_secs(
             own.flags.get("replace-after").map_or(0, |text| text.trim_end_matches('s').parse().unwrap()),
@@ -147,7 +147,7 @@ impl World {
     /// Checks that members say what they wait for: in their log until they serve clients, and then as a problem.
     pub fn check_reports(&mut self) {
         for machine in &mut self.machines {
-            let has_leader = machine.node().is_some_and(|node| node.replica.raft_status().read().leader != 0);
+            let has_leader = machine.node().is_some_and(|node| node.local.raft_status().read().leader != 0);
             if machine.process.is_none() || has_leader || machine.frozen_until + secs(1) > now() {
                 machine.last_contact = now();
             }

@@ -206,12 +206,12 @@ pub async fn call<T: 'static>(
         let mut caller = user.caller(&node);
         caller.set_waited(waited);
         caller.deadline = Some(Instant::now() + timeout);
-        let first = node.replica.view().load().applied_index;
+        let first = node.local.view().load().applied_index;
         tokio::select! {
             biased;
             () = result_tx.closed() => {}
             value = PROPOSED.scope(own_ids, work(&node, &caller)) => {
-                _ = result_tx.send((value, first..=node.replica.view().load().applied_index));
+                _ = result_tx.send((value, first..=node.local.view().load().applied_index));
             }
         }
     };
@@ -287,7 +287,7 @@ impl World {
         for (machine, member) in self.machines.iter().zip(&mut clients().members) {
             let node = machine.node().filter(|_| machine.id.site == 0);
             (member.process, member.disturbed_until) = (node.map(|_| machine.id), machine.disturbed_until);
-            member.is_learner = node.is_some_and(|node| node.replica.raft_status().read().is_learner);
+            member.is_learner = node.is_some_and(|node| node.local.raft_status().read().is_learner);
             member.client_port = node.and(machine.process.as_ref()).and_then(|process| process.client_port());
             let disk_faults = lock(&machine.disk_faults);
             member.had_disk_fault |= disk_faults.free_bytes.is_some() || disk_faults.trap.is_some();

@@ -74,8 +74,8 @@ impl World {
             let has_limits = |machine: &Machine| {
                 machine.node().is_some_and(|node| {
                     let is_stored =
-                        node.replica.accounts().budgets.limits().rows().iter().any(|row| row.record.is_some());
-                    is_stored || !node.replica.view().load().limits.records.is_empty()
+                        node.local.accounts().budgets.limits().rows().iter().any(|row| row.record.is_some());
+                    is_stored || !node.local.view().load().limits.records.is_empty()
                 })
             };
             let have_ended = |world: &Self| !world.serving_voters().iter().any(|m| has_limits(&world.machines[*m]));
@@ -92,7 +92,7 @@ impl World {
         }
         for own in self.machines.iter().filter(|machine| machine.id.site == 0) {
             if let Some(node) = own.node() {
-                clients().checker.check_rows(own.id.machine, &node.replica.view().load(), &**node.replica.storage());
+                clients().checker.check_rows(own.id.machine, &node.local.view().load(), &**node.local.storage());
             }
         }
     }
@@ -105,7 +105,7 @@ impl World {
     }
 
     fn serving_voters(&self) -> Vec<usize> {
-        self.find(|machine| machine.node().is_some_and(|node| !node.replica.raft_status().read().is_learner))
+        self.find(|machine| machine.node().is_some_and(|node| !node.local.raft_status().read().is_learner))
     }
 
     fn check_every_voter_serves(&mut self) {
@@ -177,7 +177,7 @@ impl World {
         let kept =
             |world: &Self| world.machines.iter().filter(|machine| machine.id.site == 0).find_map(space_that_is_kept);
         let is_cleaning =
-            |machine: &Machine| machine.node().is_some_and(|node| node.replica.view().load().kv.is_cleaning);
+            |machine: &Machine| machine.node().is_some_and(|node| node.local.view().load().kv.is_cleaning);
         // With the smallest batches and pauses between them, this takes minutes.
         assert!(
             self.run_until(secs(600), |world| !world.machines.iter().any(is_cleaning)),
@@ -193,7 +193,7 @@ impl World {
         }
         // A member holds a permit for its own read once a second, and that of a lost proposal until its timeout.
         for machine in self.find(|machine| machine.node().is_some()) {
-            let timeout = self.machines[machine].node().map_or(secs(0), |node| node.replica.settings().request_timeout);
+            let timeout = self.machines[machine].node().map_or(secs(0), |node| node.local.settings().request_timeout);
             self.run_until(timeout + secs(1), |world| busy_gate(&world.machines[machine]).is_none());
             assert_eq!(busy_gate(&self.machines[machine]), None, "m{machine} keeps permits of a gate");
         }
@@ -214,8 +214,7 @@ impl World {
 /// Returns what a member keeps although an idle, compacted store does not need it.
 fn space_that_is_kept(machine: &Machine) -> Option<String> {
     let node = machine.node()?;
-    let (view, store, dir) =
-        (node.replica.view().load(), node.replica.storage().load(), machine.disk.dir.join("member"));
+    let (view, store, dir) = (node.local.view().load(), node.local.storage().load(), machine.disk.dir.join("member"));
     // A few changes may wait for an hour.
     let is_idle = !view.kv.is_cleaning && store.backlog() <= Backlog::Small;
     if !is_idle {

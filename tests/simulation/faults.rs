@@ -161,11 +161,10 @@ impl World {
     }
 
     pub fn leader(&self) -> Option<usize> {
-        let leaders =
-            self.find(|machine| machine.node().is_some_and(|node| node.replica.raft_status().read().is_leader));
+        let leaders = self.find(|machine| machine.node().is_some_and(|node| node.local.raft_status().read().is_leader));
         leaders
             .into_iter()
-            .max_by_key(|machine| self.machines[*machine].node().unwrap().replica.raft_status().read().term)
+            .max_by_key(|machine| self.machines[*machine].node().unwrap().local.raft_status().read().term)
     }
 
     fn begin_random_fault(&mut self, rng: &mut StdRng) {
@@ -300,7 +299,7 @@ impl World {
                 let mut clients = clients();
                 clients.had_budget = true;
                 let member =
-                    self.machines[machine].node().map(|node| node.replica.accounts().budgets.limits().member.clone());
+                    self.machines[machine].node().map(|node| node.local.accounts().budgets.limits().member.clone());
                 let (number, member) = (rng.random_range(0..admin::BUDGETS.len()), member.filter(|_| rng.random()));
                 clients.start(admin::set_budget(machine, number, member, end - now()));
             }
@@ -362,7 +361,7 @@ impl World {
                 let followers = self.find(|other| {
                     other
                         .node()
-                        .map(|node| node.replica.raft_status().read())
+                        .map(|node| node.local.raft_status().read())
                         .is_some_and(|raft| !raft.is_leader && !raft.is_learner)
                 });
                 for other in followers.into_iter().take(self.mix.voters / 2) {
@@ -380,7 +379,7 @@ impl World {
     pub fn elect_during_slow_transfer(&mut self) {
         let Some(leader) = self.leader() else { return };
         let follower = (leader + 1) % self.machines.len();
-        let applied = |machine: &Machine| machine.node().map(|node| node.replica.view().load().applied_index);
+        let applied = |machine: &Machine| machine.node().map(|node| node.local.view().load().applied_index);
         self.kill(follower);
         self.run_for(secs(4));
         let missed = applied(&self.machines[leader]);

@@ -54,14 +54,14 @@ pub fn parse_write(value: &[u8]) -> WriteId {
 impl History {
     /// Learns the writes that a member has applied after `head`. Returns its new head.
     pub fn observe(&mut self, node: &Node, mut head: Option<WriteId>) -> Option<WriteId> {
-        let view = node.replica.view().load_full();
+        let view = node.local.view().load_full();
         self.compacted = self.compacted.max(view.kv.compact_revision);
         // Reads backwards, until the known head or until a compaction.
         let (known_revision, mut records) = (head.map_or(1, |head| self.writes[&head].revision), Vec::new());
         let (mut revision, mut is_compacted) = (view.kv.revision, false);
         while revision > known_revision && !is_compacted {
             let request = RangeRequest { key: KEY.into(), revision, ..RangeRequest::default() };
-            let found = range(&view.kv, &**node.replica.storage(), &request)
+            let found = range(&view.kv, &**node.local.storage(), &request)
                 .unwrap_or_else(|e| panic!("a member cannot read its keys: {e}"));
             let record = found.kvs.first().map(|kv| kv.decode_record().unwrap());
             let Some(record) = record.filter(|record| record.mod_revision > known_revision) else { break };

@@ -137,7 +137,7 @@ impl Leases {
     }
 
     pub fn follow_leadership(&mut self, machine: &Machine, node: &Node, checker: &Checker) {
-        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
+        let (raft, view) = (node.local.raft_status().read(), node.local.view().load());
         let is_known = |known: &Leadership| (known.process, known.term) == (machine.id, raft.term);
         // A member may have led for some time when it begins to serve clients.
         let was_observed = self.processes.insert(machine.id.machine, machine.id) == Some(machine.id);

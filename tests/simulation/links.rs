@@ -141,7 +141,7 @@ impl World {
 
     fn move_leader_to(&mut self, machine: usize) {
         let request =
-            MoveLeaderRequest { target_id: self.machines[machine].node().unwrap().replica.settings().member_id };
+            MoveLeaderRequest { target_id: self.machines[machine].node().unwrap().local.settings().member_id };
         let leader = self.leader_and_term().0;
         assert_ne!(leader, machine, "the leader does not hand over");
         let moved =
@@ -171,11 +171,9 @@ impl World {
     fn expect_connections(&mut self) {
         self.run_for(secs(8));
         for (machine, own) in self.machines.iter().enumerate() {
-            let replica = &own.node().expect("the member runs").replica;
-            for member in
-                replica.view().load().members.iter().filter(|member| member.id != replica.settings().member_id)
-            {
-                let is_connected = replica.connected_since(member.id).is_some();
+            let local = &own.node().expect("the member runs").local;
+            for member in local.view().load().members.iter().filter(|member| member.id != local.settings().member_id) {
+                let is_connected = local.connected_since(member.id).is_some();
                 assert!(is_connected, "m{machine} takes {} for disconnected although there are no faults", member.name);
             }
         }

@@ -182,7 +182,7 @@ impl World {
 
     /// Returns the machines of the voters, if each of them has its data.
     fn voters(&self) -> Option<Vec<usize>> {
-        let view = self.newest_member()?.replica.view().load_full();
+        let view = self.newest_member()?.local.view().load_full();
         let machine_of = |id| self.find(|machine| machine.disk.member_id == Some(id)).first().copied();
         view.members.iter().filter(|member| !member.is_learner).map(|member| machine_of(member.id)).collect()
     }
@@ -264,7 +264,7 @@ impl World {
         let is_settled = self.find(|machine| machine.is_enabled && machine.disk.member_id.is_none()).is_empty();
         // With a standby, an entry that is on its way may remove another voter.
         let newest = self.newest_member()?;
-        let has_standby = newest.replica.view().load().members.iter().any(|member| member.is_learner);
+        let has_standby = newest.local.view().load().members.iter().any(|member| member.is_learner);
         let is_settled = is_settled && !(has_standby && self.quorums.has_unapplied_entry(identity(newest)));
         self.voters().filter(|voters| voters.len() >= 3 && is_settled)?.choose(&mut self.rng).copied()
     }
@@ -368,13 +368,13 @@ impl World {
         self.without_faults(|world| {
             let (mut file, path) = (File(Vec::new()), std::path::PathBuf::from("snapshot.db"));
             download::send(
-                &**world.newest_member().unwrap().replica.storage(),
+                &**world.newest_member().unwrap().local.storage(),
                 &mut file,
                 &Knob::all_of("snapshotter")[0],
             )
             .unwrap();
             std::fs::write(&path, file.0).unwrap();
-            let revision = world.newest_member().unwrap().replica.view().load().kv.revision;
+            let revision = world.newest_member().unwrap().local.view().load().kv.revision;
             let machines = world.lose_everything();
             world.history.allowed_clusters += 1;
             let members = list_members(machines.iter().copied());
@@ -385,7 +385,7 @@ impl World {
                 world.run_between(0, 10_000);
             }
             world.expect_health();
-            let first_revision = world.newest_member().unwrap().replica.peer_client().identity().first_revision;
+            let first_revision = world.newest_member().unwrap().local.peer_client().identity().first_revision;
             assert!(first_revision >= revision, "the new cluster lacks the data of the snapshot");
             Outcome::Done
         })
@@ -599,7 +599,7 @@ impl World {
         self.run_between(0, 5000);
         other.into_iter().for_each(|other| self.start(other));
         // The process ends before the call does.
-        if self.newest_member().zip(id).is_some_and(|(node, id)| node.replica.view().load().members.is_removed(id)) {
+        if self.newest_member().zip(id).is_some_and(|(node, id)| node.local.view().load().members.is_removed(id)) {
             self.run_for(secs(10));
             let disk = &self.machines[machine].disk;
             // A standby may have replaced it at the same time.
@@ -653,16 +653,16 @@ impl World {
         self.abandon_clients();
         // The log of a leader still grows, which would make the request void.
         let leads = |node: &std::sync::Arc<actd_server::node::Node>| {
-            node.replica.raft_status().read().leader == node.replica.settings().member_id
+            node.local.raft_status().read().leader == node.local.settings().member_id
         };
         self.run_until(secs(15), |world| !world.machines[survivor].node().is_some_and(leads));
         let node = self.machines[survivor].node().unwrap().clone();
-        let (replica, view) = (&node.replica, node.replica.view().load_full());
+        let (local, view) = (&node.local, node.local.view().load_full());
         let request = Recovery {
             format: Recovery::FORMAT,
-            member_id: replica.settings().member_id,
-            last_index: replica.raft_status().read().last_index,
-            standbys: view.members.iter().filter(|member| replica.is_standby(member)).map(|member| member.id).collect(),
+            member_id: local.settings().member_id,
+            last_index: local.raft_status().read().last_index,
+            standbys: view.members.iter().filter(|member| local.is_standby(member)).map(|member| member.id).collect(),
             unix_secs: (START_SECOND + now().as_secs()).saturating_add_signed(self.machines[survivor].clock.error_secs),
         };
         note(format!("recover at m{survivor}: {request:?}"));

@@ -46,7 +46,7 @@ impl World {
     }
 
     fn member_count(&self) -> usize {
-        self.newest_member().unwrap().replica.view().load().members.len()
+        self.newest_member().unwrap().local.view().load().members.len()
     }
 
     pub fn resize(&mut self) -> Outcome {

@@ -585,9 +585,9 @@ async fn inspect(machine: usize, user: &User, lease: i64) -> bool {
 /// Checks that a defragmentation waits until the compactions before it have deleted their rows.
 pub async fn defragment(machine: usize) {
     let answer = call(machine, &User::ROOT, LONG_TIMEOUT, async |node, caller| {
-        let before = node.replica.view().load().kv.clone();
+        let before = node.local.view().load().kv.clone();
         node.maintenance.defragment(caller, DefragmentRequest {}).await.ok()?;
-        let after = node.replica.view().load().kv.clone();
+        let after = node.local.view().load().kv.clone();
         Some((before.is_cleaning, after.is_cleaning && after.compact_revision == before.compact_revision))
     });
     let (had_to_wait, has_rows_left) = answer.await.value.flatten().unwrap_or_default();
@@ -602,7 +602,7 @@ pub async fn add_and_remove_learner(machine: usize, number: usize, end: Duration
         let response =
             node.members.member_add(caller, MemberAddRequest { peer_urls: url(2380), is_learner: true }).await?;
         // Reference: semantics.md H-33
-        Ok::<_, node::Error>((response, node.replica.raft_status().read().is_only_member))
+        Ok::<_, node::Error>((response, node.local.raft_status().read().is_only_member))
     })
     .await;
     if let Some(Ok((response, is_only_member))) = &added.value {

@@ -104,7 +104,7 @@ impl World {
         let grant = self.call(0, secs(1), async move |node| node.leases.lease_grant(&Caller::MEMBER, request).await);
         grant.unwrap().unwrap();
         let granted_at = now();
-        let has_ended = |world: &Self| !world.newest_member().unwrap().replica.view().load().leases.contains(1);
+        let has_ended = |world: &Self| !world.newest_member().unwrap().local.view().load().leases.contains(1);
         while !has_ended(self) && now() <= granted_at + time_max {
             let leader = self.leader_and_term().0;
             if fault == Fault::Pause {
@@ -141,7 +141,7 @@ impl World {
             .machines
             .iter()
             .enumerate()
-            .filter_map(|(number, machine)| Some((number, machine.node()?.replica.raft_status().read())));
+            .filter_map(|(number, machine)| Some((number, machine.node()?.local.raft_status().read())));
         let leaders = states.filter(|(_, state)| state.is_leader);
         leaders.map(|(machine, state)| (machine, state.term)).max_by_key(|(_, term)| *term).expect("a leader")
     }

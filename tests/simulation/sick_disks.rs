@@ -131,7 +131,7 @@ impl World {
         let quorum_at = end + size as u32 / 2 * ms(300);
         while now() < quorum_at {
             self.expect_aside(ms(100), None);
-            let has_leader = |machine: &Machine| machine.node().unwrap().replica.raft_status().read().leader != 0;
+            let has_leader = |machine: &Machine| machine.node().unwrap().local.raft_status().read().leader != 0;
             assert!(self.machines.iter().all(has_leader), "a needless election");
         }
         // Earlier ones have timed out.
@@ -172,7 +172,7 @@ impl World {
 
     /// Checks that exactly this member is aside for the whole time.
     fn expect_aside(&mut self, time: Duration, expected: Option<usize>) {
-        let aside = |world: &Self| world.find(|machine| machine.node().unwrap().replica.refusal().is_some());
+        let aside = |world: &Self| world.find(|machine| machine.node().unwrap().local.refusal().is_some());
         self.run_until(time, |world| aside(world) != expected.as_slice());
         assert_eq!(aside(self), expected.as_slice(), "the wrong members are aside");
     }

@@ -50,7 +50,7 @@ impl User {
         let mut caller = Caller::client(1);
         caller.certificate_name = (self.token.is_none() && !self.name.is_empty()).then(|| self.name.into());
         caller.token = self.token.clone();
-        let connection = node.replica.accounts().owners.of_connection(None, caller.certificate_name.as_deref());
+        let connection = node.local.accounts().owners.of_connection(None, caller.certificate_name.as_deref());
         caller.owner = Some(connection.owner_without_token().clone());
         caller
     }

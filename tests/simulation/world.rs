@@ -122,7 +122,7 @@ impl World {
             self.lose_voter_until_it_is_replaced();
         }
         self.end_clients();
-        let voter_count = self.newest_member().unwrap().replica.view().load().members.voter_count();
+        let voter_count = self.newest_member().unwrap().local.view().load().members.voter_count();
         assert!(voter_count <= voters, "a member votes although no voter was missing");
         assert!(voter_count == voters, "a voter is missing");
         self.check_nothing_is_lost();
@@ -290,13 +290,13 @@ impl World {
         let own = &mut self.machines[machine];
         if let Some(node) = own.node().cloned() {
             let node = &node;
-            own.disk.member_id = Some(node.replica.settings().member_id);
+            own.disk.member_id = Some(node.local.settings().member_id);
             own.disk.head = self.history.observe(node, own.disk.head);
             if own.id.site == 0 {
                 self.quorums.observe(node);
             }
             self.had_only_wrong_clock |=
-                own.clock.error_secs != 0 && node.replica.view().load().members.voter_count() == 1;
+                own.clock.error_secs != 0 && node.local.view().load().members.voter_count() == 1;
         }
         let Some(exit) = exit else { return };
         note(format!("m{machine} has ended: {exit:?}"));
@@ -338,19 +338,19 @@ impl World {
     /// Returns the member at the first site that has applied the most.
     pub fn newest_member(&self) -> Option<&Arc<Node>> {
         let nodes = self.machines.iter().filter(|machine| machine.id.site == 0).filter_map(Machine::node);
-        nodes.max_by_key(|node| node.replica.view().load().applied_index)
+        nodes.max_by_key(|node| node.local.view().load().applied_index)
     }
 
     /// Returns whether all enabled members at the first site serve as one cluster, and it lacks no voter.
     pub fn is_healthy(&self) -> bool {
         let Some(newest) = self.newest_member() else { return false };
-        let (view, leader) = (newest.replica.view().load(), newest.replica.raft_status().read().leader);
+        let (view, leader) = (newest.local.view().load(), newest.local.raft_status().read().leader);
         let enabled = self.find(|machine| machine.is_enabled);
         let serves = |node: &Arc<Node>| {
-            let (own, replica) = (view.members.get(node.replica.settings().member_id), &node.replica);
-            own.is_some_and(|own| !own.is_learner || replica.settings().is_standby)
-                && (identity(node), replica.raft_status().read().leader) == (identity(newest), leader)
-                && replica.view().load().applied_index == view.applied_index
+            let (own, local) = (view.members.get(node.local.settings().member_id), &node.local);
+            own.is_some_and(|own| !own.is_learner || local.settings().is_standby)
+                && (identity(node), local.raft_status().read().leader) == (identity(newest), leader)
+                && local.view().load().applied_index == view.applied_index
         };
         leader != 0
             && !self.machines.iter().filter_map(|machine| machine.process.as_ref()).any(|process| process.is_stopping())
@@ -364,5 +364,5 @@ pub fn peer_url(number: usize) -> String {
 }
 
 pub fn identity(node: &Node) -> u64 {
-    node.replica.peer_client().identity().random
+    node.local.peer_client().identity().random
 }

@@ -100,8 +100,8 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
             let may_change = serves_clients && matches!(authorization, Ok(Ok(_)));
             let mut overview = report.overview(may_change);
             overview["may_change"] = json!(may_change);
-            overview["shows_keys"] = json!(serves_clients && node.replica.settings().gateway);
-            overview["needs_login"] = json!(serves_clients && node.replica.view().load().auth.is_enabled());
+            overview["shows_keys"] = json!(serves_clients && node.local.settings().gateway);
+            overview["needs_login"] = json!(serves_clients && node.local.view().load().auth.is_enabled());
             Ok(overview)
         }
         ["", "actors", name] => {
@@ -110,7 +110,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
         }
         ["", name @ ("limits" | "causes")] => {
             // These responses contain prefixes, which reveal names of keys.
-            if node.replica.view().load().auth.is_enabled() {
+            if node.local.view().load().auth.is_enabled() {
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
             match name {
@@ -139,7 +139,7 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
         && parse::<limits::StateChange>(&body).is_ok_and(|new| new.state == ActorState::Running);
     let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
     let author = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
-        audit::record_denial(handler.node.replica.accounts(), &caller, &audited, &reason);
+        audit::record_denial(handler.node.local.accounts(), &caller, &audited, &reason);
         (StatusCode::FORBIDDEN, reason)
     })?;
     let node = &handler.node;
@@ -153,7 +153,7 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
             ));
         }
     };
-    audit::record_administration(node.replica.accounts(), &caller, &audited);
+    audit::record_administration(node.local.accounts(), &caller, &audited);
     Ok(answer)
 }
 
@@ -184,7 +184,7 @@ pub(crate) async fn authorized_client(
         // This check prevents DNS rebinding, an attack in which the host name of a malicious site resolves to this
         // machine. The request then contains the name of that site and not a loopback name.
         && is_loopback_name(&origin::host_name(request));
-    let is_auth_enabled = handler.node.replica.view().load().auth.is_enabled();
+    let is_auth_enabled = handler.node.local.view().load().auth.is_enabled();
     if is_auth_enabled && !(only_resumes && is_local) {
         let caller = handler.http_caller(request.headers());
         // A login needs a quorum, but a password can be checked without one.
@@ -194,11 +194,11 @@ pub(crate) async fn authorized_client(
                 // Audit a refused read here, because the calling function audits only refused changes.
                 if let (Err(e), &Method::GET) = (&checked, request.method()) {
                     let audited = format!("GET {}", request.uri().path());
-                    audit::record_denial(handler.node.replica.accounts(), &caller, &audited, &e.to_string());
+                    audit::record_denial(handler.node.local.accounts(), &caller, &audited, &e.to_string());
                 }
                 checked.map(|()| name)
             }
-            None => handler.node.replica.root_name(&caller).await,
+            None => handler.node.local.root_name(&caller).await,
         };
         let name = checked.map_err(|e| format!("{e}; log in as a user with the role root"))?;
         return Ok(Author { text: format!("{name} at {client}"), user: name });
@@ -236,10 +236,10 @@ impl StatusReport<'_> {
     fn overview(&self, is_root: bool) -> Value {
         let node = self.node;
         let actors = node.actors_by_name();
-        let (raft, view) = (node.replica.raft_status().read(), node.replica.view().load());
-        let backlogs = node.replica.raft_status().backlogs.load();
+        let (raft, view) = (node.local.raft_status().read(), node.local.view().load());
+        let backlogs = node.local.raft_status().backlogs.load();
         let members = view.members.iter().map(|member| {
-            let is_self = member.id == node.replica.settings().member_id;
+            let is_self = member.id == node.local.settings().member_id;
             let lag_entries =
                 if is_self { Some(0) } else { backlogs.get(&member.id).map(|backlog| backlog.lag_entries) };
             MemberConnection {
@@ -248,18 +248,18 @@ impl StatusReport<'_> {
                 client_urls: member.client_urls.clone(),
                 role: role(node, member, raft.leader),
                 is_self,
-                connected: is_self || node.replica.connected_since(member.id).is_some(),
-                links: other_members::links_of(&node.replica, member.id),
-                lag_entries: lag_entries.filter(|_| raft.leader == node.replica.settings().member_id),
+                connected: is_self || node.local.connected_since(member.id).is_some(),
+                links: other_members::links_of(&node.local, member.id),
+                lag_entries: lag_entries.filter(|_| raft.leader == node.local.settings().member_id),
             }
         });
         let applied_per_second =
             self.earlier.map_or(0.0, |earlier| self.rate(earlier, earlier.applied_index, view.applied_index));
-        let own_member = view.members.get(node.replica.settings().member_id);
-        let (cost, owners) = owners::load(&node.replica.accounts().owners.reports(self.now));
+        let own_member = view.members.get(node.local.settings().member_id);
+        let (cost, owners) = owners::load(&node.local.accounts().owners.reports(self.now));
         let report = LoadReport {
             member: MemberLoad {
-                id: hex(node.replica.settings().member_id),
+                id: hex(node.local.settings().member_id),
                 name: own_member.map(|member| member.name.clone()),
                 version: ETCD_VERSION.to_owned(),
                 leader: hex(raft.leader),
@@ -290,7 +290,7 @@ impl StatusReport<'_> {
     }
 
     fn writes_per_second(&self) -> Option<f64> {
-        let writes = self.node.replica.metrics().write_times.counts().total();
+        let writes = self.node.local.metrics().write_times.counts().total();
         self.earlier.map(|earlier| self.rate(earlier, earlier.write_times.total(), writes))
     }
 
@@ -319,7 +319,7 @@ impl StatusReport<'_> {
         let load = self.combined_load(name, actors)?;
         let capacities = actors.iter().map(|actor| actor.controls.capacity.load(Relaxed));
         let has_capacity = placement::actor_info(name).mailbox_limit != MailboxLimit::Clients;
-        let metrics = self.node.replica.metrics();
+        let metrics = self.node.local.metrics();
         // The log writer syncs once for all messages of a batch.
         let sync_time = || self.node.recent_p99(&metrics.wal_sync_times.with(&[]), |earlier| &earlier.log_syncs);
         // Calls wait in their sockets, and not in the mailbox of `rpc`.

@@ -37,11 +37,11 @@ pub(super) struct CachedClusterStatus {
 
 /// Returns the state of this member.
 pub(crate) fn own_status(node: &Node) -> MemberStatus {
-    let (settings, view) = (node.replica.settings(), node.replica.view().load());
-    let (own, raft) = (view.members.get(settings.member_id), node.replica.raft_status().read());
-    let (health, metrics) = (node.health(), node.replica.metrics());
+    let (settings, view) = (node.local.settings(), node.local.view().load());
+    let (own, raft) = (view.members.get(settings.member_id), node.local.raft_status().read());
+    let (health, metrics) = (node.health(), node.local.metrics());
     let unlisted = Member { id: settings.member_id, ..Member::default() };
-    let (cost, owners) = owners::load(&node.replica.accounts().owners.reports(Instant::now()));
+    let (cost, owners) = owners::load(&node.local.accounts().owners.reports(Instant::now()));
     MemberStatus {
         answers: true,
         version: ETCD_VERSION.to_owned(),
@@ -49,7 +49,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         revision: view.kv.revision,
         store_bytes: view.store_bytes(),
         quota_bytes: settings.quota_bytes,
-        disk_free_bytes: node.replica.guard_state().disk_free_bytes(),
+        disk_free_bytes: node.local.guard_state().disk_free_bytes(),
         disk_sync_p99_seconds: node.recent_p99(&metrics.wal_sync_times.with(&[]), |earlier| &earlier.log_syncs),
         requests_per_second: node.calls_per_second(),
         failed_per_second: node.failed_calls_per_second(),
@@ -67,7 +67,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         last_index: raft.durable_index,
         last_term: raft.durable_term,
         cluster_id: hex(settings.cluster_id),
-        identity: Some(node.replica.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
+        identity: Some(node.local.peer_client().identity().random).filter(|id| *id != 0).map(hex).unwrap_or_default(),
         ..listed_status(node, own.unwrap_or(&unlisted))
     }
 }
@@ -79,7 +79,7 @@ fn listed_status(node: &Node, member: &Member) -> MemberStatus {
         name: member.name.clone(),
         client_urls: member.client_urls.clone(),
         peer_urls: member.peer_urls.iter().map(|url| hide_in_urls(url)).collect(),
-        role: role(node, member, node.replica.raft_status().read().leader),
+        role: role(node, member, node.local.raft_status().read().leader),
         ..MemberStatus::default()
     }
 }
@@ -87,7 +87,7 @@ fn listed_status(node: &Node, member: &Member) -> MemberStatus {
 pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
     let role = match member.is_learner {
         _ if member.id == leader => "leader",
-        true if node.replica.is_standby(member) => "standby",
+        true if node.local.is_standby(member) => "standby",
         true => "learner",
         false => "follower",
     };
@@ -98,7 +98,7 @@ pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
 pub(crate) async fn respond(node: &Node, state: &State) -> Response {
     let mut last = state.cluster_status.lock().await;
     // A member that has just stopped must not seem healthy.
-    let reached = other_members::reached_by(&node.replica, node.replica.settings().member_id).unwrap_or_default();
+    let reached = other_members::reached_by(&node.local, node.local.settings().member_id).unwrap_or_default();
     let mut members = match &*last {
         Some(cached) if cached.time.elapsed() < RESPONSE_AGE_MAX && cached.reached == reached => cached.members.clone(),
         _ => {
@@ -119,9 +119,9 @@ pub(crate) async fn respond(node: &Node, state: &State) -> Response {
 }
 
 async fn ask_all_members(node: &Node) -> Vec<MemberStatus> {
-    let view = node.replica.view().load_full();
+    let view = node.local.view().load_full();
     let members = view.members.iter().map(|member| async {
-        if member.id == node.replica.settings().member_id {
+        if member.id == node.local.settings().member_id {
             MemberStatus { is_self: true, ..own_status(node) }
         } else {
             ask_member(node, member).await
@@ -140,7 +140,7 @@ async fn ask_member(node: &Node, member: &Member) -> MemberStatus {
     let listed = listed_status(node, member);
     let id = &listed.id;
     let ask = |url| async move {
-        let status: MemberStatus = node.replica.peer_client().status(url, MEMBER_TIMEOUT).await?;
+        let status: MemberStatus = node.local.peer_client().status(url, MEMBER_TIMEOUT).await?;
         let reason = "another member has this URL".to_owned();
         if status.id == *id { Ok(status) } else { Err(client::Error::NoValidResponse { url: url.to_owned(), reason }) }
     };

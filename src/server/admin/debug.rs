@@ -16,8 +16,8 @@ pub(crate) async fn vars(node: &Node) -> Response {
         ("file_descriptor_limit", json!(descriptor_limit)),
         ("memstats", json!({ "Sys": resident_bytes() })),
     ];
-    if let Ok(raft) = node.replica.inspect_raft().await {
-        vars.push(("raft.status", raft_status_json(&raft, node.replica.view().load().applied_index)));
+    if let Ok(raft) = node.local.inspect_raft().await {
+        vars.push(("raft.status", raft_status_json(&raft, node.local.view().load().applied_index)));
     }
     // One variable per line, as in Go.
     let lines: Vec<String> = vars.iter().map(|(name, value)| format!("{}: {value}", json!(name))).collect();

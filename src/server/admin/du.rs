@@ -57,7 +57,7 @@ async fn sizes(handler: &Handler, request: &Request<()>) -> Result<PrefixSizes, 
     let (sum, children) = node.keys.sizes_of_prefix(&caller, prefix.clone()).await?;
     let mut sizes = to_sizes(&prefix, &sum, &children, &node.health().growth);
     if requested_bytes(query, "writers") == b"true" {
-        let view = node.replica.view().load_full();
+        let view = node.local.view().load_full();
         match tokio::time::timeout(WRITERS_TIMEOUT, node.authors.writers(&caller, &view, prefix)).await {
             Ok(found) => (sizes.writers, sizes.missing_members) = found?,
             Err(_) => sizes.writers = vec![Writer { name: None, share: 1.0 }],

@@ -39,7 +39,7 @@ pub(crate) async fn health(handler: &Handler, query: &str) -> Response {
     let excluded = query_values(query, "exclude");
     let serializable = query_values(query, "serializable").iter().any(|v| v == "true");
     let reason = find_problem(handler, &excluded, serializable).await;
-    let metrics = handler.node.replica.metrics();
+    let metrics = handler.node.local.metrics();
     match reason {
         None => {
             metrics.health_ok.increment(1);
@@ -55,28 +55,28 @@ pub(crate) async fn health(handler: &Handler, query: &str) -> Response {
 
 async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializable: bool) -> Option<String> {
     let node = &handler.node;
-    for alarm in node.replica.view().load().alarms.list(AlarmType::None as i32) {
+    for alarm in node.local.view().load().alarms.list(AlarmType::None as i32) {
         let name = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         if !excluded_alarms.iter().any(|e| e == name) {
             return Some(format!("ALARM {name}"));
         }
     }
-    if node.replica.storage().load().damage().is_some() {
+    if node.local.storage().load().damage().is_some() {
         return Some(STORE_DAMAGED.to_owned());
     }
     if serializable {
         return None;
     }
-    if let Some(reason) = node.replica.refusal() {
+    if let Some(reason) = node.local.refusal() {
         return Some(reason.to_owned());
     }
-    if !leader::exists(&node.replica, None).await {
+    if !leader::exists(&node.local, None).await {
         return Some("RAFT NO LEADER".to_owned());
     }
     if !node.has_joined.initialized() {
         return Some(NOT_JOINED.to_owned());
     }
-    match node.replica.linearizable_view(&handler.caller.with_class(Class::Priority)).await {
+    match node.local.linearizable_view(&handler.caller.with_class(Class::Priority)).await {
         Ok(_) => is_behind_with_stalled_disk(node).then(|| DISK_STALLED.to_owned()),
         Err(e) => Some(format!("RANGE ERROR:etcdserver: {e}")),
     }
@@ -84,13 +84,13 @@ async fn find_problem(handler: &Handler, excluded_alarms: &[String], serializabl
 
 /// Returns why this member does not serve, as far as it knows without a read round.
 pub(super) fn not_ready_reason(node: &Node) -> Option<&'static str> {
-    if let Some(reason) = node.replica.refusal() {
+    if let Some(reason) = node.local.refusal() {
         Some(reason)
     } else if !node.has_joined.initialized() {
         Some(NOT_JOINED)
-    } else if node.replica.is_stopping() {
+    } else if node.local.is_stopping() {
         Some("the member stops")
-    } else if node.replica.raft_status().read().leader == 0 {
+    } else if node.local.raft_status().read().leader == 0 {
         Some("the member knows no leader")
     } else {
         is_behind_with_stalled_disk(node).then_some(DISK_STALLED)
@@ -98,7 +98,7 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<&'static str> {
 }
 
 fn is_behind_with_stalled_disk(node: &Node) -> bool {
-    let raft = node.replica.raft_status().read();
+    let raft = node.local.raft_status().read();
     raft.is_disk_stalled && raft.durable_index < raft.commit
 }
 
@@ -145,7 +145,7 @@ pub(crate) async fn run_checks(handler: &Handler, path: &str, query: &str) -> Re
             () = until_critical(handler), if verbose => Err("no answer yet, and this member has a critical problem".to_owned()),
         };
         let endpoint = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-        let (metrics, labels) = (handler.node.replica.metrics(), [("type", endpoint), ("name", check)]);
+        let (metrics, labels) = (handler.node.local.metrics(), [("type", endpoint), ("name", check)]);
         metrics.check_results.with(&labels).set(u8::from(result.is_ok()));
         let status = if result.is_ok() { "success" } else { "error" };
         metrics.checks.with(&[labels[0], labels[1], ("status", status)]).increment(1);
@@ -192,23 +192,21 @@ async fn until_critical(handler: &Handler) {
 
 async fn run_check(handler: &Handler, check: &str) -> Result<(), String> {
     let node = &handler.node;
-    if let Some(reason) = node.replica.refusal().filter(|_| check == "linearizable_read") {
+    if let Some(reason) = node.local.refusal().filter(|_| check == "linearizable_read") {
         return Err(reason.to_owned());
     }
     match check {
-        "data_corruption" if node.replica.view().load().alarms.is_active(AlarmType::Corrupt) => {
+        "data_corruption" if node.local.view().load().alarms.is_active(AlarmType::Corrupt) => {
             Err("alarm activated: CORRUPT".to_owned())
         }
-        "data_corruption" if node.replica.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
-        "linearizable_read" => {
-            match node.replica.linearizable_view(&handler.caller.with_class(Class::Priority)).await {
-                Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
-                Ok(_) if is_behind_with_stalled_disk(node) => Err(DISK_STALLED.to_owned()),
-                Ok(_) => Ok(()),
-                Err(e) => Err(format!("etcdserver: {e}")),
-            }
-        }
-        "non_learner" if node.replica.raft_status().read().is_learner => Err("not supported for learner".to_owned()),
+        "data_corruption" if node.local.storage().load().damage().is_some() => Err(STORE_DAMAGED.to_owned()),
+        "linearizable_read" => match node.local.linearizable_view(&handler.caller.with_class(Class::Priority)).await {
+            Ok(_) if !node.has_joined.initialized() => Err(NOT_JOINED.to_owned()),
+            Ok(_) if is_behind_with_stalled_disk(node) => Err(DISK_STALLED.to_owned()),
+            Ok(_) => Ok(()),
+            Err(e) => Err(format!("etcdserver: {e}")),
+        },
+        "non_learner" if node.local.raft_status().read().is_learner => Err("not supported for learner".to_owned()),
         // Such a read needs only memory and an RPC thread.
         "serializable_read" => find_hanging_thread(node).map_or(Ok(()), Err),
         _ => Ok(()),

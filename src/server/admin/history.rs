@@ -26,7 +26,7 @@ pub(crate) fn respond(node: &Node, query: &str) -> Response {
 /// Returns the points as one array for each value. All arrays have the same length, and contain `null` for periods in
 /// which the server was not running.
 fn history_json(node: &Node, is_day: bool) -> Value {
-    let view = node.replica.view().load_full();
+    let view = node.local.view().load_full();
     let leader_name = |id| match view.members.get(id) {
         Some(member) => member.name.clone(),
         None => hex(id),

@@ -35,7 +35,7 @@ pub(crate) async fn respond(handler: &Handler, state: &State, request: &Request<
     let shows_names = is_client_port
         && node.has_joined.initialized()
         && query_values(query, "public").iter().all(|value| value == "false")
-        && matches!(tokio::time::timeout(LOGIN_TIMEOUT, node.replica.require_root(&caller)).await, Ok(Ok(())));
+        && matches!(tokio::time::timeout(LOGIN_TIMEOUT, node.local.require_root(&caller)).await, Ok(Ok(())));
     let accounts = ask_all_members(node, state).await;
     let now = unix_time();
     let since_ms = now.saturating_sub(period).as_millis() as u64;
@@ -48,12 +48,12 @@ pub(crate) fn own_answer(node: &Node, shows_names: bool) -> Answer {
     if !shows_names {
         log.make_public();
     }
-    Answer { member_id: node.replica.settings().member_id, now_ms: unix_time().as_millis() as u64, log }
+    Answer { member_id: node.local.settings().member_id, now_ms: unix_time().as_millis() as u64, log }
 }
 
 async fn ask_all_members(node: &Node, state: &State) -> Vec<Account> {
     let _permit = state.incident_requests.acquire().await;
-    let (own_id, view) = (node.replica.settings().member_id, node.replica.view().load_full());
+    let (own_id, view) = (node.local.settings().member_id, node.local.view().load_full());
     let unlisted = view.members.get(own_id).is_none().then(|| Member { id: own_id, ..Member::default() });
     let accounts = view.members.iter().chain(&unlisted).map(|member| async move {
         let answer = if member.id == own_id { Ok(own_answer(node, true)) } else { ask_member(node, member).await };
@@ -66,9 +66,9 @@ async fn ask_all_members(node: &Node, state: &State) -> Vec<Account> {
 }
 
 async fn ask_member(node: &Node, member: &Member) -> Result<Answer, String> {
-    let secret = node.replica.member_connections().own_secret();
+    let secret = node.local.member_connections().own_secret();
     let ask =
-        |url| node.replica.peer_client().get_as_member::<Answer>(url, client::INCIDENTS_PATH, secret, MEMBER_TIMEOUT);
+        |url| node.local.peer_client().get_as_member::<Answer>(url, client::INCIDENTS_PATH, secret, MEMBER_TIMEOUT);
     match client::ask_member(&member.peer_urls, ask).await {
         Ok(answer) if answer.member_id == member.id => Ok(answer),
         Ok(_) => Err("another member has its peer URL".to_owned()),

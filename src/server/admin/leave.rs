@@ -18,14 +18,14 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
         Ok(client) => client.text,
         Err(reason) => return refused(StatusCode::FORBIDDEN, reason),
     };
-    let replica = &handler.node.replica;
-    if replica.raft_status().read().is_only_member {
+    let local = &handler.node.local;
+    if local.raft_status().read().is_only_member {
         let text = "this is the only member of its cluster; stop it instead";
         return refused(StatusCode::CONFLICT, text.to_owned());
     }
     tracing::info!(client, "leaving the cluster, as a client requested");
     let clients = handler.client.all();
-    let drain = async || clients.drain(replica.settings().request_timeout, || replica.limits().has_proposals()).await;
+    let drain = async || clients.drain(local.settings().request_timeout, || local.limits().has_proposals()).await;
     // For HTTP/2, the HTTP library itself drops this future when the client disconnects.
     let disconnected = async {
         match request.extensions().get::<Connection>() {

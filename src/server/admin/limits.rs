@@ -58,13 +58,13 @@ fn unknown_actor(node: &Node, name: &str) -> Refusal {
 }
 
 fn current(node: &Node) -> Limits {
-    node.replica.accounts().budgets.limits().at(Instant::now())
+    node.local.accounts().budgets.limits().at(Instant::now())
 }
 
 /// Fails until a new member has caught up. Before that, it may not know that authentication is enabled.
 fn check_joined(node: &Node) -> Result<(), Refusal> {
     // A member publishes its client URLs through the log, so it has applied all earlier entries when it sees them.
-    let (view, own_id) = (node.replica.view().load(), node.replica.settings().member_id);
+    let (view, own_id) = (node.local.view().load(), node.local.settings().member_id);
     let has_caught_up = view.members.get(own_id).is_some_and(|own| !own.client_urls.is_empty());
     match has_caught_up || node.has_joined.initialized() {
         true => Ok(()),
@@ -75,10 +75,10 @@ fn check_joined(node: &Node) -> Result<(), Refusal> {
 /// Handles `GET /limits`.
 pub(super) async fn report(node: &Node) -> Result<LimitReport, Refusal> {
     check_joined(node)?;
-    if let Ok(Ok(_)) = tokio::time::timeout(READ_TIMEOUT, node.replica.linearizable_view(&Caller::MEMBER)).await {
-        node.replica.accounts().use_cluster_limits().await;
+    if let Ok(Ok(_)) = tokio::time::timeout(READ_TIMEOUT, node.local.linearizable_view(&Caller::MEMBER)).await {
+        node.local.accounts().use_cluster_limits().await;
     }
-    let (limits, view) = (current(node), node.replica.view().load());
+    let (limits, view) = (current(node), node.local.view().load());
     let used = |Setting { kind, name, key }: &Setting| {
         let sum = || prefix_summary(&view.kv.index, name.as_bytes());
         match (kind, key.as_str()) {
@@ -111,7 +111,7 @@ pub(super) async fn report(node: &Node) -> Result<LimitReport, Refusal> {
         error,
         used: used(&setting),
     };
-    let accounts = node.replica.accounts();
+    let accounts = node.local.accounts();
     let is_unseen = |name: &&String| *name != ALL_OWNERS && !accounts.owners.has_seen(name);
     let unseen_owners = accounts.budgets.current().owners.0.keys().filter(is_unseen).cloned().collect();
     Ok(LimitReport {
@@ -131,12 +131,12 @@ pub(super) async fn change(
     author: Author,
 ) -> Result<ChangeReport, Refusal> {
     check_joined(node)?;
-    let (replica, before) = (&node.replica, current(node));
+    let (local, before) = (&node.local, current(node));
     if let Some(name) = change.member.as_ref().filter(|name| **name != before.member) {
         return Err(invalid(format!("this member is {}; send a change for {name:?} to that member", before.member)));
     }
     // `peer-ID` and `peer-NAME` must not become two settings.
-    let peer = find_peer(&change.name, &replica.view().load().members).filter(|_| change.kind == Kind::Actor);
+    let peer = find_peer(&change.name, &local.view().load().members).filter(|_| change.kind == Kind::Actor);
     // A value that was set before the member had a name stays under the ID, where it can be changed or removed.
     let is_stored = before.rows().iter().any(|row| row.setting.name == change.name);
     if let Some(peer) = peer.as_ref().filter(|_| !is_stored) {
@@ -148,18 +148,18 @@ pub(super) async fn change(
         return Err(unknown_actor(node, &change.name));
     }
     if change.member.is_some() {
-        let login = Login::new(&author.user, &replica.view().load().auth);
-        let saved = tokio::time::timeout(CHANGE_TIMEOUT, replica.accounts().change_own_limits(login, records.clone()));
+        let login = Login::new(&author.user, &local.view().load().auth);
+        let saved = tokio::time::timeout(CHANGE_TIMEOUT, local.accounts().change_own_limits(login, records.clone()));
         let saved = saved.await.unwrap_or_else(|_| Err(NOT_SAVED_YET.to_owned()));
         saved.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e))?;
     } else {
         let mut caller = caller.clone();
         caller.deadline = Some(Instant::now() + CHANGE_TIMEOUT);
         // Raft no longer watches the deadline of an entry that waits for the applier.
-        let proposal = replica.change_limits(&caller, &author.user, Change::Set(records.clone()));
+        let proposal = local.change_limits(&caller, &author.user, Change::Set(records.clone()));
         let outcome = tokio::time::timeout(CHANGE_TIMEOUT, proposal).await;
         outcome.unwrap_or(Err(request::Error::Timeout.into())).map_err(explain)?;
-        replica.accounts().use_cluster_limits().await;
+        local.accounts().use_cluster_limits().await;
     }
     let in_scope = |limits: Limits| match change.member {
         Some(_) => Limits { ignores_stored: false, ..limits },
@@ -198,8 +198,8 @@ pub(super) async fn change_state(
 ) -> Result<ChangedValue, Refusal> {
     // A paused applier never learns that the author was deleted, so the login cannot be checked later.
     if state != ActorState::Running && !user.is_empty() {
-        let login = Login::new(&user, &node.replica.view().load().auth);
-        let read = tokio::time::timeout(CHANGE_TIMEOUT, node.replica.linearizable_view(&Caller::MEMBER)).await;
+        let login = Login::new(&user, &node.local.view().load().auth);
+        let read = tokio::time::timeout(CHANGE_TIMEOUT, node.local.linearizable_view(&Caller::MEMBER)).await;
         if !read.is_ok_and(|view| view.is_ok_and(|view| login.is_root(&view.auth))) {
             let text = "cannot confirm the login with a quorum; with authentication, a pause needs this";
             return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
@@ -216,7 +216,7 @@ pub(super) async fn change_state(
     if old != new {
         let old_value = format!(" (was {old})");
         let public_text = format!("The actor {name} of {} is {new}{old_value}", current(node).member);
-        node.replica.monitor().report(Event::Setting {
+        node.local.monitor().report(Event::Setting {
             text: format!("{public_text}, by {author}"),
             public_text,
             old_value,

@@ -56,7 +56,7 @@ pub(crate) struct LoadSeries {
 
 impl LoadSeries {
     pub(super) fn update(&mut self, readings: &Readings, node: &Node) {
-        let (owners, total) = node.replica.accounts().owners.reports_and_total(Instant::now());
+        let (owners, total) = node.local.accounts().owners.reports_and_total(Instant::now());
         self.update_owners(readings, &owners, &total);
         self.update_errors(readings, &owners, &total);
         self.update_prefixes(readings, node);
@@ -111,7 +111,7 @@ impl LoadSeries {
     }
 
     fn update_prefixes(&mut self, readings: &Readings, node: &Node) {
-        let accounts = node.replica.accounts();
+        let accounts = node.local.accounts();
         let budgets = accounts.budgets.current();
         let counters = |report: &prefixes::Report| PREFIX_COUNTS.map(|count| report.total(count));
         let has_budget = |report: &prefixes::Report| budgets.prefixes.contains_key(&report.load.prefix);
@@ -135,7 +135,7 @@ impl LoadSeries {
         let total = |count| {
             accounts.prefixes.total_of_replaced(count) + groups.iter().map(|group| group.total(count)).sum::<u64>()
         };
-        let places = if node.replica.metrics().is_extensive { usize::MAX } else { PREFIXES_MAX };
+        let places = if node.local.metrics().is_extensive { usize::MAX } else { PREFIXES_MAX };
         self.prefixes.update(candidates.collect(), PREFIX_COUNTS.map(total), places);
         self.prefixes.series().for_each(|(name, counters)| set_prefix_counters(readings, name, counters));
         groups.iter().for_each(|group| add_prefix_gauges(readings, self.prefixes.series_of(&group.load.prefix), group));

@@ -55,8 +55,8 @@ fn render(handler: &Handler, state: &State, gzip: bool) -> Response {
     state.load_series.lock().unwrap_or_else(PoisonError::into_inner).update(&readings, &handler.node);
     update_memory_metrics(&readings, &handler.node);
     update_process_metrics(&readings);
-    let metrics = handler.node.replica.metrics();
-    let text = sort_metrics(&(metrics.render() + &readings.render()), &handler.node.replica.view().load().members);
+    let metrics = handler.node.local.metrics();
+    let text = sort_metrics(&(metrics.render() + &readings.render()), &handler.node.local.view().load().members);
     metrics.scrapes.with(&[("code", "200")]).increment(1);
     let body = if gzip { compress(text.as_bytes()) } else { text.into_bytes() };
     let mut response = web::ok("text/plain; version=0.0.4; charset=utf-8; escaping=underscores", body);
@@ -93,8 +93,8 @@ fn compress(text: &[u8]) -> Vec<u8> {
 
 fn update_member_metrics(readings: &Readings, handler: &Handler) {
     let node = &handler.node;
-    let (raft, status) = (node.replica.raft_status().read(), node.replica.raft_status());
-    let view = node.replica.view().load();
+    let (raft, status) = (node.local.raft_status().read(), node.local.raft_status());
+    let view = node.local.view().load();
     readings.has_leader.set(u8::from(raft.leader != 0));
     readings.is_leader.set(u8::from(raft.is_leader));
     readings.is_learner.set(u8::from(raft.is_learner));
@@ -105,8 +105,8 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     readings.proposals_committed.set(raft.commit as f64);
     readings.proposals_pending.set(status.proposals_pending.load(Relaxed) as f64);
     readings.proposals_failed.absolute(status.proposals_failed.load(Relaxed));
-    readings.quota_bytes.set(node.replica.settings().quota_bytes.unwrap_or(0) as f64);
-    let id = hex(node.replica.settings().member_id);
+    readings.quota_bytes.set(node.local.settings().quota_bytes.unwrap_or(0) as f64);
+    let id = hex(node.local.settings().member_id);
     readings.server_id.with(&[("server_id", &id)]).set(1);
     readings.server_version.with(&[("server_version", ETCD_VERSION)]).set(1);
     readings.release.with(&[("release", ACTD_VERSION), ("commit", ACTD_COMMIT), ("build", ACTD_BUILD)]).set(1);
@@ -124,14 +124,14 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         readings.alarms.with(&[("server_id", &hex(alarm.member_id)), ("alarm_type", kind)]).set(1);
     }
-    for Feature { name, stage, is_enabled } in &node.replica.settings().features {
+    for Feature { name, stage, is_enabled } in &node.local.settings().features {
         readings.features.with(&[("name", name), ("stage", stage)]).set(u8::from(*is_enabled));
     }
     for member in view.members.iter() {
         readings.known_peers.with(&[("Local", &id), ("Remote", &hex(member.id))]).set(1);
     }
     readings.connections.set(node.traffic.connections() as f64);
-    if let Some(bytes) = node.replica.guard_state().disk_free_bytes() {
+    if let Some(bytes) = node.local.guard_state().disk_free_bytes() {
         readings.disk_free_bytes.with(&[]).set(bytes as f64);
     }
     readings.auth_revision.set(view.auth.revision() as f64);
@@ -160,7 +160,7 @@ fn update_tls_metrics(readings: &Readings, node: &Node) {
 /// Updates the metrics of the v2 API. The counters of reads and watches count only the requests that this member has
 /// served.
 fn update_v2_metrics(readings: &Readings, node: &Node) {
-    let (view, local_counts) = (node.replica.view().load(), &node.v2.counts);
+    let (view, local_counts) = (node.local.view().load(), &node.v2.counts);
     let recursive_reads = local_counts.recursive_gets.load(Relaxed);
     let all_reads = local_counts.gets.load(Relaxed) + local_counts.gets_failed.load(Relaxed);
     readings.v2_reads.with(&[("action", "get")]).absolute(all_reads.saturating_sub(recursive_reads));
@@ -175,7 +175,7 @@ fn update_v2_metrics(readings: &Readings, node: &Node) {
 
 fn update_store_metrics(readings: &Readings, handler: &Handler) {
     let node = &handler.node;
-    let view = node.replica.view().load();
+    let view = node.local.view().load();
     let kv = &view.kv;
     readings.keys.set(kv.index.count(actd_store::mvcc::KeyRange::ALL, kv.revision) as f64);
     readings.leases.set(view.leases.len() as f64);
@@ -218,7 +218,7 @@ fn update_actors(readings: &Readings, node: &Node, name: &str, actors: &[Arc<Sta
         readings.actor_busy.with(&with_thread(&[("actor", name)], &thread)).add(0, node.registry.busy_time(actor, now));
     }
     let actors = Vec::from_iter(actors.iter().map(|actor| actor.snapshot(now)));
-    let (info, is_extensive) = (placement::actor_info(actors[0].name), node.replica.metrics().is_extensive);
+    let (info, is_extensive) = (placement::actor_info(actors[0].name), node.local.metrics().is_extensive);
     let sum = |value: fn(&Snapshot) -> u64| actors.iter().map(value).sum::<u64>();
     let max = |value: fn(&Snapshot) -> f64| actors.iter().map(value).fold(0.0, f64::max);
     let labels = [("actor", &*label(name))];
@@ -302,7 +302,7 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
             .with(&[("thread", &thread.name)])
             .add(0, registry.thread_busy_time(&thread, Instant::now()));
         // A histogram has many series, so by default the RPC threads share one.
-        let name = if node.replica.metrics().is_extensive { &thread.name } else { placement::kind_of(&thread.name) };
+        let name = if node.local.metrics().is_extensive { &thread.name } else { placement::kind_of(&thread.name) };
         readings.thread_stalls.with(&[("thread", name)]).add_all(&thread.delays);
     }
     for (name, time) in threads::cpu_times() {
@@ -311,7 +311,7 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
 }
 
 fn update_watcher_metrics(readings: &Readings, node: &Node) {
-    for (watcher, prefix) in node.watches.slowest(!node.replica.view().load().auth.is_enabled()) {
+    for (watcher, prefix) in node.watches.slowest(!node.local.view().load().auth.is_enabled()) {
         let labels = [("owner", &*label(&watcher.owner)), ("prefix", &*label(&prefix))];
         readings.watch_lag.with(&labels).set(watcher.revisions as f64);
         readings.watch_lag_seconds.with(&labels).set(watcher.since.elapsed());
@@ -319,8 +319,8 @@ fn update_watcher_metrics(readings: &Readings, node: &Node) {
 }
 
 fn update_peer_metrics(readings: &Readings, node: &Node) {
-    let connections = node.replica.member_connections();
-    for (id, backlog) in node.replica.raft_status().backlogs.load().iter() {
+    let connections = node.local.member_connections();
+    for (id, backlog) in node.local.raft_status().backlogs.load().iter() {
         let name = node.public_name(&format!("peer-{}", hex(*id)));
         let labels = [("actor", &*label(&name))];
         readings.peer_unacknowledged_bytes.with(&labels).set(backlog.unacknowledged_bytes as f64);
@@ -346,11 +346,11 @@ pub(super) fn label(text: &str) -> String {
 }
 
 fn update_memory_metrics(readings: &Readings, node: &Node) {
-    let storage = node.replica.storage().load();
+    let storage = node.local.storage().load();
     let cache = storage.value_cache();
     readings.cache_hits.absolute(cache.hits);
     readings.cache_misses.absolute(cache.misses);
-    let reader = &node.replica.limits().reader;
+    let reader = &node.local.limits().reader;
     readings.disk_read_times.with(&[]).add_all(&reader.disk_times);
     readings.oldest_disk_read.set(reader.oldest_disk_read(std::time::Instant::now()));
     let mailboxes: usize = node.registry.actors().iter().map(|actor| actor.depth_bytes()).sum();
@@ -360,7 +360,7 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
         gates.iter().filter(|gate| ["answers_unread", "answers_whole", "large_revisions"].contains(&gate.name()));
     let responses: usize = response_gates.map(|gate| gate.byte_usage().used).sum();
     for (part, bytes) in [
-        ("key_index", node.replica.view().load().kv.index.memory_bytes() as f64),
+        ("key_index", node.local.view().load().kv.index.memory_bytes() as f64),
         ("value_cache", cache.bytes as f64),
         ("store", storage.memory_bytes() as f64),
         ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
@@ -428,7 +428,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (node, _mailbox) = test_node(dir.path());
         let handler = Handler::new(Arc::new(node), Caller::client(1), Client::unlimited());
-        let storage = handler.node.replica.storage().load();
+        let storage = handler.node.local.storage().load();
         let locked = storage.lock_engine();
         let (status_tx, status_rx) = mpsc::channel();
         let scrape = thread::spawn(move || status_tx.send(render(&handler, &State::default(), false).status()));

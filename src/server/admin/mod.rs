@@ -74,7 +74,7 @@ pub(crate) async fn respond(
     // A metrics listener serves only metrics, the history, incidents, the slow log, health checks and the dashboard.
     let serves_all = endpoints != ServedEndpoints::Metrics;
     if serves_all
-        && handler.node.replica.settings().profiles
+        && handler.node.local.settings().profiles
         && let Some(path) = path.strip_prefix("/debug/pprof/")
     {
         return pprof::respond(&handler.node, path, request, body).await;
@@ -110,7 +110,7 @@ pub(crate) async fn respond(
 
 /// Handles `/version`. Client and peer listeners give the same response.
 pub(crate) fn version(node: &Node) -> Response {
-    let members = &node.replica.view().load().members;
+    let members = &node.local.view().load().members;
     let version_or =
         |version: Option<Version>, unknown: &str| version.map_or_else(|| unknown.to_owned(), |v| v.to_string());
     let reported = node.members.reported_release();

@@ -27,7 +27,7 @@ const PAUSES_MAX: usize = 30;
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) async fn respond(node: &Node, query: &str) -> Response {
-    let (backup, received) = (node.replica.backup(), unix_time());
+    let (backup, received) = (node.local.backup(), unix_time());
     let (timeline, second) =
         (&backup.timeline, query_values(query, "at").first().and_then(|second| second.parse::<u64>().ok()));
     for _ in 0..PAUSES_MAX {
@@ -36,14 +36,14 @@ pub(crate) async fn respond(node: &Node, query: &str) -> Response {
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let view = node.replica.view().load();
+    let view = node.local.view().load();
     let (current, oldest_revision) = (Position::of(&view), view.kv.compact_revision.max(1));
     let body = RevisionAt {
         revision: second.and_then(|second| timeline.position_at(second, current)).map(|position| position.revision),
         oldest_revision: Some(oldest_revision),
         next_readable_second: second.and_then(|second| timeline.next_known_second(second, oldest_revision)),
-        cluster_id: format!("{:x}", node.replica.settings().cluster_id),
-        identity: format!("{:x}", node.replica.peer_client().identity().random),
+        cluster_id: format!("{:x}", node.local.settings().cluster_id),
+        identity: format!("{:x}", node.local.peer_client().identity().random),
         epoch: format!("{:x}", current.epoch),
         epoch_links: view.epochs.links.iter().map(link_name).collect(),
         backup_url: backup.url.clone(),

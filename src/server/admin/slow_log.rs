@@ -73,8 +73,8 @@ pub(crate) async fn respond(handler: &Handler, state: &State, request: &Request<
     // Before this member has caught up, it may not know that authentication is enabled.
     if is_client_port && node.has_joined.initialized() {
         let caller = handler.http_caller(request.headers());
-        if let Ok(may_read) = tokio::time::timeout(LOGIN_TIMEOUT, node.replica.read_permission(&caller)).await {
-            let view = node.replica.view().load();
+        if let Ok(may_read) = tokio::time::timeout(LOGIN_TIMEOUT, node.local.read_permission(&caller)).await {
+            let view = node.local.view().load();
             for entry in &mut entries {
                 entry.show_key(|range| may_read(&view, range));
             }
@@ -121,7 +121,7 @@ fn name_of(member: &Member) -> String {
 
 /// Returns the log of this member.
 pub(crate) fn own_answer(node: &Node, with_keys: bool) -> Answer {
-    let (member_id, view) = (node.replica.settings().member_id, node.replica.view().load());
+    let (member_id, view) = (node.local.settings().member_id, node.local.view().load());
     let log = node.health().slow_log.clone();
     Answer {
         member_id,
@@ -138,8 +138,8 @@ async fn other_logs(node: &Node, state: &State) -> OtherLogs {
 }
 
 async fn ask_other_members(node: &Node) -> OtherLogs {
-    let own_id = node.replica.settings().member_id;
-    let others = Vec::from_iter(node.replica.view().load().members.iter().filter(|other| other.id != own_id).cloned());
+    let own_id = node.local.settings().member_id;
+    let others = Vec::from_iter(node.local.view().load().members.iter().filter(|other| other.id != own_id).cloned());
     let answers = join_all(others.iter().map(|member| ask_member(node, member))).await;
     let mut logs = OtherLogs { fetched_at: Instant::now(), entries: Vec::new(), missing_members: Vec::new() };
     for (member, answer) in others.iter().zip(answers) {
@@ -152,9 +152,9 @@ async fn ask_other_members(node: &Node) -> OtherLogs {
 }
 
 async fn ask_member(node: &Node, member: &Member) -> Result<Vec<Entry>, String> {
-    let secret = node.replica.member_connections().own_secret();
+    let secret = node.local.member_connections().own_secret();
     let ask =
-        |url| node.replica.peer_client().get_as_member::<Answer>(url, client::SLOW_LOG_PATH, secret, MEMBER_TIMEOUT);
+        |url| node.local.peer_client().get_as_member::<Answer>(url, client::SLOW_LOG_PATH, secret, MEMBER_TIMEOUT);
     match client::ask_member(&member.peer_urls, ask).await {
         Ok(answer) if answer.member_id == member.id => Ok(answer.entries),
         Ok(_) => Err("another member has its peer URL".to_owned()),

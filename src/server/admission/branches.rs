@@ -21,7 +21,7 @@ use super::{
     plan::{Plan, long_work_bytes},
     responses,
 };
-use crate::node::{KeyRequest, Replica};
+use crate::node::{KeyRequest, LocalMember};
 
 /// The compares run on the thread of the connection, so they may visit only a few keys. If they need the disk, there is
 /// no prediction.
@@ -61,24 +61,24 @@ pub(super) struct ShortBranch {
 }
 
 /// Returns the branch that a transaction will probably run, if that one is short and the other one is long.
-pub(super) fn predict(replica: &Replica, plan: &Plan<'_>) -> Option<ShortBranch> {
+pub(super) fn predict(local: &LocalMember, plan: &Plan<'_>) -> Option<ShortBranch> {
     let Some(KeyRequest::Txn(request)) = plan.keys else { return None };
-    if !is_long(replica, &plan.cost) || replica.limits().predictions.are_paused() {
+    if !is_long(local, &plan.cost) || local.limits().predictions.are_paused() {
         return None;
     }
-    let view = &replica.view().load().kv;
+    let view = &local.view().load().kv;
     // A transaction without branches only evaluates the compares.
     let compares = TxnRequest { compare: request.compare.clone(), ..TxnRequest::default() };
-    let evaluated = txn::txn_read_only(view, &**replica.storage(), COMPARE_LIMITS, Fetch::Memory, &compares);
+    let evaluated = txn::txn_read_only(view, &**local.storage(), COMPARE_LIMITS, Fetch::Memory, &compares);
     let Ok((response, _)) = evaluated else { return None };
     let cost = Cost::of_branch(view, request, response.succeeded);
-    if is_long(replica, &cost) {
+    if is_long(local, &cost) {
         return None;
     }
     Some(ShortBranch { succeeded: response.succeeded, cost })
 }
 
 /// Returns whether a write with this cost keeps the applier busy, or has a long response.
-fn is_long(replica: &Replica, cost: &Cost) -> bool {
-    long_work_bytes(cost).is_some() || responses::is_long(replica, cost.response_bytes as usize)
+fn is_long(local: &LocalMember, cost: &Cost) -> bool {
+    long_work_bytes(cost).is_some() || responses::is_long(local, cost.response_bytes as usize)
 }

@@ -19,7 +19,7 @@ use actd_kit::{
 };
 use actd_store::request::stages::{self, Stage};
 
-use crate::node::{Branches, Caller, Error, KeyRequest, Replica};
+use crate::node::{Branches, Caller, Error, KeyRequest, LocalMember};
 
 /// The part of a request below one prefix with a rate limit.
 struct LimitedUse<'a> {
@@ -48,31 +48,35 @@ pub(super) fn has_owner_limits(caller: &Caller) -> bool {
     limited_owner(caller).is_some()
 }
 
-pub(super) fn has_prefix_limits(replica: &Replica, caller: &Caller) -> bool {
-    caller.class.rules().prefix_limits && replica.accounts().prefixes.has_rate_limits()
+pub(super) fn has_prefix_limits(local: &LocalMember, caller: &Caller) -> bool {
+    caller.class.rules().prefix_limits && local.accounts().prefixes.has_rate_limits()
 }
 
 /// Returns for how long a rate limit can delay a request of `owner`.
-pub(crate) fn wait_max(replica: &Replica, owner: &Owner) -> Duration {
-    let is_limited = !owner.limits.is_unlimited() || replica.accounts().prefixes.has_rate_limits();
+pub(crate) fn wait_max(local: &LocalMember, owner: &Owner) -> Duration {
+    let is_limited = !owner.limits.is_unlimited() || local.accounts().prefixes.has_rate_limits();
     if is_limited { BUDGET_WAIT_MAX } else { Duration::ZERO }
 }
 
 /// Counts a request of `bytes` bytes towards the budget of its owner.
-pub(crate) fn take_of_owner(replica: &Replica, caller: &Caller, bytes: usize) -> Result<Duration, Error> {
+pub(crate) fn take_of_owner(local: &LocalMember, caller: &Caller, bytes: usize) -> Result<Duration, Error> {
     let Some(owner) = limited_owner(caller) else { return Ok(Duration::ZERO) };
     let delay = owner.limits.take(bytes, Instant::now()).map_err(|limit| refuse_owner(owner, limit))?;
-    Ok(count_delay(replica, delay))
+    Ok(count_delay(local, delay))
 }
 
 /// Counts a request towards the rate limits of its prefixes. A transaction counts as one request for each prefix in
 /// both branches.
-pub(super) fn take_of_prefixes(replica: &Replica, caller: &Caller, request: KeyRequest<'_>) -> Result<Duration, Error> {
+pub(super) fn take_of_prefixes(
+    local: &LocalMember,
+    caller: &Caller,
+    request: KeyRequest<'_>,
+) -> Result<Duration, Error> {
     let Some(owner) = &caller.owner else { return Ok(Duration::ZERO) };
-    if !has_prefix_limits(replica, caller) {
+    if !has_prefix_limits(local, caller) {
         return Ok(Duration::ZERO);
     }
-    let limited = limited_uses(replica, request);
+    let limited = limited_uses(local, request);
     if limited.is_empty() {
         return Ok(Duration::ZERO);
     }
@@ -83,7 +87,7 @@ pub(super) fn take_of_prefixes(replica: &Replica, caller: &Caller, request: KeyR
     owner.limits.check(0, now).map_err(|limit| refuse_owner(owner, limit))?;
     for part in &limited {
         if let Err(limit) = part.prefix.limits.check(part.written_bytes, now) {
-            return Err(refuse_prefix(replica, caller, owner, part, limit));
+            return Err(refuse_prefix(local, caller, owner, part, limit));
         }
     }
 
@@ -93,16 +97,16 @@ pub(super) fn take_of_prefixes(replica: &Replica, caller: &Caller, request: KeyR
         match part.prefix.limits.take(part.written_bytes, now) {
             Ok(prefix_delay) => delay = delay.max(prefix_delay),
             // Another request has used the budget since the check.
-            Err(limit) => return Err(refuse_prefix(replica, caller, owner, part, limit)),
+            Err(limit) => return Err(refuse_prefix(local, caller, owner, part, limit)),
         }
     }
-    Ok(count_delay(replica, delay))
+    Ok(count_delay(local, delay))
 }
 
 /// Checks that the owner and the prefixes of a request have the budget for a large response. `request` is `None` for
 /// the events of a new watcher, which only count for its owner.
 pub(crate) fn check_large_response(
-    replica: &Replica,
+    local: &LocalMember,
     caller: &Caller,
     request: Option<KeyRequest<'_>>,
 ) -> Result<Duration, Error> {
@@ -113,22 +117,22 @@ pub(crate) fn check_large_response(
     let now = Instant::now();
     let mut delay = owner.limits.check_large(now).map_err(|limit| refuse_owner(owner, limit))?;
     if let Some(request) = request {
-        for part in limited_uses(replica, request) {
+        for part in limited_uses(local, request) {
             match part.prefix.limits.check_large(now) {
                 Ok(prefix_delay) => delay = delay.max(prefix_delay),
-                Err(limit) => return Err(refuse_prefix(replica, caller, owner, &part, limit)),
+                Err(limit) => return Err(refuse_prefix(local, caller, owner, &part, limit)),
             }
         }
     }
-    Ok(count_delay(replica, delay))
+    Ok(count_delay(local, delay))
 }
 
 /// Returns one entry for each prefix with a rate limit that the request uses.
-fn limited_uses<'a>(replica: &Replica, request: KeyRequest<'a>) -> Vec<LimitedUse<'a>> {
+fn limited_uses<'a>(local: &LocalMember, request: KeyRequest<'a>) -> Vec<LimitedUse<'a>> {
     let mut limited: Vec<LimitedUse<'_>> = Vec::new();
     request.for_each_use(Branches::Both, &mut |operation| {
-        replica.accounts().prefixes.for_each_limited(operation.key, |prefix| {
-            let written_bytes = operation.written_bytes(replica);
+        local.accounts().prefixes.for_each_limited(operation.key, |prefix| {
+            let written_bytes = operation.written_bytes(local);
             match limited.iter_mut().find(|known| Arc::ptr_eq(&known.prefix, prefix)) {
                 Some(known) => known.written_bytes += written_bytes,
                 None => limited.push(LimitedUse { prefix: prefix.clone(), first_key: operation.key, written_bytes }),
@@ -139,31 +143,31 @@ fn limited_uses<'a>(replica: &Replica, request: KeyRequest<'a>) -> Vec<LimitedUs
 }
 
 /// Adds a delay to the metrics, and returns it.
-fn count_delay(replica: &Replica, delay: Duration) -> Duration {
+fn count_delay(local: &LocalMember, delay: Duration) -> Duration {
     if !delay.is_zero() {
-        replica.metrics().budget_delays.increment(1);
-        replica.metrics().budget_wait.with(&[]).add(1, delay);
+        local.metrics().budget_delays.increment(1);
+        local.metrics().budget_wait.with(&[]).add(1, delay);
     }
     delay
 }
 
 /// Counts and logs the refusal of a write below a full prefix.
-pub(crate) fn full_prefix_error(replica: &Replica, caller: &Caller, prefix: &str) -> Error {
-    replica.accounts().add_refusal(prefix, caller.owner.as_ref());
-    replica.accounts().prefixes.count(caller.runtime_number(), prefix.as_bytes(), [(Count::Refusals, 1)]);
+pub(crate) fn full_prefix_error(local: &LocalMember, caller: &Caller, prefix: &str) -> Error {
+    local.accounts().add_refusal(prefix, caller.owner.as_ref());
+    local.accounts().prefixes.count(caller.runtime_number(), prefix.as_bytes(), [(Count::Refusals, 1)]);
     log_refusal(&format!("the prefix {prefix} is full"), caller.owner.as_ref());
     Error::PrefixFull { prefix: prefix.to_owned() }
 }
 
 fn refuse_prefix(
-    replica: &Replica,
+    local: &LocalMember,
     caller: &Caller,
     owner: &Owner,
     part: &LimitedUse<'_>,
     limit: ReachedLimit,
 ) -> Error {
     part.prefix.note_refusal(owner);
-    replica.accounts().prefixes.count(caller.runtime_number(), part.first_key, [(Count::Refusals, 1)]);
+    local.accounts().prefixes.count(caller.runtime_number(), part.first_key, [(Count::Refusals, 1)]);
     rate_limit_error(part.prefix.describe(limit), owner)
 }
 

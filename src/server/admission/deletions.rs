@@ -16,7 +16,7 @@ use actd_store::{
     storage::{CHANGE_OVERHEAD_BYTES, CurrentStore},
 };
 
-use crate::node::{Error, Replica};
+use crate::node::{Error, LocalMember};
 
 /// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000
 /// keys.
@@ -39,13 +39,13 @@ fn used_bytes(view: &mvcc::View) -> u64 {
 }
 
 /// Reserves the disk space for the tombstones of a write, until the returned permit is dropped.
-pub(super) fn reserve_tombstones(replica: &Replica, cost: &Cost) -> Result<Option<Permit>, Error> {
+pub(super) fn reserve_tombstones(local: &LocalMember, cost: &Cost) -> Result<Option<Permit>, Error> {
     if cost.deleted_keys <= 1 || cost.tombstone_bytes <= SMALL_DELETION_BYTES {
         return Ok(None);
     }
     // Reserve before the check, so that of two concurrent deletions at least one sees the other.
-    let (permit, reserved_by_others) = replica.limits().tombstones.reserve(cost.tombstone_bytes);
-    let room = room_for_deletion(replica, reserved_by_others);
+    let (permit, reserved_by_others) = local.limits().tombstones.reserve(cost.tombstone_bytes);
+    let room = room_for_deletion(local, reserved_by_others);
     if cost.tombstone_bytes <= room {
         return Ok(Some(permit));
     }
@@ -56,8 +56,8 @@ pub(super) fn reserve_tombstones(replica: &Replica, cost: &Cost) -> Result<Optio
 
 /// Returns whether the newest revision is a large deletion and is compacted. A compaction keeps the tombstones of its
 /// own revision, so their space comes back only after another write.
-pub(crate) fn needs_write_to_compact(replica: &Replica) -> bool {
-    let view = &replica.view().load().kv;
+pub(crate) fn needs_write_to_compact(local: &LocalMember) -> bool {
+    let view = &local.view().load().kv;
     if view.compact_revision < view.revision {
         return false;
     }
@@ -67,14 +67,14 @@ pub(crate) fn needs_write_to_compact(replica: &Replica) -> bool {
 }
 
 /// Returns whether a write of `bytes` passes although the disk is full. There may be no key left to delete instead.
-pub(crate) fn may_write_to_compact(replica: &Replica, bytes: u64) -> bool {
-    bytes <= SMALL_WRITE_BYTES && needs_write_to_compact(replica)
+pub(crate) fn may_write_to_compact(local: &LocalMember, bytes: u64) -> bool {
+    bytes <= SMALL_WRITE_BYTES && needs_write_to_compact(local)
 }
 
 /// Returns how many keys of average length one request may delete. `None` if it may delete all.
-pub(crate) fn deletable_keys(replica: &Replica) -> Option<u64> {
-    let view = &replica.view().load().kv;
-    let keys_max = room_for_deletion(replica, 0) / bytes_per_tombstone(view, KeyRange::ALL);
+pub(crate) fn deletable_keys(local: &LocalMember) -> Option<u64> {
+    let view = &local.view().load().kv;
+    let keys_max = room_for_deletion(local, 0) / bytes_per_tombstone(view, KeyRange::ALL);
     let live_keys = view.index.summary(KeyRange::ALL).live_keys as u64;
     if keys_max >= live_keys {
         return None;
@@ -84,10 +84,10 @@ pub(crate) fn deletable_keys(replica: &Replica) -> Option<u64> {
 }
 
 /// Returns the size of the tombstones that fit on a quorum, besides `reserved` bytes.
-fn room_for_deletion(replica: &Replica, reserved: u64) -> u64 {
-    let view = replica.view().load();
+fn room_for_deletion(local: &LocalMember, reserved: u64) -> u64 {
+    let view = local.view().load();
     let used_now = used_bytes(&view.kv);
-    let own_free_bytes = match own_room(&replica.guard_state(), replica.storage(), &view.kv) {
+    let own_free_bytes = match own_room(&local.guard_state(), local.storage(), &view.kv) {
         Some(room) => free_bytes_now(room, used_now),
         None => u64::MAX,
     };
@@ -96,15 +96,15 @@ fn room_for_deletion(replica: &Replica, reserved: u64) -> u64 {
     let mut free_bytes_of_voters = Vec::new();
     for voter in view.members.iter().filter(|member| !member.is_learner) {
         voter_count += 1;
-        if voter.id == replica.settings().member_id {
+        if voter.id == local.settings().member_id {
             free_bytes_of_voters.push(own_free_bytes);
             continue;
         }
         // A voter that is not connected cannot be part of the quorum that stores the deletion.
-        if replica.connected_since(voter.id).is_none() {
+        if local.connected_since(voter.id).is_none() {
             continue;
         }
-        let report = replica.member_connections().report(voter.id);
+        let report = local.member_connections().report(voter.id);
         let free_bytes = match report.disk_room {
             Some(room) => free_bytes_now(room, used_now),
             // etcd reports no room, nor does a member that cannot read its disk. Members mostly have equal disks.

@@ -14,14 +14,14 @@ use actd_client::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use actd_store::{mvcc::cost::Cost, request};
 use futures_util::future::BoxFuture;
 
-use crate::node::{Caller, Error, Replica};
+use crate::node::{Caller, Error, LocalMember};
 
 /// The text `actdlock`. Clients see it as `616374646c6f636b`.
 const LEASE_ID: i64 = i64::from_be_bytes(*b"actdlock");
 
 /// Keep this until the write is proposed.
 pub(super) struct LargeWriteLock {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     /// The lease lives at least until then.
     held_until: Instant,
 }
@@ -29,27 +29,27 @@ pub(super) struct LargeWriteLock {
 impl LargeWriteLock {
     /// Returns whether a write needs the lock. Without it, the writes of all members together must fit into the memory
     /// that large requests leave free.
-    pub(super) fn is_needed(replica: &Replica, cost: &Cost) -> bool {
+    pub(super) fn is_needed(local: &LocalMember, cost: &Cost) -> bool {
         let bytes = cost.replicated_memory_bytes();
         if bytes == 0 {
             return false;
         }
-        let members = replica.view().load().members.len() as u64;
-        members > 1 && bytes * members > replica.limits().free_memory.spare_bytes()
+        let members = local.view().load().members.len() as u64;
+        members > 1 && bytes * members > local.limits().free_memory.spare_bytes()
     }
 
     /// Returns `None` if the store is full. A full store grants no lease, but its deletions must still pass.
     ///
     /// The grant is admitted like any write. That is a recursion, so this future must be boxed.
     pub(super) fn acquire<'a>(
-        replica: &'a Arc<Replica>,
+        local: &'a Arc<LocalMember>,
         caller: &'a Caller,
     ) -> BoxFuture<'a, Result<Option<Self>, Error>> {
-        Box::pin(Self::wait_for_lease(replica, caller))
+        Box::pin(Self::wait_for_lease(local, caller))
     }
 
-    async fn wait_for_lease(replica: &Arc<Replica>, caller: &Caller) -> Result<Option<Self>, Error> {
-        let timeout = replica.settings().request_timeout;
+    async fn wait_for_lease(local: &Arc<LocalMember>, caller: &Caller) -> Result<Option<Self>, Error> {
+        let timeout = local.settings().request_timeout;
         let deadline = caller.deadline_within(timeout);
         // The write waits for the memory of its response and for its admission, each for at most the timeout.
         let time_to_live = 2 * timeout;
@@ -57,14 +57,14 @@ impl LargeWriteLock {
             // This time is taken before the grant, and the TTL is rounded up, so the lease outlives `held_until`.
             let held_until = Instant::now() + time_to_live;
             let grant = LeaseGrantRequest { id: LEASE_ID, ttl: time_to_live.as_secs() as i64 + 1 };
-            match replica.propose(&caller.as_member(), grant).await {
-                Ok(_) => return Ok(Some(Self { replica: replica.clone(), held_until })),
+            match local.propose(&caller.as_member(), grant).await {
+                Ok(_) => return Ok(Some(Self { local: local.clone(), held_until })),
                 Err(Error::Request(request::Error::NoSpace)) => return Ok(None),
                 // Another write has the lock.
                 Err(Error::Request(request::Error::LeaseExists)) => {}
                 Err(e) => return Err(e),
             }
-            let released = replica.view().until(|view| !view.leases.contains(LEASE_ID));
+            let released = local.view().until(|view| !view.leases.contains(LEASE_ID));
             tokio::time::timeout_at(deadline.into(), released).await.map_err(|_| Error::OtherLargeWrite)?;
         }
     }
@@ -77,6 +77,6 @@ impl Drop for LargeWriteLock {
             return;
         }
         // If this fails, the lease expires.
-        let _ = self.replica.propose_without_waiting(None, LeaseRevokeRequest { id: LEASE_ID });
+        let _ = self.local.propose_without_waiting(None, LeaseRevokeRequest { id: LEASE_ID });
     }
 }

@@ -10,7 +10,7 @@ use actd_store::{
 };
 
 use super::{large_write_lock::LargeWriteLock, plan::search_bytes};
-use crate::node::{Caller, Error, Replica};
+use crate::node::{Caller, Error, LocalMember};
 
 /// A deletion of so many keys passes even if the memory is short. Otherwise a full member could never be freed.
 const UNCHECKED_DELETED_KEYS_MAX: u64 = 1_000;
@@ -22,16 +22,16 @@ pub(super) fn must_reserve(cost: &Cost) -> bool {
 
 /// Waits for memory that other requests have reserved. Fails if the write cannot fit.
 pub(super) async fn reserve(
-    replica: &Replica,
+    local: &LocalMember,
     caller: &Caller,
     request: &Request,
     cost: &Cost,
 ) -> Result<Reservation, Error> {
-    let free_memory = &replica.limits().free_memory;
+    let free_memory = &local.limits().free_memory;
     // The backup holds the new rows as records, as a block, and compressed.
-    let backup_bytes = if replica.backup().target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
+    let backup_bytes = if local.backup().target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
     // Other members may use more memory at the moment, for example until they have flushed an earlier deletion.
-    let margin_bytes = if LargeWriteLock::is_needed(replica, cost) { free_memory.spare_bytes() } else { 0 };
+    let margin_bytes = if LargeWriteLock::is_needed(local, cost) { free_memory.spare_bytes() } else { 0 };
     let bytes_bound = cost.memory_bytes + backup_bytes + margin_bytes;
 
     // `try_reserve` lets small amounts pass without a check. But deleted keys stay in the index until a compaction, so
@@ -45,11 +45,11 @@ pub(super) async fn reserve(
 
     // The quick upper bound can be much too high. Estimate the write key by key before refusing it.
     let request = request.clone();
-    let views = replica.view().clone();
+    let views = local.view().clone();
     let bytes_max = free_memory.limit();
     let estimate = move || exact_bytes(&request, &views.load_full().kv, bytes_max);
     // That can take long, so it runs on a thread of the reader.
-    let reader = &replica.limits().reader;
+    let reader = &local.limits().reader;
     let admitted = reader.enter(ReadKind::Search, caller.source(), search_bytes(cost) as usize).await?;
     let write_bytes = admitted.run(estimate).await?;
     let bytes = write_bytes + backup_bytes + margin_bytes;

@@ -61,23 +61,23 @@ pub(crate) use class::Class;
 pub use limits::Limits;
 use shedding::Queue;
 
-use crate::node::{Caller, Error, KeyRequest, Replica};
+use crate::node::{Caller, Error, KeyRequest, LocalMember};
 
 /// Takes a read of keys through steps 2 and 3, and returns the caller for its further steps. Step 4 follows when the
 /// read gets its view, as for all other reads.
 pub(crate) async fn admit_read<'a>(
-    replica: &Replica,
+    local: &LocalMember,
     caller: Cow<'a, Caller>,
     request: KeyRequest<'_>,
 ) -> Result<Cow<'a, Caller>, Error> {
-    let caller = classify(replica, caller, Some(request), Class::of_read(request));
-    replica.limits().shedding.pass(Queue::Gets, &caller)?;
+    let caller = classify(local, caller, Some(request), Class::of_read(request));
+    local.limits().shedding.pass(Queue::Gets, &caller)?;
     // Each call copies this future several times. Boxing the rare steps keeps it small.
-    if budgets::has_prefix_limits(replica, &caller) {
-        let permission = Box::pin(replica.check_permission(&caller, |access| request.check_permission(access))).await;
+    if budgets::has_prefix_limits(local, &caller) {
+        let permission = Box::pin(local.check_permission(&caller, |access| request.check_permission(access))).await;
         // A caller without the permission must not use up the budgets of others. Its view will refuse it.
         if permission.is_ok() {
-            let delay = budgets::take_of_prefixes(replica, &caller, request)?;
+            let delay = budgets::take_of_prefixes(local, &caller, request)?;
             budgets::wait(delay).await;
         }
     }
@@ -86,14 +86,14 @@ pub(crate) async fn admit_read<'a>(
 
 /// Returns the caller with the class of its request, and with the prefix in whose queue it waits at gates.
 fn classify<'a>(
-    replica: &Replica,
+    local: &LocalMember,
     mut caller: Cow<'a, Caller>,
     request: Option<KeyRequest<'_>>,
     class: Class,
 ) -> Cow<'a, Caller> {
     // `to_mut` clones a borrowed caller, so it is called only if there is something to set.
     if let Some(request) = request {
-        let prefix = replica.accounts().prefixes.queue_id(request.first_key());
+        let prefix = local.accounts().prefixes.queue_id(request.first_key());
         if prefix != 0 {
             caller.to_mut().prefix = prefix;
         }

@@ -13,32 +13,32 @@
 use actd_kit::actor::{LARGE_BYTES, Permit};
 
 use super::{Class, branches, budgets, plan::Plan};
-use crate::node::{Caller, Error, Replica};
+use crate::node::{Caller, Error, LocalMember};
 
 /// A request from this size on counts towards the memory of its connection. It must not wait for that memory, because
 /// it could wait for itself.
 const COUNTED_REQUEST_BYTES: usize = 4_000;
 
 /// Returns whether the response to a write is longer than a single row can make it.
-pub(crate) fn is_long(replica: &Replica, bytes: usize) -> bool {
-    bytes > replica.settings().row_bytes_max()
+pub(crate) fn is_long(local: &LocalMember, bytes: usize) -> bool {
+    bytes > local.settings().row_bytes_max()
 }
 
 /// Waits for the budget and the memory of a response that may be large. This happens before the write is proposed,
 /// because the write cannot be refused once the size of its response is known.
 pub(super) async fn reserve(
-    replica: &Replica,
+    local: &LocalMember,
     caller: &Caller,
     plan: &Plan<'_>,
     request_bytes: usize,
 ) -> Result<Option<Permit>, Error> {
-    let delay = budgets::check_large_response(replica, caller, plan.keys)?;
+    let delay = budgets::check_large_response(local, caller, plan.keys)?;
     budgets::wait(delay).await;
 
     let mut bytes = plan.cost.response_bytes as usize;
     // If only the other branch has a long response, reserve memory for the branch that will probably run.
-    if is_long(replica, bytes)
-        && let Some(branch) = branches::predict(replica, plan)
+    if is_long(local, bytes)
+        && let Some(branch) = branches::predict(local, plan)
     {
         bytes = branch.cost.response_bytes as usize;
     }
@@ -46,8 +46,8 @@ pub(super) async fn reserve(
     if may_wait {
         caller.memory().wait_for_memory().await;
     }
-    if is_long(replica, bytes) {
-        let permit = reserve_whole(replica, caller, with_encoding(bytes)).await?;
+    if is_long(local, bytes) {
+        let permit = reserve_whole(local, caller, with_encoding(bytes)).await?;
         Ok(Some(permit))
     } else if may_wait {
         let permit = caller.reserve_unread(bytes).await?;
@@ -58,9 +58,9 @@ pub(super) async fn reserve(
 }
 
 /// Returns the permit for a long response that is already in memory, or `None` if there is no room for it.
-pub(crate) async fn reserve_late(replica: &Replica, caller: &Caller, bytes: usize) -> Option<Permit> {
+pub(crate) async fn reserve_late(local: &LocalMember, caller: &Caller, bytes: usize) -> Option<Permit> {
     // The response uses its memory already, so waiting behind others would save nothing.
-    if let Some(permit) = replica.limits().whole_answers.try_enter_ahead_of_queue(bytes) {
+    if let Some(permit) = local.limits().whole_answers.try_enter_ahead_of_queue(bytes) {
         return Some(permit);
     }
     // Stay an eighth below the limit of the memory for clients. At the limit, the connection would be closed, and the
@@ -73,13 +73,13 @@ pub(crate) async fn reserve_late(replica: &Replica, caller: &Caller, bytes: usiz
     // The response counts for its connection while it waits at the gate.
     let _held = caller.memory().hold(bytes);
     let priority_caller = caller.with_class(Class::Priority);
-    reserve_whole(replica, &priority_caller, with_encoding(bytes)).await.ok()
+    reserve_whole(local, &priority_caller, with_encoding(bytes)).await.ok()
 }
 
 /// Waits at the gate `answers_whole`, at most for the request timeout. Reads use this, too.
-pub(crate) async fn reserve_whole(replica: &Replica, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
-    let timeout = replica.settings().request_timeout;
-    let gate = &replica.limits().whole_answers;
+pub(crate) async fn reserve_whole(local: &LocalMember, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
+    let timeout = local.settings().request_timeout;
+    let gate = &local.limits().whole_answers;
     let entering = gate.enter_from(caller.source(), bytes);
     let waiting = caller.memory().all().wait_at(gate, entering);
     match tokio::time::timeout(timeout, waiting).await {

@@ -21,7 +21,7 @@ use super::{
     Class, class, classify,
     shedder::{Call, Reading, Shedder},
 };
-use crate::node::{Caller, Error, Handles, KeyRequest, Replica};
+use crate::node::{Caller, Error, Handles, KeyRequest, LocalMember};
 
 /// The calls that wait for the same thing. An overload of one queue sheds no call of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,7 +188,7 @@ fn used_slots(gate: &Gate) -> u64 {
 /// handler can decide. Otherwise the result must be dropped when the task starts, whose caller [has
 /// arrived](Caller::has_arrived).
 pub(crate) fn arrive_early(
-    replica: &Replica,
+    local: &LocalMember,
     caller: Caller,
     request: KeyRequest<'_>,
 ) -> Result<Option<QueuedCall>, Error> {
@@ -200,8 +200,8 @@ pub(crate) fn arrive_early(
         _ if class::released_key(request).is_some() => return Ok(None),
         _ => (Queue::Writes, Class::Ordinary),
     };
-    let caller = classify(replica, Cow::Owned(caller), Some(request), class);
-    let mut queued = replica.limits().shedding.arrive(queue, &caller)?;
+    let caller = classify(local, Cow::Owned(caller), Some(request), class);
+    let mut queued = local.limits().shedding.arrive(queue, &caller)?;
     // The handler reports how the call ends.
     queued.watched = None;
     Ok(Some(queued))

@@ -21,7 +21,7 @@ use super::{
     responses,
     shedding::{Queue, QueuedCall},
 };
-use crate::node::{Branches, Caller, Error, Replica};
+use crate::node::{Branches, Caller, Error, LocalMember};
 
 /// Interval at which a write checks whether others still reserve the rest of a quota.
 const RESERVATION_POLL: Duration = Duration::from_millis(5);
@@ -59,11 +59,11 @@ impl Held {
     }
 
     /// Pauses the prediction of branches if this write has run another branch than the one that it was admitted for.
-    pub(crate) fn check_prediction(&self, replica: &Replica, outcome: &Outcome, admitted_at: Instant) {
+    pub(crate) fn check_prediction(&self, local: &LocalMember, outcome: &Outcome, admitted_at: Instant) {
         let Some(predicted_success) = self.predicted_success else { return };
         let Ok(Response::Txn(response)) = outcome else { return };
         if response.succeeded != predicted_success {
-            replica.limits().predictions.note_wrong(admitted_at.elapsed());
+            local.limits().predictions.note_wrong(admitted_at.elapsed());
         }
     }
 }
@@ -72,57 +72,57 @@ impl Held {
 ///
 /// Rare steps are boxed, so that the future of a plain write stays small.
 pub(crate) async fn admit(
-    replica: &Arc<Replica>,
+    local: &Arc<LocalMember>,
     caller: &Caller,
     logged: Option<&LoggedRequest>,
     entry_bytes: usize,
     held: &mut Held,
 ) -> Result<Admitted, Error> {
-    let limits = replica.limits();
+    let limits = local.limits();
     let kind = match logged {
         Some(logged) => logged.request.kind(),
         None => RequestKind::MemberChange,
     };
-    let mut plan = Plan::of(&replica.view().load(), logged);
+    let mut plan = Plan::of(&local.view().load(), logged);
     // Operators need administration most when the member is overloaded.
     if kind.is_administration() {
-        let is_root = Box::pin(replica.check_permission(caller, |user| user.check_root())).await.is_ok();
+        let is_root = Box::pin(local.check_permission(caller, |user| user.check_root())).await.is_ok();
         if is_root {
             plan.class = Class::Priority;
         }
     }
-    let caller = &*classify(replica, Cow::Borrowed(caller), plan.keys, plan.class);
+    let caller = &*classify(local, Cow::Borrowed(caller), plan.keys, plan.class);
 
     // Steps 3 and 4: the rate limits of the prefixes, and of the owner.
     if let Some(request) = plan.keys {
-        let prefix_delay = budgets::take_of_prefixes(replica, caller, request)?;
+        let prefix_delay = budgets::take_of_prefixes(local, caller, request)?;
         budgets::wait(prefix_delay).await;
-        request.for_each_use(Branches::Expected, &mut |operation| operation.count(replica, caller));
+        request.for_each_use(Branches::Expected, &mut |operation| operation.count(local, caller));
     }
     let stored_bytes = entry_bytes + plan.cost.copied_bytes as usize;
     let had_owner_limits = budgets::has_owner_limits(caller);
-    let owner_delay = budgets::take_of_owner(replica, caller, stored_bytes)?;
+    let owner_delay = budgets::take_of_owner(local, caller, stored_bytes)?;
     budgets::wait(owner_delay).await;
 
     // Steps 5 and 6: the lock for large writes, and the memory for the response. The lock comes first. Otherwise a
     // write could wait for the lock while it has the memory that the holder of the lock needs.
-    let needs_lock = LargeWriteLock::is_needed(replica, &plan.cost);
+    let needs_lock = LargeWriteLock::is_needed(local, &plan.cost);
     if needs_lock {
         // The proposal for the lock must not change the stage of this call.
-        held.lock = stages::scope(None, LargeWriteLock::acquire(replica, caller)).await?;
+        held.lock = stages::scope(None, LargeWriteLock::acquire(local, caller)).await?;
     }
     let has_large_response = plan.cost.response_bytes >= LARGE_BYTES as u64;
     if has_large_response {
-        held.response = Box::pin(responses::reserve(replica, caller, &plan, entry_bytes)).await?;
+        held.response = Box::pin(responses::reserve(local, caller, &plan, entry_bytes)).await?;
     }
     if needs_lock || has_large_response {
         // A client can prolong these waits, and add keys to the ranges meanwhile. So the cost is estimated again.
-        plan = Plan::of(&replica.view().load(), logged);
+        plan = Plan::of(&local.view().load(), logged);
     }
 
     // A transaction may be admitted for the branch that it will probably run. This applies only to time and memory.
     // Space is reserved for both branches.
-    let predicted = branches::predict(replica, &plan);
+    let predicted = branches::predict(local, &plan);
     held.predicted_success = predicted.map(|branch| branch.succeeded);
     let likely_cost = match predicted {
         Some(branch) => branch.cost,
@@ -135,8 +135,8 @@ pub(crate) async fn admit(
     held.queued = Some(limits.shedding.arrive(queue, caller)?);
 
     // Step 8: the gates for values that `ignore_value` copies.
-    let deadline = caller.deadline_within(replica.settings().request_timeout);
-    let waiter = Waiter { replica, caller, deadline };
+    let deadline = caller.deadline_within(local.settings().request_timeout);
+    let waiter = Waiter { local, caller, deadline };
     if plan.cost.copied_values > 0 {
         Box::pin(waiter.enter_copy_gates(&plan, held)).await?;
     }
@@ -148,7 +148,7 @@ pub(crate) async fn admit(
         // The wait at this gate can take seconds. If an operator has limited the owner meanwhile, that limit must be
         // able to refuse the write. Its delay is skipped, because the write would block the gate while it sleeps.
         if !had_owner_limits {
-            budgets::take_of_owner(replica, caller, stored_bytes)?;
+            budgets::take_of_owner(local, caller, stored_bytes)?;
         }
     }
 
@@ -157,7 +157,7 @@ pub(crate) async fn admit(
     if let Some(logged) = logged
         && memory::must_reserve(&plan.cost)
     {
-        let reserving = memory::reserve(replica, caller, &logged.request, &plan.cost);
+        let reserving = memory::reserve(local, caller, &logged.request, &plan.cost);
         held.memory = match Box::pin(tokio::time::timeout_at(deadline.into(), reserving)).await {
             Ok(reserved) => reserved?,
             Err(_) => return Err(request::Error::DeadlineExceeded.into()),
@@ -173,12 +173,12 @@ pub(crate) async fn admit(
     let permit = if kind == RequestKind::LimitChange {
         // It must reach the other members even if this member's applier is stuck. It may be what ends the overload.
         waiter.enter(&limits.urgent_proposals, entry_bytes).await?
-    } else if plan.keys.is_some() && replica.accounts().budgets.current().limits_sizes() {
+    } else if plan.keys.is_some() && local.accounts().budgets.current().limits_sizes() {
         Box::pin(waiter.enter_within_quotas(&plan, work_bytes, held)).await?
     } else {
         waiter.enter(&limits.proposals, work_bytes).await?
     };
-    if let Some(disk_space) = deletions::reserve_tombstones(replica, &plan.cost)? {
+    if let Some(disk_space) = deletions::reserve_tombstones(local, &plan.cost)? {
         held.permits.push(disk_space);
     }
     Ok(Admitted { permit, deadline })
@@ -186,7 +186,7 @@ pub(crate) async fn admit(
 
 /// A write that waits at gates.
 struct Waiter<'a> {
-    replica: &'a Replica,
+    local: &'a LocalMember,
     caller: &'a Caller,
     deadline: Instant,
 }
@@ -201,7 +201,7 @@ impl Waiter<'_> {
     }
 
     async fn wait_at(&self, gate: &Gate, bytes: usize) -> Result<Permit, Error> {
-        let knob = &self.replica.limits().gate_timeout;
+        let knob = &self.local.limits().gate_timeout;
         let began = Instant::now();
         let gate_timeout = Duration::from_micros(knob.value());
         let time_left = self.deadline.saturating_duration_since(began);
@@ -221,14 +221,14 @@ impl Waiter<'_> {
     }
 
     fn budgets(&self) -> Arc<Budgets> {
-        Arc::clone(&self.replica.accounts().budgets.current())
+        Arc::clone(&self.local.accounts().budgets.current())
     }
 
     /// Enters the gate of each prefix with a quota below which the write copies values.
     async fn enter_copy_gates(&self, plan: &Plan<'_>, held: &mut Held) -> Result<(), Error> {
-        let value_bytes_max = self.replica.settings().max_request_bytes;
+        let value_bytes_max = self.local.settings().max_request_bytes;
         for (prefix, gate) in self.budgets().copy_gates() {
-            let growth = plan.growth(&self.replica.view().load().kv, prefix.as_bytes());
+            let growth = plan.growth(&self.local.view().load().kv, prefix.as_bytes());
             if growth.copied_values == 0 {
                 continue;
             }
@@ -242,17 +242,17 @@ impl Waiter<'_> {
 
     /// Enters the gate `proposals`, and reserves the growth of the write in the quotas of its prefixes.
     async fn enter_within_quotas(&self, plan: &Plan<'_>, work_bytes: usize, held: &mut Held) -> Result<Permit, Error> {
-        let Self { replica, caller, deadline } = *self;
+        let Self { local, caller, deadline } = *self;
         let quotas = self.budgets();
         let mut first_in_line = None;
         loop {
-            let permit = self.enter(&replica.limits().proposals, work_bytes).await?;
-            let queue = match quotas.reserve(replica.view(), |view, prefix| plan.growth(view, prefix)) {
+            let permit = self.enter(&local.limits().proposals, work_bytes).await?;
+            let queue = match quotas.reserve(local.view(), |view, prefix| plan.growth(view, prefix)) {
                 Ok(reserved) => {
                     held.permits.extend(reserved);
                     return Ok(permit);
                 }
-                Err(Shortage::Full { prefix }) => return Err(budgets::full_prefix_error(replica, caller, prefix)),
+                Err(Shortage::Full { prefix }) => return Err(budgets::full_prefix_error(local, caller, prefix)),
                 Err(Shortage::Reserved { queue }) => queue,
             };
             // Other writes have reserved the rest of a quota. Release the permit while waiting for them, or this write

@@ -84,7 +84,7 @@ impl Handler {
 
     /// Encodes a long response on the reader, because that would block the connection's thread.
     async fn encode_whole(&self, response: impl Message + 'static, memory: WholeMemory) -> Result<Encoded, Status> {
-        let limits = self.node.replica.limits();
+        let limits = self.node.local.limits();
         let encode = move || (Encoded::of(&response), memory);
         let (encoded, memory) = stages::during(Stage::Read, limits.reader.queue(ReadKind::List).run(encode))
             .await

@@ -43,13 +43,13 @@ impl KeepAliveStream {
                 // `Cancelled`, or it has a source: the error of the connection.
                 if e.code() != tonic::Code::Cancelled && std::error::Error::source(&e).is_none() {
                     let labels = [("API", "lease-keepalive"), ("Type", "receive")];
-                    node.replica.metrics().streams_broken.with(&labels).increment(1);
+                    node.local.metrics().streams_broken.with(&labels).increment(1);
                 }
-                return Some(Err(status::from_stream_error(e, node.replica.settings().max_request_bytes)));
+                return Some(Err(status::from_stream_error(e, node.local.settings().max_request_bytes)));
             }
         };
         // Like etcd, create the header before the renewal (L-13).
-        let header = Some(node.replica.header_of(&node.replica.view().load()));
+        let header = Some(node.local.header_of(&node.local.view().load()));
         let renewed = node.leases.renew_lease(&self.caller, id).await;
         Some(renewed.map(|ttl| LeaseKeepAliveResponse { header, id, ttl }).map_err(Status::from))
     }

@@ -128,7 +128,7 @@ pub(crate) struct Call {
 impl Call {
     /// Counts a call as started. `method_index` is the position of its method in the metrics of RPCs.
     pub(crate) fn start(origin: &Origin, method_index: usize, began: Instant, span: Span) -> Self {
-        let metrics = origin.replica.metrics();
+        let metrics = origin.local.metrics();
         metrics.rpcs.method_metrics(method_index).started.increment(1);
         origin.owner.usage.requests.fetch_add(1, Relaxed);
         Self { metrics: metrics.clone(), method_index, began, span, stages: None }
@@ -144,7 +144,7 @@ impl Call {
         let now = Instant::now();
         let duration = now - self.began;
         if let Some(stages) = &self.stages {
-            origin.replica.record_stages(&Ended {
+            origin.local.record_stages(&Ended {
                 stages,
                 at: now,
                 method: &self.method().name,
@@ -676,7 +676,7 @@ mod tests {
     fn origin() -> (Origin, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let (node, _mailbox) = crate::node::test_support::test_node(dir.path());
-        (Origin { replica: node.replica, owner: actd_kit::actor::Owner::new(1, "a"), address: None }, dir)
+        (Origin { local: node.local, owner: actd_kit::actor::Owner::new(1, "a"), address: None }, dir)
     }
 
     fn start_call(path: &str) -> Call {
@@ -690,7 +690,7 @@ mod tests {
         let (origin, _dir) = origin();
         let failures = [4_900, 5_100].map(|millis| {
             origin.count_success(Duration::from_millis(millis));
-            origin.replica.metrics().rpcs.failures()
+            origin.local.metrics().rpcs.failures()
         });
         assert_eq!(failures, [0, 1]);
     }

@@ -59,28 +59,24 @@ struct Waited {
 
 impl Handler {
     pub fn new(node: Arc<Node>, caller: Caller, client: Client) -> Self {
-        let owner = Arc::new(node.replica.accounts().owners.without_connection());
+        let owner = Arc::new(node.local.accounts().owners.without_connection());
         Self { node, caller, client, owner }
     }
 
     /// Returns the owner of a call with these headers.
     fn owner_of(&self, headers: &HeaderMap) -> Owner {
-        let replica = &self.node.replica;
+        let local = &self.node.local;
         // A token that is not readable text is invalid, so it names no user.
         let token = || headers.get(headers::TOKEN).or_else(|| headers.get(http::header::AUTHORIZATION))?.to_str().ok();
-        let token = replica.view().load().auth.is_enabled().then(token).flatten();
+        let token = local.view().load().auth.is_enabled().then(token).flatten();
         // Each proxy may add a line of its own. Those before the last one can be forged.
         let forwarded_for = || headers.get_all(headers::FORWARDED_FOR).iter().next_back()?.to_str().ok();
         let forwarded_for = self.owner.is_trusted_proxy.then(forwarded_for).flatten();
-        replica.owner(&self.owner, token, forwarded_for)
+        local.owner(&self.owner, token, forwarded_for)
     }
 
     fn origin_of(&self, headers: &HeaderMap) -> outcome::Origin {
-        outcome::Origin {
-            replica: self.node.replica.clone(),
-            owner: self.owner_of(headers),
-            address: self.caller.address,
-        }
+        outcome::Origin { local: self.node.local.clone(), owner: self.owner_of(headers), address: self.caller.address }
     }
 
     /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.

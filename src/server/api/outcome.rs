@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::status;
 use crate::{
-    node::{Caller, Replica, audit},
+    node::{Caller, LocalMember, audit},
     telemetry::MethodMetrics,
 };
 
@@ -31,7 +31,7 @@ const PATIENCE_MIN: Duration = Duration::from_millis(950);
 /// Who has made a call.
 #[derive(Clone)]
 pub(crate) struct Origin {
-    pub replica: Arc<Replica>,
+    pub local: Arc<LocalMember>,
     pub owner: Owner,
     pub address: Option<SocketAddr>,
 }
@@ -40,7 +40,7 @@ impl Origin {
     /// `waited` is the time for which the member has kept the client waiting.
     pub(super) fn count_success(&self, waited: Duration) {
         let outcome = if waited > ANSWER_TIME_MAX { Outcome::ServedLate } else { Outcome::Served };
-        self.replica.metrics().rpcs.outcomes.add(outcome);
+        self.local.metrics().rpcs.outcomes.add(outcome);
     }
 
     pub(super) fn count_error(&self, method: &MethodMetrics, status: &Status, waited: Duration) {
@@ -49,7 +49,7 @@ impl Origin {
         if error == CallError::Deadline && method.may_wait {
             return;
         }
-        let metrics = self.replica.metrics();
+        let metrics = self.local.metrics();
         self.owner.usage.add_error(error, status.code() as u8, self.address);
         if let Some(outcome) = outcome_of(error) {
             metrics.rpcs.outcomes.add(outcome);
@@ -80,7 +80,7 @@ impl Origin {
         let mut caller = Caller::MEMBER;
         caller.owner = Some(self.owner.clone());
         caller.address = self.address;
-        audit::record_denial(self.replica.accounts(), &caller, method, status.message());
+        audit::record_denial(self.local.accounts(), &caller, method, status.message());
     }
 }
 

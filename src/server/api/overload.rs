@@ -72,9 +72,9 @@ pub(super) fn explain_rate_limit(status: &Status, budget: &str) -> Status {
 
 /// Returns the details for the error of a full store or disk: the reason, the store's size and its quota.
 fn space_details(node: &Node) -> HashMap<String, String> {
-    let size = node.replica.view().load().store_bytes();
-    let quota = node.replica.settings().quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
-    let reason = match node.replica.guard_state().lacks_space() {
+    let size = node.local.view().load().store_bytes();
+    let quota = node.local.settings().quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
+    let reason = match node.local.guard_state().lacks_space() {
         true => "the disks of this member or of too many others are almost full; when there is space, writes go on",
         false => "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE",
     };

@@ -88,7 +88,7 @@ const ASIDE_METHODS: [&str; 4] = [
 
 impl Routes {
     pub fn new(handler: Handler) -> Self {
-        let receive_bytes_max = status::receive_bytes_max(handler.node.replica.settings().max_request_bytes);
+        let receive_bytes_max = status::receive_bytes_max(handler.node.local.settings().max_request_bytes);
         Self { handler, receive_bytes_max, server_address: None }
     }
 
@@ -120,7 +120,7 @@ impl Routes {
             let response = self.incoming(request).stream(|request| ready(Ok(reflection.respond(request, client))));
             return body::replace_body(response.await);
         }
-        let metrics = self.handler.node.replica.metrics();
+        let metrics = self.handler.node.local.metrics();
         // `None` if the method does not exist.
         let method_index = metrics.rpcs.method_index(uri.path());
         let span = match &self.handler.node.tracing {
@@ -166,7 +166,7 @@ impl Routes {
         self.handler.note_start(sent.waited, timeout.filter(|_| !may_wait));
         let first_data = shedding::attach_wait(&mut request, sent.waited);
         let progress = Arc::new(RequestProgress::new(client));
-        let budget_wait = budgets::wait_max(&self.handler.node.replica, &origin.owner);
+        let budget_wait = budgets::wait_max(&self.handler.node.local, &origin.owner);
         let pending_call = call.clone().map(|call| PendingCall::new(call, origin, &progress, budget_wait));
         let request = request
             .map(|body| RequestBody::new(body, call, progress.clone(), RECEIVE_TIMEOUT).with_first_data(first_data));
@@ -200,7 +200,7 @@ impl Routes {
                 span.add_stages(stages);
             }
         }
-        let expected = self.handler.node.replica.settings().slow_request_threshold;
+        let expected = self.handler.node.local.settings().slow_request_threshold;
         let is_slow = !expected.is_zero() && took > expected;
         if is_slow && !is_stream {
             let remote = self.handler.caller.address.map(tracing::field::display);
@@ -250,8 +250,7 @@ impl Routes {
     /// Returns a future that completes when a stream must end: at its deadline or, if the client requires a leader,
     /// after a long time without a leader (W-48).
     fn new_interrupt(&self, deadline: Option<Instant>, needs_leader: bool) -> Option<Interrupt> {
-        let no_leader =
-            needs_leader.then(|| self.handler.node.replica.raft_status().no_leader.clone().notified_owned());
+        let no_leader = needs_leader.then(|| self.handler.node.local.raft_status().no_leader.clone().notified_owned());
         if deadline.is_none() && no_leader.is_none() {
             return None;
         }
@@ -267,20 +266,20 @@ impl Routes {
 
     /// Rejects calls that this member cannot serve now, or whose metadata is invalid (G-8, G-9).
     fn check_call(&self, path: &str, method_index: Option<usize>, headers: &HeaderMap) -> Result<(), Status> {
-        let replica = &self.handler.node.replica;
-        if let Some(reason) = replica.refusal().filter(|_| !ASIDE_METHODS.contains(&path)) {
+        let local = &self.handler.node.local;
+        if let Some(reason) = local.refusal().filter(|_| !ASIDE_METHODS.contains(&path)) {
             return Err(Status::unavailable(reason));
         }
         // The clients of a standby need a token for their reads.
-        let is_login_at_standby = || replica.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
+        let is_login_at_standby = || local.settings().is_standby && path == "/etcdserverpb.Auth/Authenticate";
         let is_served_by_learner = || LEARNER_METHODS.contains(&path) || is_login_at_standby();
-        if replica.raft_status().read().is_learner && !is_served_by_learner() {
+        if local.raft_status().read().is_learner && !is_served_by_learner() {
             return Err(node::Error::Learner.into());
         }
         let version =
             headers.get(headers::CLIENT_API_VERSION).map_or(Ok("unknown"), |v| std::str::from_utf8(v.as_bytes()));
         let Ok(version) = version else { return Err(status::bad_api_version()) };
-        let metrics = self.handler.node.replica.metrics();
+        let metrics = self.handler.node.local.metrics();
         if let Some(index) = method_index {
             let is_stream = metrics.rpcs.method_metrics(index).is_stream();
             metrics.calls_by_client_version.count_call(version, is_stream);
@@ -296,7 +295,7 @@ impl Routes {
     ) -> Result<Option<Duration>, Status> {
         let began = Instant::now();
         stages.inspect(|stages| _ = stages.enter(Stage::Replicate, began));
-        let has_leader = leader::exists(&self.handler.node.replica, timeout).await;
+        let has_leader = leader::exists(&self.handler.node.local, timeout).await;
         let ended = Instant::now();
         stages.inspect(|stages| _ = stages.enter(Stage::Handler, ended));
         if has_leader {

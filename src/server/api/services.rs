@@ -119,8 +119,8 @@ async fn snapshot(
     request: Request<SnapshotRequest>,
 ) -> Result<Response<ResponseStream<SnapshotResponse>>, Status> {
     let caller = handler.caller(&request);
-    handler.node.replica.require_root(&caller).await?;
-    audit::record_administration(handler.node.replica.accounts(), &caller, "Snapshot");
+    handler.node.local.require_root(&caller).await?;
+    audit::record_administration(handler.node.local.accounts(), &caller, "Snapshot");
     Ok(download::start(&handler.node))
 }
 

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     admission::shedding::{Queue, QueuedCall, arrive_early},
-    node::{self, Caller, KeyRequest, Replica},
+    node::{self, Caller, KeyRequest, LocalMember},
     telemetry::Span,
 };
 
@@ -37,13 +37,13 @@ struct FirstData {
 }
 
 /// Decodes a message, and checks whether its call is shed. Returns `None` if the message is invalid.
-type Decide = fn(&Replica, Caller, Bytes) -> Option<Result<Option<QueuedCall>, node::Error>>;
+type Decide = fn(&LocalMember, Caller, Bytes) -> Option<Result<Option<QueuedCall>, node::Error>>;
 
 fn decision_for(path: &str) -> Option<Decide> {
     Some(match path.strip_prefix("/etcdserverpb.KV/")? {
-        "Put" => |replica, caller, data| Some(arrive_early(replica, caller, KeyRequest::Put(&decode(data)?))),
-        "Range" => |replica, caller, data| Some(arrive_early(replica, caller, KeyRequest::Range(&decode(data)?))),
-        "Txn" => |replica, caller, data| Some(arrive_early(replica, caller, KeyRequest::Txn(&decode(data)?))),
+        "Put" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Put(&decode(data)?))),
+        "Range" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Range(&decode(data)?))),
+        "Txn" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Txn(&decode(data)?))),
         _ => return None,
     })
 }
@@ -65,13 +65,13 @@ impl Handler {
     where
         B: http_body::Body<Data = Bytes> + Unpin,
     {
-        let replica = &self.node.replica;
-        let shedding = &replica.limits().shedding;
+        let local = &self.node.local;
+        let shedding = &local.limits().shedding;
         if !shedding.is_overloaded(Queue::Gets) && !shedding.is_overloaded(Queue::Writes) {
             return None;
         }
         let decide = decision_for(request.uri().path())?;
-        let method_index = replica.metrics().rpcs.method_index(request.uri().path())?;
+        let method_index = local.metrics().rpcs.method_index(request.uri().path())?;
         request.headers().get(CONTENT_TYPE).filter(|value| value.as_bytes().starts_with(b"application/grpc"))?;
         let timeout = timeout_of(request.headers()).ok()??;
         // After an error or the end of the body, the next poll has the same result.
@@ -86,7 +86,7 @@ impl Handler {
         caller.owner = Some(origin.owner.clone());
         caller.deadline = Some(now + timeout);
         caller.set_waited(waited);
-        if let Ok(queued) = decide(replica, caller, data.clone()).unwrap_or(Ok(None)) {
+        if let Ok(queued) = decide(local, caller, data.clone()).unwrap_or(Ok(None)) {
             request.extensions_mut().insert(FirstData { data, has_arrived: queued.is_some() });
             return queued.map(Arrival::Passed);
         }
@@ -100,9 +100,9 @@ impl Handler {
 
     /// Records the wait and the timeout of a starting call, for the metrics and for the connection's backpressure.
     pub(super) fn note_start(&self, waited: Duration, timeout: Option<Duration>) {
-        self.node.replica.metrics().call_waits.record(waited);
+        self.node.local.metrics().call_waits.record(waited);
         self.client.note_wait(waited);
-        self.client.set_backpressure_off(self.node.replica.limits().shedding.is_off());
+        self.client.set_backpressure_off(self.node.local.limits().shedding.is_off());
         if let Some(timeout) = timeout {
             self.client.note_timeout(timeout);
         }

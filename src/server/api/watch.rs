@@ -81,7 +81,7 @@ impl Handler {
                 if !out.was_awaited {
                     stages.count_as(Stage::Client, now);
                 }
-                origin.replica.record_stages(&Ended {
+                origin.local.record_stages(&Ended {
                     stages,
                     at: now,
                     method: "Event",
@@ -89,7 +89,7 @@ impl Handler {
                     code: Code::Ok,
                 });
             }
-            prefixes::count_events(origin.replica.accounts(), runtime_number, &response);
+            prefixes::count_events(origin.local.accounts(), runtime_number, &response);
             if response.message.compact_revision > 0 {
                 count_failed_watcher(&origin, &to_status(request::Error::Compacted));
             }
@@ -200,9 +200,9 @@ impl RequestReader {
                 // the error of the connection.
                 if std::error::Error::source(&e).is_none() {
                     let labels = [("API", "watch"), ("Type", "receive")];
-                    self.node.replica.metrics().streams_broken.with(&labels).increment(1);
+                    self.node.local.metrics().streams_broken.with(&labels).increment(1);
                 }
-                self.to_hub.end(status::from_stream_error(e, self.node.replica.settings().max_request_bytes));
+                self.to_hub.end(status::from_stream_error(e, self.node.local.settings().max_request_bytes));
                 return false;
             }
         };
@@ -233,7 +233,7 @@ impl RequestReader {
 
 /// The stream of such a watcher goes on, so it has no status that would be counted.
 fn count_failed_watcher(origin: &Origin, status: &Status) {
-    let rpcs = &origin.replica.metrics().rpcs;
+    let rpcs = &origin.local.metrics().rpcs;
     let method = rpcs.method_index("/etcdserverpb.Watch/Watch").expect("the method exists");
     origin.count_error(rpcs.method_metrics(method), status, Duration::ZERO);
 }
@@ -241,9 +241,9 @@ fn count_failed_watcher(origin: &Origin, status: &Status) {
 /// Fails if the caller has no permission or no budget to create this watcher.
 async fn admit(node: &Node, caller: &Caller, create: &WatchCreateRequest) -> Result<(), Status> {
     let range = watched_range(create);
-    budgets::wait(budgets::take_of_owner(&node.replica, caller, 0).map_err(to_status)?).await;
-    budgets::wait(budgets::check_large_response(&node.replica, caller, None).map_err(to_status)?).await;
-    node.replica.check_watch(caller, range.key, range.end).await.map_err(|error| match error {
+    budgets::wait(budgets::take_of_owner(&node.local, caller, 0).map_err(to_status)?).await;
+    budgets::wait(budgets::check_large_response(&node.local, caller, None).map_err(to_status)?).await;
+    node.local.check_watch(caller, range.key, range.end).await.map_err(|error| match error {
         node::Error::Request(request::Error::Auth(
             auth::Error::InvalidToken | auth::Error::OldRevision | auth::Error::UserEmpty,
         )) => Status::from(error),

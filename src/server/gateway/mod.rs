@@ -94,7 +94,7 @@ where
 /// Size limit for the JSON of one message. JSON is longer than the gRPC message: base64 adds a third, and field names
 /// and quotes are added as well. So this limit is twice the limit for gRPC messages.
 fn json_bytes_max(routes: &Routes) -> usize {
-    2 * receive_bytes_max(routes.handler().node.replica.settings().max_request_bytes)
+    2 * receive_bytes_max(routes.handler().node.local.settings().max_request_bytes)
 }
 
 async fn grpc_request<B>(

@@ -86,9 +86,9 @@ pub(crate) async fn respond(
     if let Some(rejection) = allow_lists.reject_host(&request) {
         return rejection.map(Body::new);
     }
-    let gateway_path = gateway::v3_path(request.uri().path()).filter(|_| handler.node.replica.settings().gateway);
+    let gateway_path = gateway::v3_path(request.uri().path()).filter(|_| handler.node.local.settings().gateway);
     let is_user_of_certificate =
-        || handler.caller.certificate_name.is_some() && handler.node.replica.view().load().auth.is_enabled();
+        || handler.caller.certificate_name.is_some() && handler.node.local.view().load().auth.is_enabled();
     let mut response = match gateway_path {
         _ if request.method() == Method::OPTIONS => http::Response::default(),
         // The gateway ignores the user name in a client certificate. Reject the request, because the client may expect
@@ -97,7 +97,7 @@ pub(crate) async fn respond(
             web::text_error(StatusCode::BAD_REQUEST, CERTIFICATE_NAME_IGNORED).map(Body::new)
         }
         Some(path) => gateway::respond(routes, &path, &mut request, body, sent).await,
-        None if handler.node.replica.settings().v2_api && v2_api::handles_path(request.uri().path()) => {
+        None if handler.node.local.settings().v2_api && v2_api::handles_path(request.uri().path()) => {
             v2_api::respond(handler, &request, body).await
         }
         None if request.uri().path() == leave::PATH => leave::respond(handler, &request).await.map(Body::new),

@@ -267,7 +267,7 @@ async fn run(
     connection_count: Arc<AtomicUsize>,
 ) {
     threads::observe_thread(&node.registry, parts.answer_receiver.stats.name);
-    let metrics = node.replica.metrics().clone();
+    let metrics = node.local.metrics().clone();
     let reported_stats = Cell::new(watch_hub::HubStats::default());
     let watches = node.watches.clone();
     let hub_stats = parts.hub.stats.clone();
@@ -275,8 +275,8 @@ async fn run(
         parts.hub_config,
         index as u64,
         parts.hub,
-        node.replica.view().clone(),
-        node.replica.storage().clone(),
+        node.local.view().clone(),
+        node.local.storage().clone(),
         node.watches.loader.clone(),
         move |stats| {
             let old_stats = reported_stats.replace(*stats);
@@ -306,7 +306,7 @@ async fn serve_connections(
             handler.caller.address = address;
             handler.caller.connection = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
             handler.client = client.clone();
-            let owners = &handler.node.replica.accounts().owners;
+            let owners = &handler.node.local.accounts().owners;
             handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), None));
             handler.caller.owner = Some(handler.owner.owner_without_token().clone());
         });
@@ -375,7 +375,7 @@ async fn serve_socket(
         }
         let code = if accepted.is_ok() { Code::Ok } else { Code::Unavailable };
         let owner = owner.owner_without_token();
-        node.replica.record_stages(&Ended { stages: &stages, at: Instant::now(), method: "Handshake", owner, code });
+        node.local.record_stages(&Ended { stages: &stages, at: Instant::now(), method: "Handshake", owner, code });
         accepted
     });
     connection.client().add_task(handshake.abort_handle());
@@ -389,7 +389,7 @@ async fn serve_socket(
     let name = stream.identity().map(|identity| identity.common_name.as_str()).filter(|name| !name.is_empty());
     if let Some(name) = name {
         routes = routes.for_client(|handler| {
-            let owners = &handler.node.replica.accounts().owners;
+            let owners = &handler.node.local.accounts().owners;
             handler.owner = Arc::new(owners.of_connection(address.map(|address| address.ip()), Some(name)));
             handler.caller.owner = Some(handler.owner.owner_without_token().clone());
             handler.caller.certificate_name = common_name_is_user.then(|| name.into());
@@ -400,7 +400,7 @@ async fn serve_socket(
 }
 
 fn is_aside(routes: &Routes, endpoints: ServedEndpoints) -> bool {
-    endpoints != ServedEndpoints::Metrics && routes.handler().node.replica.refusal().is_some()
+    endpoints != ServedEndpoints::Metrics && routes.handler().node.local.refusal().is_some()
 }
 
 async fn serve_or_refuse(
@@ -411,7 +411,7 @@ async fn serve_or_refuse(
     settings: ConnectionSettings,
 ) -> Result<(), BoxError> {
     if is_aside(&routes, endpoints) {
-        socket = step_aside::refuse_http2(socket, &routes.handler().node.replica).await?;
+        socket = step_aside::refuse_http2(socket, &routes.handler().node.local).await?;
     }
     serve(socket, connection, routes, endpoints, settings).await
 }
@@ -582,7 +582,7 @@ pub(crate) fn is_about_state(path: &str) -> bool {
 /// Returns whether requests wait until the member has joined its cluster. A member whose disk is almost full, or that is aside, may
 /// never join, so its requests do not wait. It refuses writes and serializable reads (`node::views`) instead.
 fn must_wait_for_join(node: &Node) -> bool {
-    !node.has_joined.initialized() && !node.replica.is_disk_full() && node.replica.refusal().is_none()
+    !node.has_joined.initialized() && !node.local.is_disk_full() && node.local.refusal().is_none()
 }
 
 async fn wait_until_joined(node: &Node) {

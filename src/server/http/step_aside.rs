@@ -18,7 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{api::RECEIVE_TIMEOUT, node::Replica};
+use crate::{api::RECEIVE_TIMEOUT, node::LocalMember};
 
 /// The first bytes of each HTTP/2 connection.
 const HTTP2_START: [u8; 3] = *b"PRI";
@@ -26,10 +26,10 @@ const HTTP2_START: [u8; 3] = *b"PRI";
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the socket, unless it uses HTTP/2 and this member is still aside.
-pub(super) async fn refuse_http2(mut socket: AnySocket, replica: &Replica) -> io::Result<AnySocket> {
+pub(super) async fn refuse_http2(mut socket: AnySocket, local: &LocalMember) -> io::Result<AnySocket> {
     let mut start = [0; HTTP2_START.len()];
     timeout(RECEIVE_TIMEOUT, socket.read_exact(&mut start)).await??;
-    let Some(reason) = replica.refusal().filter(|_| start == HTTP2_START) else {
+    let Some(reason) = local.refusal().filter(|_| start == HTTP2_START) else {
         let (reader, writer) = tokio::io::split(socket);
         return Ok(Box::new(tokio::io::join(io::Cursor::new(start).chain(reader), writer)));
     };

@@ -171,7 +171,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join. gRPC connections wait in their handshake.
-    let limits = wiring::http_limits(config, node.replica.metrics());
+    let limits = wiring::http_limits(config, node.local.metrics());
     let http_state = Arc::new(HttpState::new(config));
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, http_state.clone()));
     let start_metrics_runtime = || Runtimes::start_for_metrics(node, &limits, http_state);
@@ -185,7 +185,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let is_removed = tokio::select! {
         joined = async {
             startup::publish_name_and_urls(node, config).await?;
-            node.replica.accounts().use_cluster_limits().await;
+            node.local.accounts().use_cluster_limits().await;
             root_user::enable_authentication(node, root.as_ref()).await;
             created_alone::listen(config, has_created_alone, &membership).await;
             auto_join::record_pod(config);
@@ -208,8 +208,8 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         }
         membership.on_joined();
         verifier::start(threads, config, node);
-        backup = backup::start(threads, config, &node.replica, prepared.backup)?;
-        if !is_restart && node.replica.view().load().members.len() == 1 {
+        backup = backup::start(threads, config, &node.local, prepared.backup)?;
+        if !is_restart && node.local.view().load().members.len() == 1 {
             startup::wait_for_first_files(config).await;
         }
         tracing::info!(
@@ -431,7 +431,7 @@ impl RunningMember {
     /// Reads the limits in the configuration file and in `--limits-file` again. Other settings need a restart.
     pub fn reload_limits(&self, config: &Config) {
         match accounts::read_files_again(config) {
-            Ok(limits) => self.node.replica.accounts().configure_limits(limits),
+            Ok(limits) => self.node.local.accounts().configure_limits(limits),
             Err(e) => tracing::warn!("cannot read the limits again, so they stay as they are: {e:#}"),
         }
     }
@@ -442,13 +442,13 @@ impl RunningMember {
             return Ok(End::Restart);
         }
         // No further entry arrives here, so requests would wait in vain, and watchers would miss events.
-        let replica = &self.node.replica;
-        replica.fail_requests();
-        let ids = data::Ids { member: replica.settings().member_id, cluster: replica.settings().cluster_id };
-        let (members, peer_urls) = (replica.view().load().members.clone(), self.transport.known_urls());
+        let local = &self.node.local;
+        local.fail_requests();
+        let ids = data::Ids { member: local.settings().member_id, cluster: local.settings().cluster_id };
+        let (members, peer_urls) = (local.view().load().members.clone(), self.transport.known_urls());
         let by_recovery = self.membership.has_followed_recovery();
         let (end, ..) = tokio::join!(
-            standby::after_removal(config, replica.peer_client(), ids, &members, peer_urls, by_recovery),
+            standby::after_removal(config, local.peer_client(), ids, &members, peer_urls, by_recovery),
             self.clients.drain(STOP_TIMEOUT, || false),
             async { self.node.watches.hubs.iter().for_each(|hub| hub.end_streams(to_status(request::Error::Stopped))) },
             // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
@@ -468,14 +468,14 @@ impl RunningMember {
         tracing::info!(connections = self.runtimes.connection_count(), "stopping");
         self.node.members.hand_over_leadership().await;
         self.node.recipes.stop();
-        self.clients.drain(STOP_TIMEOUT, || self.node.replica.limits().has_proposals()).await;
+        self.clients.drain(STOP_TIMEOUT, || self.node.local.limits().has_proposals()).await;
         let RunningMember { node, actor_threads, wal, monitor, transport, peer_port, backup, member_dir, .. } = self;
         let finish = async move {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
             // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
             // writer or the applier stops first. If one does not stop in time, the next ones keep running until the
             // process exits. The store may then be ahead of the log, so it gets no checkpoint.
-            let stopped = node.replica.stop_raft(deadline).await
+            let stopped = node.local.stop_raft(deadline).await
                 && stop_actor(&wal, wal::Control::Stop, deadline).await
                 && stop_actor(&node.maintenance.apply, apply::Control::Stop, deadline).await;
             if !stopped {
@@ -498,7 +498,7 @@ impl RunningMember {
                     backup::finish(backup).await;
                 }
                 let deadline = Instant::now() + STOP_TIMEOUT;
-                stop_actor(&node.replica.accounts().actor, actd_control::accounts::core::Control::Stop, deadline).await;
+                stop_actor(&node.local.accounts().actor, actd_control::accounts::core::Control::Stop, deadline).await;
             };
             tokio::join!(stop_store, stop_others);
             let close = move || {

@@ -34,7 +34,7 @@ pub(crate) fn find_peer(name: &str, members: &Members) -> Option<String> {
 
 impl Node {
     pub(crate) fn public_name(&self, actor: &str) -> String {
-        public_name(actor, &self.replica.view().load().members)
+        public_name(actor, &self.local.view().load().members)
     }
 
     /// Returns the actors of each public name, in the order in which a request passes through them.

@@ -24,7 +24,7 @@ use actd_store::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, LocalMember};
 
 /// Timeout for asking another member about authors.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,7 +58,7 @@ pub struct Blame {
 
 /// Searches for the authors of changes.
 pub struct Authors {
-    pub(super) replica: Arc<Replica>,
+    pub(super) local: Arc<LocalMember>,
 }
 
 impl Authors {
@@ -66,12 +66,12 @@ impl Authors {
     /// read the range.
     pub async fn blame(&self, caller: &Caller, key: &[u8], range_end: &[u8], limit: usize) -> Result<Blame, Error> {
         let may_read = |access: Access| access.check_read(key, range_end);
-        let view = self.replica.checked_view(caller, false, may_read).await?;
+        let view = self.local.checked_view(caller, false, may_read).await?;
         let kv = view.kv.clone();
         let (key, range_end) = (key.to_vec(), range_end.to_vec());
         // With many keys, the search would delay other requests on this thread.
         let search = move || newest_changes(&kv.index, KeyRange::new(&key, &range_end), kv.revision, limit);
-        let found = self.replica.limits.authors.run_blocking_from(caller.source(), search).await;
+        let found = self.local.limits.authors.run_blocking_from(caller.source(), search).await;
         let mut changes = found.map_err(|e| Error::Storage(e.to_string()))?;
         let revisions: BTreeSet<i64> = changes.iter().map(|change| change.revision).collect();
         let (authors, missing_members) = self.ask_all_for_authors(caller, &view, &revisions).await;
@@ -91,7 +91,7 @@ impl Authors {
     ) -> Result<(Vec<Writer>, Vec<MissingMember>), Error> {
         let kv = view.kv.clone();
         let sample = move || sample_revisions(&kv.index, &prefix, SAMPLED_BYTES);
-        let sample = self.replica.limits.authors.run_blocking_from(caller.source(), sample).await;
+        let sample = self.local.limits.authors.run_blocking_from(caller.source(), sample).await;
         let sample = sample.map_err(|e| Error::Storage(e.to_string()))?;
         let (authors, missing) = self.ask_all_for_authors(caller, view, &sample.iter().copied().collect()).await;
         let mut counts = BTreeMap::<_, u32>::new();
@@ -127,8 +127,8 @@ impl Authors {
 
     /// Returns the authors of these changes, as far as this member knows them.
     pub(crate) async fn of_revisions(&self, caller: &Caller, revisions: BTreeSet<i64>) -> io::Result<Vec<Author>> {
-        let permit = self.replica.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
-        self.replica.accounts.find_authors(revisions, permit).await
+        let permit = self.local.limits.authors.enter_from(caller.source(), 1).await.map_err(io::Error::other)?;
+        self.local.accounts.find_authors(revisions, permit).await
     }
 
     async fn ask_for_authors(
@@ -137,16 +137,11 @@ impl Authors {
         member: &Member,
         revisions: &BTreeSet<i64>,
     ) -> Result<Vec<Author>, String> {
-        if member.id == self.replica.settings.member_id {
+        if member.id == self.local.settings.member_id {
             return self.of_revisions(caller, revisions.clone()).await.map_err(|e| e.to_string());
         }
         let ask = |url| {
-            self.replica.peer_client.authors(
-                url,
-                self.replica.member_connections.own_secret(),
-                revisions,
-                MEMBER_TIMEOUT,
-            )
+            self.local.peer_client.authors(url, self.local.member_connections.own_secret(), revisions, MEMBER_TIMEOUT)
         };
         client::ask_member(&member.peer_urls, ask).await.map_err(|e| match e {
             client::Error::Unsupported { .. } => "it runs etcd, which does not record this".to_owned(),

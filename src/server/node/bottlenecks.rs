@@ -27,14 +27,14 @@ fn waits(times: &AtomicHistogram, oldest: Duration) -> Waits {
 
 impl Node {
     pub(crate) fn bottleneck_counters(&self, now: Instant) -> Counters {
-        let (metrics, actors) = (self.replica.metrics(), self.registry.actors());
+        let (metrics, actors) = (self.local.metrics(), self.registry.actors());
         let gate_times = |gate: &Gate| GateTimes {
             name: gate.name(),
             busy: gate.busy_time(now).as_secs_f64(),
             long_waits: gate.long_wait_time(now).as_secs_f64(),
             ended_waits: gate.total_wait_time().as_secs_f64(),
         };
-        let reader = &self.replica.limits().reader;
+        let reader = &self.local.limits().reader;
         let measured = actors.iter().filter(|actor| MEASURED_ACTORS.contains(&kind_of(actor.name)));
         Counters {
             requests: metrics.stages.totals(),
@@ -82,7 +82,7 @@ impl Node {
     }
 
     fn limit_states(&self, now: Instant) -> Vec<LimitState> {
-        let rows = self.replica.accounts().budgets.limits().at(now).rows();
+        let rows = self.local.accounts().budgets.limits().at(now).rows();
         let state = |Reading { setting, value, waited, .. }| {
             let row_of = |setting: &Setting| {
                 rows.iter().find(|row| row.is_in_force && row.value.is_some() && row.setting == *setting)
@@ -97,7 +97,7 @@ impl Node {
     }
 
     fn peer_lags(&self) -> Vec<PeerLag> {
-        let backlogs = self.replica.raft_status().backlogs.load();
+        let backlogs = self.local.raft_status().backlogs.load();
         let lags = backlogs.iter().map(|(id, backlog)| PeerLag {
             member_id: *id,
             name: self.public_name(&format!("peer-{}", hex(*id))),

@@ -23,7 +23,7 @@ use crate::{admission::Class, telemetry::Span};
 
 /// The origin of a call: the client, its credentials, and the runtime that waits for the response.
 ///
-/// `Replica::user` determines the user from the credentials.
+/// `LocalMember::user` determines the user from the credentials.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The number of the runtime in which the call waits. Responses are delivered to each runtime in batches.

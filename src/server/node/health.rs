@@ -54,7 +54,7 @@ impl Traffic {
 impl Node {
     /// Returns what the monitor has published last, without the prefixes that have been hidden since.
     pub fn health(&self) -> Arc<Health> {
-        let mut health = Guard::into_inner(self.replica.monitor.health());
+        let mut health = Guard::into_inner(self.local.monitor.health());
         let is_public = |prefix: &str| self.is_public_prefix(prefix);
         if !health.problems.iter().flat_map(Problem::prefixes).all(is_public) {
             Arc::make_mut(&mut health).problems.iter_mut().for_each(|problem| problem.hide_prefixes(is_public));
@@ -64,11 +64,11 @@ impl Node {
 
     /// Returns whether callers without a login may see the name of this prefix now.
     pub(crate) fn is_public_prefix(&self, prefix: &str) -> bool {
-        !self.replica.view.load().auth.is_enabled() || self.replica.accounts.prefixes.is_public(prefix)
+        !self.local.view.load().auth.is_enabled() || self.local.accounts.prefixes.is_public(prefix)
     }
 
     pub(crate) fn log_syncs(&self) -> LogSyncs {
-        let syncs = self.replica.metrics.wal_sync_times.with(&[]);
+        let syncs = self.local.metrics.wal_sync_times.with(&[]);
         LogSyncs { count: syncs.counts().total(), total_time: syncs.sum() }
     }
 
@@ -91,7 +91,7 @@ impl Node {
     pub(crate) fn failed_calls_per_second(&self) -> Option<f64> {
         let health = self.health();
         let earlier = health.load.earlier_counters()?;
-        let calls = self.replica.metrics.rpcs.failures().saturating_sub(earlier.failed_calls);
+        let calls = self.local.metrics.rpcs.failures().saturating_sub(earlier.failed_calls);
         Some(calls as f64 / earlier.copied_at.elapsed().as_secs_f64().max(0.001))
     }
 
@@ -109,8 +109,8 @@ impl Node {
 
     /// Returns the load by prefix. While authentication is enabled, only root gets more than the public prefixes.
     pub(crate) fn prefix_reports(&self, is_root: bool) -> Vec<prefixes::Report> {
-        let view = self.replica.view.load();
-        self.replica.accounts.prefixes.reports(Instant::now(), &view.kv.index, is_root || !view.auth.is_enabled())
+        let view = self.local.view.load();
+        self.local.accounts.prefixes.reports(Instant::now(), &view.kv.index, is_root || !view.auth.is_enabled())
     }
 
     /// Describes the prefixes that refuse writes. Contains their names if `shows_keys` is true.
@@ -120,21 +120,21 @@ impl Node {
             let details = Details::new(format!("writes of {owner}{below} are refused"));
             details.owner(Some(&owner)).prefix(shows_keys.then_some(&prefix))
         };
-        self.replica.accounts.budgets.full_prefixes().into_iter().map(describe).collect()
+        self.local.accounts.budgets.full_prefixes().into_iter().map(describe).collect()
     }
 
     /// Names the keys and addresses behind the current problems. While authentication is enabled, the texts of problems do not contain
     /// them, because everyone can read these texts.
     pub(crate) fn keys_behind_problems(&self) -> Vec<String> {
         let now = Instant::now();
-        let owners = self.replica.accounts.owners.reports(now);
+        let owners = self.local.accounts.owners.reports(now);
         let health = self.health();
         let problems = |kind| health.problems.iter().filter(move |problem| problem.is(kind));
         let details = [
             owners::heavy_reads(&owners, true),
             self.full_prefixes(true),
             self.watches.describe_slowest(true),
-            self.replica.accounts.prefixes.reached_limits(now, true),
+            self.local.accounts.prefixes.reached_limits(now, true),
         ];
         let mut found = Vec::from_iter(details.into_iter().flatten().map(|details| details.text));
         let may_leak_watchers = problems(&POSSIBLE_LEAK).any(|leak| leak.about_subject(WATCHERS).is_some());
@@ -146,12 +146,11 @@ impl Node {
         }
         // Without authentication, everybody can read this.
         let do_calls_fail = problems(&ACCESS_DENIED).chain(problems(&CALLS_FAIL)).next().is_some();
-        if do_calls_fail && self.replica.view.load().auth.is_enabled() {
+        if do_calls_fail && self.local.view.load().auth.is_enabled() {
             found.extend(failing_owners::describe_origins(&owners));
         }
         let is_store_filling = problems(&STORE_FULL).chain(problems(&STORE_FILLS)).next().is_some();
-        if is_store_filling && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.replica.view.load().kv.index)
-        {
+        if is_store_filling && let Some((prefix, _)) = prefix_sizes::largest_prefix(&self.local.view.load().kv.index) {
             found.push(format!("most of the data is below {}", String::from_utf8_lossy(&prefix)));
         }
         found

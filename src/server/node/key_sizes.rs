@@ -12,7 +12,7 @@ impl Keys {
     pub(crate) async fn sizes_of_prefix(&self, caller: &Caller, prefix: Vec<u8>) -> Result<(Summary, Children), Error> {
         let first_key = if prefix.is_empty() { &[0][..] } else { &prefix };
         let may_read = |access: actd_store::auth::Access| access.check_read(first_key, &prefix_end(&prefix));
-        let view = self.replica.checked_view(caller, true, may_read).await?;
+        let view = self.local.checked_view(caller, true, may_read).await?;
         // With many children, this takes a few milliseconds, which would delay other requests on this thread.
         let measure = move || {
             let index = &view.kv.index;

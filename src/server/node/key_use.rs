@@ -4,7 +4,7 @@ use actd_client::pb::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequ
 use actd_control::accounts::prefixes::Count;
 use actd_store::mvcc::cost;
 
-use super::{Caller, Replica};
+use super::{Caller, LocalMember};
 
 /// One operation of a request: its first key, its kind, and the number of bytes that it writes.
 #[derive(Clone, Copy)]
@@ -58,17 +58,17 @@ impl<'a> KeyUse<'a> {
     }
 
     /// Counts an operation whose response is small.
-    pub(crate) fn count(self, replica: &Replica, caller: &Caller) {
-        let counts = [(self.kind, 1), (Count::WrittenBytes, self.written_bytes(replica))];
-        replica.accounts.prefixes.count(caller.runtime_number(), self.key, counts);
+    pub(crate) fn count(self, local: &LocalMember, caller: &Caller) {
+        let counts = [(self.kind, 1), (Count::WrittenBytes, self.written_bytes(local))];
+        local.accounts.prefixes.count(caller.runtime_number(), self.key, counts);
     }
 
     /// Counts a read that has returned rows of `bytes` bytes.
-    pub(crate) fn count_read(self, replica: &Replica, caller: &Caller, bytes: usize) {
-        replica.accounts.prefixes.count_response(caller.runtime_number(), self.key, Some(self.kind), bytes);
+    pub(crate) fn count_read(self, local: &LocalMember, caller: &Caller, bytes: usize) {
+        local.accounts.prefixes.count_response(caller.runtime_number(), self.key, Some(self.kind), bytes);
     }
 
-    pub(crate) fn written_bytes(self, replica: &Replica) -> usize {
-        if self.copies_value { cost::row_bytes(&replica.view.load().kv, self.key) as usize } else { self.written_bytes }
+    pub(crate) fn written_bytes(self, local: &LocalMember) -> usize {
+        if self.copies_value { cost::row_bytes(&local.view.load().kv, self.key) as usize } else { self.written_bytes }
     }
 }

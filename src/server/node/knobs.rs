@@ -55,7 +55,7 @@ impl Node {
                 _ => format!("{used:.0}"),
             };
             if (setting.name.as_str(), setting.key.as_str()) == ("proposals", "slots") {
-                let gate = &self.replica.limits().proposals;
+                let gate = &self.local.limits().proposals;
                 used += &format!(" of {} admitted now, {} waiting", gate.window(), gate.waiting());
             }
             let value = setting.format(value);

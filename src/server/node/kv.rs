@@ -19,7 +19,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Answer, Caller, Error, Replica, Watches, WholeMemory,
+    Answer, Caller, Error, LocalMember, Watches, WholeMemory,
     key_request::KeyRequest,
     key_use::KeyUse,
     pending_write::OnLateResponse,
@@ -33,14 +33,14 @@ const COMPACTION_ANSWER_RESERVE: Duration = Duration::from_millis(500);
 /// Reads and writes keys.
 #[derive(Clone)]
 pub struct Keys {
-    pub(super) replica: Arc<Replica>,
+    pub(super) local: Arc<LocalMember>,
     pub(super) watches: Arc<Watches>,
 }
 
 impl Keys {
     pub async fn put(&self, caller: &Caller, request: PutRequest) -> Result<PutResponse, Error> {
         self.check_write(caller, KeyRequest::Put(&request)).await?;
-        self.replica.propose(caller, request).await
+        self.local.propose(caller, request).await
     }
 
     pub async fn delete_range(
@@ -50,7 +50,7 @@ impl Keys {
     ) -> Result<Answer<DeleteRangeResponse>, Error> {
         self.check_write(caller, KeyRequest::Delete(&request)).await?;
         let Written { response, memory } =
-            self.replica.propose_request(caller, request.into(), ProposalOptions::default()).await?;
+            self.local.propose_request(caller, request.into(), ProposalOptions::default()).await?;
         self.answer_write(caller, DeleteRangeRequest::response(response), memory).await
     }
 
@@ -74,14 +74,14 @@ impl Keys {
         let [success_read, failure_read] = [&request.success, &request.failure].map(|ops| first_read(ops));
         let has_counted_success_branch = !request.success.is_empty();
         let options = ProposalOptions { on_late_response, ..Default::default() };
-        let Written { response, memory } = self.replica.propose_request(caller, request.into(), options).await?;
+        let Written { response, memory } = self.local.propose_request(caller, request.into(), options).await?;
         let response = TxnRequest::response(response);
         let executed_read = if response.succeeded { success_read } else { failure_read };
         if let Some((key, kind)) = executed_read {
             // If the other branch was counted before, count this read now. Otherwise only its bytes are left to count.
             let has_counted_other_branch = has_counted_success_branch && !response.succeeded;
             let read_to_count = has_counted_other_branch.then_some(kind);
-            let prefixes = &self.replica.accounts.prefixes;
+            let prefixes = &self.local.accounts.prefixes;
             prefixes.count_response(caller.runtime_number(), &key, read_to_count, response.encoded_len());
         }
         Ok((response, memory))
@@ -90,26 +90,25 @@ impl Keys {
     /// Checks a write, in the order of etcd's errors. A caller without the permission learns nothing about the keys.
     async fn check_write(&self, caller: &Caller, request: KeyRequest<'_>) -> Result<(), Error> {
         stages::describe(Class::Write, request.first_key());
-        let replica = &self.replica;
+        let local = &self.local;
         // Boxed, so that the future of a plain write stays small.
-        let check_permission =
-            || Box::pin(replica.check_permission(caller, move |user| request.check_permission(user)));
+        let check_permission = || Box::pin(local.check_permission(caller, move |user| request.check_permission(user)));
         if let Some(prefix) = self.full_prefix(request)
             && check_permission().await.is_ok()
         {
-            return Err(budgets::full_prefix_error(replica, caller, &prefix));
+            return Err(budgets::full_prefix_error(local, caller, &prefix));
         }
-        replica.check_quota(match request {
+        local.check_quota(match request {
             KeyRequest::Put(put) => txn::put_cost(put),
             KeyRequest::Txn(txn) => txn::txn_cost(txn),
             KeyRequest::Delete(_) | KeyRequest::Range(_) => 0,
         })?;
-        request.validate(&replica.settings)?;
+        request.validate(&local.settings)?;
         // Limit the number of keys, because a small request can visit all keys many times. While it is applied, all
         // other writes wait.
-        let limit = replica.settings.max_txn_keys;
+        let limit = local.settings.max_txn_keys;
         if let KeyRequest::Txn(txn) = request
-            && txn::count_visited_keys(&replica.view.load().kv, txn, limit) > limit
+            && txn::count_visited_keys(&local.view.load().kv, txn, limit) > limit
         {
             check_permission().await?;
             return Err(Error::TooManyKeys { limit });
@@ -119,11 +118,11 @@ impl Keys {
 
     /// Returns a prefix whose budget a request would exceed.
     fn full_prefix(&self, request: KeyRequest<'_>) -> Option<String> {
-        let budgets = self.replica.accounts.budgets.current();
+        let budgets = self.local.accounts.budgets.current();
         if !budgets.limits_sizes() {
             return None;
         }
-        let view = self.replica.view.load();
+        let view = self.local.view.load();
         budgets.exceeded_prefix(&view.kv, |view, prefix| request.growth(view, prefix)).map(str::to_owned)
     }
 
@@ -134,36 +133,36 @@ impl Keys {
         response: T,
         reserved: Option<Permit>,
     ) -> Result<Answer<T>, Error> {
-        let (replica, bytes) = (&self.replica, response.encoded_len());
-        if !responses::is_long(replica, bytes) {
+        let (local, bytes) = (&self.local, response.encoded_len());
+        if !responses::is_long(local, bytes) {
             return Ok(Answer::Short(response));
         }
         // The reservation of the write has ended with its answer, but the encoding still needs memory.
-        let reservation = replica.limits.free_memory.take(bytes as u64);
+        let reservation = local.limits.free_memory.take(bytes as u64);
         let permit = match reserved.filter(|permit| permit.bytes() >= bytes) {
             Some(permit) => permit,
-            None => Box::pin(responses::reserve_late(replica, caller, bytes))
-                .await
-                .ok_or(request::Error::ResponseTooLong)?,
+            None => {
+                Box::pin(responses::reserve_late(local, caller, bytes)).await.ok_or(request::Error::ResponseTooLong)?
+            }
         };
         Ok(Answer::Whole(response, WholeMemory { permit, reservation }))
     }
 
     pub async fn compact(&self, caller: &Caller, request: CompactionRequest) -> Result<CompactionResponse, Error> {
-        self.replica.require_root(caller).await?;
+        self.local.require_root(caller).await?;
         let CompactionRequest { revision, physical } = request;
-        let is_new = revision > self.replica.view.load().kv.compact_revision;
-        let mut compaction = pin!(self.replica.propose(caller, request));
+        let is_new = revision > self.local.view.load().kv.compact_revision;
+        let mut compaction = pin!(self.local.propose(caller, request));
         let answer_time = caller.deadline.and_then(|deadline| deadline.checked_sub(COMPACTION_ANSWER_RESERVE));
         if let Some(answer_time) = answer_time.filter(|_| physical && is_new) {
             if let Ok(answer) = tokio::time::timeout_at(answer_time.into(), &mut compaction).await {
                 return answer;
             }
-            let view = self.replica.view.load_full();
+            let view = self.local.view.load_full();
             if view.kv.compact_revision >= revision {
                 // The compaction is applied, so the old revisions are unreadable. Their rows are deleted in the
                 // background. After a restart, the deletion continues. A defragmentation waits until it is complete.
-                return Ok(CompactionResponse { header: Some(self.replica.header_of(&view)) });
+                return Ok(CompactionResponse { header: Some(self.local.header_of(&view)) });
             }
         }
         compaction.await
@@ -200,8 +199,8 @@ mod tests {
         for key in ["a", "b", "c", "d", "e"] {
             db.put(key, "");
         }
-        let view = View { kv: Arc::new(db.store.view()), ..View::clone(&node.replica.view.load()) };
-        node.replica.view.publish(Arc::new(view));
+        let view = View { kv: Arc::new(db.store.view()), ..View::clone(&node.local.view.load()) };
+        node.local.view.publish(Arc::new(view));
         let request = |compares| {
             let compares = vec![compare("a", "z", 1, ModRevision(0)); compares];
             node.keys.txn(&Caller::MEMBER, txn(compares, vec![op(put("a", ""))], vec![]))

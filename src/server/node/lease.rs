@@ -29,7 +29,7 @@ use bytes::Bytes;
 use opentelemetry::KeyValue;
 use tokio::sync::oneshot;
 
-use super::{Caller, Error, Replica, leader};
+use super::{Caller, Error, LocalMember, leader};
 use crate::admission::{Class, budgets};
 
 /// Replaces [`APPLY_TIMEOUT`] for renewals that can succeed without the applier, so a slow disk does not delay them.
@@ -52,7 +52,7 @@ pub(crate) enum RenewalOutcome {
 }
 
 pub struct Leases {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     /// The lease expirer.
     pub actor: LeaseSender,
     /// Deadlines are in milliseconds since this instant.
@@ -71,9 +71,9 @@ fn count_leases(caller: &Caller, change: i64) {
 }
 
 impl Leases {
-    pub(super) fn new(replica: Arc<Replica>, actor: LeaseSender) -> Self {
+    pub(super) fn new(local: Arc<LocalMember>, actor: LeaseSender) -> Self {
         Self {
-            replica,
+            local,
             actor,
             clock_start: Instant::now(),
             late_until_ms: AtomicU64::new(0),
@@ -83,10 +83,9 @@ impl Leases {
 
     /// Returns the committed entries that are not applied yet, if renewals cannot be answered without them.
     pub(crate) fn backlog_of_renewals(&self) -> Option<Backlog> {
-        let applied = self.replica.view.load().applied_index;
-        let commit = self.replica.raft_status.read().commit;
-        let needs_applier =
-            !self.replica.settings.fast_lease_keep_alive || Arc::strong_count(&self.blocked_renewals) > 1;
+        let applied = self.local.view.load().applied_index;
+        let commit = self.local.raft_status.read().commit;
+        let needs_applier = !self.local.settings.fast_lease_keep_alive || Arc::strong_count(&self.blocked_renewals) > 1;
         (needs_applier && applied < commit).then_some(Backlog { applied, commit })
     }
 
@@ -96,17 +95,17 @@ impl Leases {
         mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
         stages::describe(stages::Class::Write, b"");
-        self.replica.check_quota(LEASE_GRANT_COST)?;
+        self.local.check_quota(LEASE_GRANT_COST)?;
         while request.id == 0 {
             // Choose an unused positive id. If another request uses the same id first, the applier rejects this one.
-            let id = self.replica.request_ids.next_lease_id();
-            if !self.replica.view.load().leases.contains(id) {
+            let id = self.local.request_ids.next_lease_id();
+            if !self.local.view.load().leases.contains(id) {
                 request.id = id;
             }
         }
-        self.replica.require_user(caller).await?;
-        request.ttl = request.ttl.max(self.replica.settings.min_lease_ttl);
-        let response = self.replica.propose(caller, request).await?;
+        self.local.require_user(caller).await?;
+        request.ttl = request.ttl.max(self.local.settings.min_lease_ttl);
+        let response = self.local.propose(caller, request).await?;
         count_leases(caller, 1);
         Ok(response)
     }
@@ -116,10 +115,10 @@ impl Leases {
         caller: &Caller,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
-        self.replica.require_user(caller).await?;
-        let response = self.replica.propose(caller, request).await?;
+        self.local.require_user(caller).await?;
+        let response = self.local.propose(caller, request).await?;
         count_leases(caller, -1);
-        let Replica { raft_status, settings, .. } = &*self.replica;
+        let LocalMember { raft_status, settings, .. } = &*self.local;
         if let Some(delay) = Self::revocation_delay(raft_status, settings.election_timeout, Instant::now()) {
             tokio::time::sleep(delay).await;
         }
@@ -142,8 +141,8 @@ impl Leases {
     /// Lists all leases. On the leader, the lease that expires next is the first. The caller needs permission to read
     /// the keys of all leases.
     pub async fn lease_leases(&self, caller: &Caller, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Error> {
-        self.replica.reject_invalid_token(caller)?;
-        budgets::wait(budgets::take_of_owner(&self.replica, caller, 0)?).await;
+        self.local.reject_invalid_token(caller)?;
+        budgets::wait(budgets::take_of_owner(&self.local, caller, 0)?).await;
         let (answer, ids_by_expiry) = oneshot::channel();
         let ids_by_expiry = match self.actor.try_send(LeaseMessage::List { answer }) {
             Ok(()) => ids_by_expiry.await.unwrap_or_default(),
@@ -151,12 +150,12 @@ impl Leases {
         };
         // Identify the user only now, because authentication may have been enabled meanwhile.
         // Before that, every caller was anonymous.
-        let user = self.replica.user(caller).await?;
-        let view = self.replica.view.load_full();
+        let user = self.local.user(caller).await?;
+        let view = self.local.view.load_full();
         view.auth.access(&user, &view.leases).check_lease_list()?;
         let ids = if ids_by_expiry.is_empty() { view.leases.ids().collect() } else { ids_by_expiry };
         let leases = ids.into_iter().filter(|id| view.leases.contains(*id)).map(|id| LeaseStatus { id }).collect();
-        Ok(LeaseLeasesResponse { header: Some(self.replica.header_of(&view)), leases })
+        Ok(LeaseLeasesResponse { header: Some(self.local.header_of(&view)), leases })
     }
 
     /// Renews a lease on the leader. Returns the new time to live in seconds, or 0 if the lease does not exist.
@@ -164,14 +163,14 @@ impl Leases {
         let caller = &caller.with_span("lease_renew", || vec![KeyValue::new("id", id)]);
         let try_here = |time_left| async move {
             let renewal = tokio::time::timeout(time_left, self.renew_lease_here(caller, id, Duration::MAX)).await;
-            match renewal.map_err(|_| leader::timeout_error(&self.replica))?? {
+            match renewal.map_err(|_| leader::timeout_error(&self.local))?? {
                 RenewalOutcome::Ttl(ttl) => Ok(ttl),
                 RenewalOutcome::Retry | RenewalOutcome::Expired => Err(request::Error::NotLeader.into()),
             }
         };
         let forward =
-            |url: String, time_left| async move { self.replica.peer_client.renew_lease(&url, id, time_left).await };
-        match leader::call(&self.replica, try_here, forward).await {
+            |url: String, time_left| async move { self.local.peer_client.renew_lease(&url, id, time_left).await };
+        match leader::call(&self.local, try_here, forward).await {
             Err(Error::Request(request::Error::LeaseNotFound)) => Ok(0),
             renewed => renewed,
         }
@@ -185,18 +184,18 @@ impl Leases {
         id: i64,
         revocation_wait: Duration,
     ) -> Result<RenewalOutcome, Error> {
-        if !self.replica.raft_status.read().is_leader {
+        if !self.local.raft_status.read().is_leader {
             // Check the permission here, because the leader does not check it for forwarded renewals.
             if !sim::has(Bug::UncheckedForwardedRenewal) {
-                self.replica.check_renewal(caller, id).await?;
+                self.local.check_renewal(caller, id).await?;
             }
             return Err(request::Error::NotLeader.into());
         }
         // First wait until this member has applied all committed entries, because another member may already have told
         // its client that a lease was granted or revoked (H-38, H-41). If this wait times out, the renewal fails. With
         // `fast_lease_keep_alive`, it fails only if the lease is unknown.
-        let is_fast = self.replica.settings.fast_lease_keep_alive;
-        let applied = match is_fast && self.replica.view.load().leases.contains(id) {
+        let is_fast = self.local.settings.fast_lease_keep_alive;
+        let applied = match is_fast && self.local.view.load().leases.contains(id) {
             true => {
                 self.wait_briefly_until_applied().await;
                 Ok(())
@@ -206,10 +205,10 @@ impl Leases {
         if !is_fast {
             applied.clone()?;
         }
-        self.replica.check_renewal(caller, id).await?;
-        let term = self.replica.raft_status.read().term;
+        self.local.check_renewal(caller, id).await?;
+        let term = self.local.raft_status.read().term;
         let renewed_ttl =
-            self.replica.view.load().leases.renew(id, elapsed_ms_rounded_up(self.clock_start, Instant::now()));
+            self.local.view.load().leases.renew(id, elapsed_ms_rounded_up(self.clock_start, Instant::now()));
         let renewed = match renewed_ttl {
             Some(ttl) => Some(RenewalAnswer::Ttl { ttl, clear_checkpoint: false }),
             None => {
@@ -225,8 +224,7 @@ impl Leases {
         };
         // Confirm the leadership only now, so that a pause of the process during the renewal is noticed. If the lease
         // is unknown, always ask a quorum. Otherwise a client could stop renewing a lease that a newer leader knows.
-        let is_unknown =
-            matches!(renewed, Some(RenewalAnswer::Unknown)) && !self.replica.view.load().leases.contains(id);
+        let is_unknown = matches!(renewed, Some(RenewalAnswer::Unknown)) && !self.local.view.load().leases.contains(id);
         let is_answer_of_leader = !matches!(renewed, Some(RenewalAnswer::NotLeader) | None);
         if is_answer_of_leader && !self.confirm_leadership(caller, is_unknown).await? {
             return Ok(RenewalOutcome::Retry);
@@ -239,17 +237,17 @@ impl Leases {
                     let checkpoints = vec![LeaseCheckpoint { id, remaining_ttl: 0 }];
                     // If another member leads by now, it may have loaded the old checkpoint, so the lease must be
                     // renewed there.
-                    match Box::pin(self.replica.propose_as_leader(term, LeaseCheckpointRequest { checkpoints })).await {
+                    match Box::pin(self.local.propose_as_leader(term, LeaseCheckpointRequest { checkpoints })).await {
                         Err(Error::Request(request::Error::NotLeader)) => return Ok(RenewalOutcome::Retry),
                         cleared => cleared?,
                     };
                 }
-                self.replica.metrics.leases_renewed.increment(1);
+                self.local.metrics.leases_renewed.increment(1);
                 // The lease may have been revoked during the renewal, so check now whether it still exists (H-41).
-                if self.replica.view.load().leases.contains(id) { Ok(RenewalOutcome::Ttl(ttl)) } else { not_found }
+                if self.local.view.load().leases.contains(id) { Ok(RenewalOutcome::Ttl(ttl)) } else { not_found }
             }
             Some(RenewalAnswer::Revoked) => not_found,
-            Some(RenewalAnswer::Unknown) if !self.replica.view.load().leases.contains(id) => applied.and(not_found),
+            Some(RenewalAnswer::Unknown) if !self.local.view.load().leases.contains(id) => applied.and(not_found),
             Some(RenewalAnswer::Unknown | RenewalAnswer::NotLeader) | None => Ok(RenewalOutcome::Retry),
         }
     }
@@ -257,8 +255,8 @@ impl Leases {
     /// Returns whether this member leads, and asks a quorum unless one has confirmed it recently (L-11). If `must_read` is true,
     /// always asks, and also waits until all earlier writes are applied.
     async fn confirm_leadership(&self, caller: &Caller, must_read: bool) -> Result<bool, Error> {
-        let status = &self.replica.raft_status;
-        let raft = self.replica.raft_status.read();
+        let status = &self.local.raft_status;
+        let raft = self.local.raft_status.read();
         let is_recent = || status.is_leadership_confirmed(Instant::now()) || sim::has(Bug::RenewalWithoutQuorum);
         let must_ask_quorum = raft.is_leader && !raft.is_only_member && (must_read || !is_recent());
         if !must_ask_quorum {
@@ -267,10 +265,10 @@ impl Leases {
         let caller = &caller.with_class(Class::Priority);
         let is_confirmed = if must_read {
             let _blocked = self.blocked_renewals.clone();
-            self.replica.linearizable_view(caller).await.is_ok()
+            self.local.linearizable_view(caller).await.is_ok()
         } else {
-            let deadline = caller.deadline_within(self.replica.settings.request_timeout);
-            self.replica.read_index(caller, deadline, || ()).await.is_ok()
+            let deadline = caller.deadline_within(self.local.settings.request_timeout);
+            self.local.read_index(caller, deadline, || ()).await.is_ok()
         };
         // The round also succeeds if another member has become leader, so check again whether this member leads.
         let now = status.read();
@@ -294,11 +292,11 @@ impl Leases {
     }
 
     async fn wait_for_applier(&self, timeout: Duration) -> Result<(), Error> {
-        let commit = self.replica.raft_status.read().commit;
-        if self.replica.view.load().applied_index >= commit {
+        let commit = self.local.raft_status.read().commit;
+        if self.local.view.load().applied_index >= commit {
             return Ok(());
         }
-        let applied = self.replica.view.until(|view| view.applied_index >= commit);
+        let applied = self.local.view.until(|view| view.applied_index >= commit);
         tokio::time::timeout(timeout, applied).await.map(drop).map_err(|_| Error::TimeoutAppliedIndex)
     }
 
@@ -309,14 +307,14 @@ impl Leases {
         caller: &Caller,
         LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
-        self.replica.require_user(caller).await?;
-        budgets::wait(budgets::take_of_owner(&self.replica, caller, 0)?).await;
+        self.local.require_user(caller).await?;
+        budgets::wait(budgets::take_of_owner(&self.local, caller, 0)?).await;
         let _memory = if keys { self.reserve_for_keys(id).await? } else { Reservation::default() };
         let response = self.time_to_live_unchecked(id, keys).await?;
         if !response.keys.is_empty() {
             // Check the permission for the keys in the response, not for those in this member's view: the leader may
             // have applied newer entries.
-            self.replica
+            self.local
                 .check_permission(caller, |access| access.check_key_names(response.keys.iter().map(|key| &key[..])))
                 .await?;
         }
@@ -327,25 +325,25 @@ impl Leases {
     async fn reserve_for_keys(&self, id: i64) -> Result<Reservation, Error> {
         // Each key is in a list, and then in the encoded response.
         let memory_of = |key: &[u8]| (2 * (size_of::<Bytes>() + key.len())) as u64;
-        let bytes = self.replica.view.load().leases.keys(id).map(memory_of).sum();
-        self.replica.limits.free_memory.reserve(bytes).await.map_err(Error::NoMemoryForLeaseKeys)
+        let bytes = self.local.view.load().leases.keys(id).map(memory_of).sum();
+        self.local.limits.free_memory.reserve(bytes).await.map_err(Error::NoMemoryForLeaseKeys)
     }
 
     /// Like [`Self::lease_time_to_live`], but checks no permissions.
     async fn time_to_live_unchecked(&self, id: i64, with_keys: bool) -> Result<LeaseTimeToLiveResponse, Error> {
         let try_here = |_| async move {
-            match self.replica.raft_status.read().is_leader {
+            match self.local.raft_status.read().is_leader {
                 true => self.time_to_live_here(id, with_keys).await,
                 false => Err(request::Error::NotLeader.into()),
             }
         };
         let forward = |url: String, time_left| async move {
-            let response = self.replica.peer_client.lease_time_to_live(&url, id, with_keys, time_left).await?;
-            Ok(LeaseTimeToLiveResponse { header: Some(self.replica.header_of(&self.replica.view.load())), ..response })
+            let response = self.local.peer_client.lease_time_to_live(&url, id, with_keys, time_left).await?;
+            Ok(LeaseTimeToLiveResponse { header: Some(self.local.header_of(&self.local.view.load())), ..response })
         };
-        match leader::call(&self.replica, try_here, forward).await {
+        match leader::call(&self.local, try_here, forward).await {
             Err(Error::Request(request::Error::LeaseNotFound)) => {
-                let header = Some(self.replica.header_of(&self.replica.view.load()));
+                let header = Some(self.local.header_of(&self.local.view.load()));
                 Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() })
             }
             response => response,
@@ -359,7 +357,7 @@ impl Leases {
         self.wait_until_applied().await?;
         let deadline = Instant::now() + APPLY_TIMEOUT;
         loop {
-            let raft = self.replica.raft_status.read();
+            let raft = self.local.raft_status.read();
             if !raft.is_leader {
                 return Err(request::Error::LeaderChanged.into());
             }
@@ -368,12 +366,12 @@ impl Leases {
                 Ok(()) => remaining.await.ok().flatten(),
                 Err(_) => None,
             };
-            let view = self.replica.view.load_full();
+            let view = self.local.view.load_full();
             match (view.leases.ttl(id), remaining) {
                 (Some(granted_ttl), Some(ms)) => {
                     let keys =
                         if with_keys { view.leases.keys(id).map(Bytes::copy_from_slice).collect() } else { vec![] };
-                    let header = Some(self.replica.header_of(&view));
+                    let header = Some(self.local.header_of(&view));
                     let ttl = ms.div_euclid(1000);
                     return Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys });
                 }

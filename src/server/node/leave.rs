@@ -36,19 +36,19 @@ impl Membership {
     /// Tells the others that this member stops. If it leads, transfers the leadership, so that writes continue at once
     /// (C-44).
     pub(crate) async fn hand_over_leadership(&self) {
-        self.replica.is_stopping.store(true, Relaxed);
-        self.hand_over_within(self.replica.settings.request_timeout).await;
+        self.local.is_stopping.store(true, Relaxed);
+        self.hand_over_within(self.local.settings.request_timeout).await;
     }
 
     async fn hand_over_within(&self, timeout: Duration) {
-        let status = &self.replica.raft_status;
+        let status = &self.local.raft_status;
         let now = status.read();
         if !now.is_leader || now.is_only_member {
             return;
         }
         let Some(to) = self.choose_successor().await else { return };
         tracing::info!(to = ids::hex(to), "transferring leadership");
-        self.replica.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Stop });
+        self.local.raft.control(raft::Control::TransferLeadership { to, cause: raft::ChangeCause::Stop });
         let transferred = status.until(|now| !now.is_leader && now.leader != 0);
         if tokio::time::timeout(timeout, transferred).await.is_err() {
             tracing::warn!("leadership was not transferred in time");
@@ -56,10 +56,10 @@ impl Membership {
     }
 
     async fn choose_successor(&self) -> Option<u64> {
-        let earlier_commit = self.replica.guard_state().commit;
+        let earlier_commit = self.local.guard_state().commit;
         // The last reports are too old, because members often stop at the same time.
         let reports = self.current_reports().await;
-        let mut now = other_members::observe(&self.replica).await;
+        let mut now = other_members::observe(&self.local).await;
         for member in &mut now.members {
             let report = reports.get(&member.id);
             member.round_trip = report.map(|_| member.round_trip.unwrap_or_default());
@@ -74,8 +74,8 @@ impl Membership {
     /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that they
     /// get no errors. The process ends after the removal. Nothing more is proposed after this future was dropped.
     pub async fn leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
-        self.replica.is_stopping.store(true, Relaxed);
-        let is_stopping = ClearOnDrop(&self.replica.is_stopping);
+        self.local.is_stopping.store(true, Relaxed);
+        let is_stopping = ClearOnDrop(&self.local.is_stopping);
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         // Remove dead pods first. Otherwise several members that leave at once could each count on the others.
         retry_until(deadline, || self.remove_dead_pods().and_then(|_| self.prepare_to_leave())).await?;
@@ -87,15 +87,15 @@ impl Membership {
 
     /// Checks that the others keep a quorum without this member, and makes one of them the leader.
     async fn prepare_to_leave(&self) -> Result<(), Error> {
-        let settings = &self.replica.settings;
+        let settings = &self.local.settings;
         loop {
             // Without a quorum, the removal would wait in a log, and take effect when nobody expects it anymore.
-            self.replica.linearizable_view(&self.short_call()).await?;
+            self.local.linearizable_view(&self.short_call()).await?;
             if !sim::has(Bug::LeaveWithoutQuorum) {
                 self.check_removal(settings.member_id, &self.current_reports().await)?;
                 self.check_disks(|voters| voters.have_quorum_without(settings.member_id)).await?;
             }
-            if !self.replica.raft_status.read().is_leader {
+            if !self.local.raft_status.read().is_leader {
                 return Ok(());
             }
             // A transfer fails after one election timeout. Wait for two: raft accepts writes again during the second.
@@ -103,7 +103,7 @@ impl Membership {
             // Wait for writes that etcd members have already sent here. They do not retry them, and this member cannot
             // forward them after its removal.
             tokio::time::sleep(settings.election_timeout / 2).await;
-            if self.replica.raft_status.read().is_leader {
+            if self.local.raft_status.read().is_leader {
                 return Err(Invalid::MemberLeads.into());
             }
         }
@@ -112,7 +112,7 @@ impl Membership {
     async fn remove_self(&self) -> Result<(), Error> {
         // The members and the leader may have changed since the last check.
         self.prepare_to_leave().await?;
-        match self.replica.remove_self_as_follower(&self.short_call()).await {
+        match self.local.remove_self_as_follower(&self.short_call()).await {
             Ok(_) | Err(Error::Request(request::Error::Member(Refusal::NotFound | Refusal::Removed))) => Ok(()),
             Err(Error::Request(request::Error::NotLeader)) => Err(Invalid::MemberLeads.into()),
             Err(e) => Err(e),
@@ -123,7 +123,7 @@ impl Membership {
     /// in progress. Raft drops a request at its deadline, so it cannot be proposed much later.
     pub(super) fn short_call(&self) -> Caller {
         let mut caller = Caller::MEMBER;
-        caller.deadline = Some(Instant::now() + 2 * self.replica.settings.election_timeout);
+        caller.deadline = Some(Instant::now() + 2 * self.local.settings.election_timeout);
         caller
     }
 }

@@ -32,7 +32,7 @@ use actd_store::{
 };
 use tokio::sync::oneshot;
 
-use super::{Caller, Error, Invalid, Membership, Replica, audit};
+use super::{Caller, Error, Invalid, LocalMember, Membership, audit};
 
 /// The quota that `Status` returns if none is configured.
 const DEFAULT_QUOTA: i64 = 2 << 30;
@@ -43,7 +43,7 @@ const SLOW_HASH_PAUSE: Duration = Duration::from_millis(9);
 const SLOW_HASH_PAUSES_MAX: Duration = Duration::from_secs(60);
 
 pub struct Maintenance {
-    pub(super) replica: Arc<Replica>,
+    pub(super) local: Arc<LocalMember>,
     pub(super) members: Arc<Membership>,
     pub apply: ApplySender,
     pub store_writer: StoreWriter,
@@ -52,19 +52,19 @@ pub struct Maintenance {
 impl Maintenance {
     pub async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, Error> {
         match request.action == AlarmAction::Get as i32 {
-            true => self.replica.require_user(caller).await?,
-            false => self.replica.require_root(caller).await?,
+            true => self.local.require_user(caller).await?,
+            false => self.local.require_root(caller).await?,
         }
         if AlarmAction::try_from(request.action).is_err() {
             return Err(request::Error::UnknownAlarmAction(request.action).into());
         }
-        self.replica.propose(caller, request).await
+        self.local.propose(caller, request).await
     }
 
     pub async fn status(&self, caller: &Caller, _: StatusRequest) -> Result<StatusResponse, Error> {
-        self.replica.require_user(caller).await?;
-        let view = self.replica.view.load_full();
-        let raft = self.replica.raft_status.read();
+        self.local.require_user(caller).await?;
+        let view = self.local.view.load_full();
+        let raft = self.local.raft_status.read();
         let mut errors = Vec::new();
         if raft.leader == 0 {
             errors.push("etcdserver: no leader".to_owned());
@@ -74,9 +74,9 @@ impl Maintenance {
             errors.push(format!("memberID:{} alarm:{kind}", alarm.member_id));
         }
         let downgrade = view.members.downgrade();
-        let quota = self.replica.settings.configured_quota_bytes;
+        let quota = self.local.settings.configured_quota_bytes;
         Ok(StatusResponse {
-            header: Some(self.replica.header_of(&view)),
+            header: Some(self.local.header_of(&view)),
             version: ETCD_VERSION.to_owned(),
             db_size: view.store_bytes().cast_signed(),
             db_size_in_use: (view.kv.sizes.in_use + view.v2.bytes()).cast_signed(),
@@ -96,38 +96,38 @@ impl Maintenance {
     }
 
     pub async fn defragment(&self, caller: &Caller, _: DefragmentRequest) -> Result<DefragmentResponse, Error> {
-        self.replica.require_root(caller).await?;
-        audit::record_administration(self.replica.accounts(), caller, "Defragment");
+        self.local.require_root(caller).await?;
+        audit::record_administration(self.local.accounts(), caller, "Defragment");
         let began = Instant::now();
-        let _running = InProgress::start(&self.replica.metrics.defragments_running);
+        let _running = InProgress::start(&self.local.metrics.defragments_running);
         // Wait until the applier has deleted all rows that compactions have made obsolete.
         let (done, rows_deleted) = oneshot::channel();
         if !self.apply.control(apply::Control::Defragment(done)) || rows_deleted.await.is_err() {
             return Err(request::Error::Stopped.into());
         }
-        self.replica.metrics.defragment_times.record(began.elapsed());
+        self.local.metrics.defragment_times.record(began.elapsed());
         // The space of these rows on disk is freed in the background, which blocks no request.
-        self.replica.defragmentations.fetch_add(1, Relaxed);
+        self.local.defragmentations.fetch_add(1, Relaxed);
         self.store_writer.defragment();
         Ok(DefragmentResponse { header: None })
     }
 
     pub async fn hash(&self, caller: &Caller, _: HashRequest) -> Result<HashResponse, Error> {
-        self.replica.require_root(caller).await?;
-        let replica = self.replica.clone();
+        self.local.require_root(caller).await?;
+        let local = self.local.clone();
         let began = Instant::now();
         let hashed =
-            self.replica.limits.client_hashes.run_blocking(move || hash::hash_all_buckets(&*replica.storage)).await;
+            self.local.limits.client_hashes.run_blocking(move || hash::hash_all_buckets(&*local.storage)).await;
         let hash = hashed.map_err(|e| Error::Storage(e.to_string()))??;
-        self.replica.metrics.hash_times.record(began.elapsed());
-        Ok(HashResponse { header: Some(self.replica.header_of(&self.replica.view.load())), hash })
+        self.local.metrics.hash_times.record(began.elapsed());
+        Ok(HashResponse { header: Some(self.local.header_of(&self.local.view.load())), hash })
     }
 
     pub async fn hash_kv(&self, caller: &Caller, request: HashKvRequest) -> Result<HashKvResponse, Error> {
-        self.replica.require_root(caller).await?;
-        let (view, hash_kv) = self.hash_kv_at(&self.replica.limits.client_hashes, request.revision).await?;
+        self.local.require_root(caller).await?;
+        let (view, hash_kv) = self.hash_kv_at(&self.local.limits.client_hashes, request.revision).await?;
         Ok(HashKvResponse {
-            header: Some(self.replica.header_of(&view)),
+            header: Some(self.local.header_of(&view)),
             hash: hash_kv.hash,
             compact_revision: hash_kv.compact_revision,
             hash_revision: hash_kv.hash_revision,
@@ -139,30 +139,30 @@ impl Maintenance {
         caller: &Caller,
         MoveLeaderRequest { target_id: target }: MoveLeaderRequest,
     ) -> Result<MoveLeaderResponse, Error> {
-        self.replica.require_root(caller).await?;
-        if !self.replica.raft_status.read().is_leader {
+        self.local.require_root(caller).await?;
+        if !self.local.raft_status.read().is_leader {
             return Err(request::Error::NotLeader.into());
         }
-        if self.replica.view.load().members.get(target).is_none_or(|member| member.is_learner) {
+        if self.local.view.load().members.get(target).is_none_or(|member| member.is_learner) {
             return Err(Error::BadTransferee);
         }
-        audit::record_administration(self.replica.accounts(), caller, "MoveLeader");
-        if target != self.replica.settings.member_id {
+        audit::record_administration(self.local.accounts(), caller, "MoveLeader");
+        if target != self.local.settings.member_id {
             let cause = raft::ChangeCause::Operator;
-            self.replica.raft.control(raft::Control::TransferLeadership { to: target, cause });
+            self.local.raft.control(raft::Control::TransferLeadership { to: target, cause });
             // This wait has no timeout. It ends early only if the client cancels the call (M-39).
-            self.replica.raft_status.until(|now| now.leader == target).await;
+            self.local.raft_status.until(|now| now.leader == target).await;
         }
         Ok(MoveLeaderResponse { header: None })
     }
 
     pub async fn downgrade(&self, caller: &Caller, request: DowngradeRequest) -> Result<DowngradeResponse, Error> {
-        self.replica.require_root(caller).await?;
+        self.local.require_root(caller).await?;
         match DowngradeAction::try_from(request.action).map_err(|_| Invalid::DowngradeAction)? {
             // Clients may send this request even if no downgrade is in progress (C-40). The same request completes an
             // upgrade: `actdctl cluster finish` sends it.
             DowngradeAction::Cancel => {
-                if !self.replica.may_have_members_older_than(Version::RELEASE_3_5) {
+                if !self.local.may_have_members_older_than(Version::RELEASE_3_5) {
                     self.set_downgrade(caller, None).await?;
                 }
                 self.members.finish_upgrade().await?;
@@ -173,9 +173,9 @@ impl Maintenance {
                 self.set_downgrade(caller, Some(target)).await?;
             }
         }
-        let view = self.replica.view.load_full();
+        let view = self.local.view.load_full();
         let version = view.members.cluster_version().map_or_else(String::new, |v| format!("{}.{}", v.major, v.minor));
-        Ok(DowngradeResponse { header: Some(self.replica.header_of(&view)), version })
+        Ok(DowngradeResponse { header: Some(self.local.header_of(&view)), version })
     }
 
     /// Parses and checks the target version of a downgrade (C-38, C-39).
@@ -183,10 +183,10 @@ impl Maintenance {
         let full = if text.split('.').count() == 2 { format!("{text}.0") } else { text.to_owned() };
         let target: Version = full.parse().map_err(|_| Invalid::DowngradeFormat)?;
         let target = target.cluster_version();
-        let view = self.replica.linearizable_view(caller).await?;
+        let view = self.local.linearizable_view(caller).await?;
         let current = view.members.cluster_version().ok_or(Error::NoClusterVersion)?;
         // Members of releases before 3.5 cannot read the request that starts a downgrade.
-        if !target.is_one_minor_below(current) || self.replica.may_have_members_older_than(Version::RELEASE_3_5) {
+        if !target.is_one_minor_below(current) || self.local.may_have_members_older_than(Version::RELEASE_3_5) {
             return Err(Invalid::DowngradeTarget.into());
         }
         if view.members.downgrade().enabled {
@@ -199,23 +199,23 @@ impl Maintenance {
     async fn set_downgrade(&self, caller: &Caller, target: Option<Version>) -> Result<(), Error> {
         let ver = target.map_or_else(String::new, |version| version.to_string());
         let job = DowngradeInfoSetRequest { enabled: target.is_some(), ver };
-        self.replica.propose(caller, job).await
+        self.local.propose(caller, job).await
     }
 
     /// Returns the hash of all data up to `revision`, and the view from which the hash was computed. Clients and other
     /// members compare these hashes. `threads` limits how many hashes are computed at once.
     pub(crate) async fn hash_kv_at(&self, threads: &Gate, revision: i64) -> Result<(Arc<View>, HashKv), Error> {
-        let view = self.replica.view.load_full();
+        let view = self.local.view.load_full();
         if let Some(saved) = view.kv.hashes.find_by_revision(revision) {
             return Ok((view, saved));
         }
-        let replica = self.replica.clone();
+        let local = self.local.clone();
         let scan = move || {
             let began = Instant::now();
-            let view = replica.view.load_full();
-            let result = replica.read(view, |view| hash::hash_kv(&view.kv, &*replica.storage, revision));
+            let view = local.view.load_full();
+            let result = local.read(view, |view| hash::hash_kv(&view.kv, &*local.storage, revision));
             if result.is_ok() {
-                replica.metrics.hash_at_revision_times.record(began.elapsed());
+                local.metrics.hash_at_revision_times.record(began.elapsed());
             }
             result
         };
@@ -225,15 +225,15 @@ impl Maintenance {
     /// Like [`Self::hash_kv_at`], but slowly, so that clients do not notice it. Never returns the saved hash of a
     /// compaction, because not all members have it, and a new hash of the same data can differ from it.
     pub(crate) async fn hash_kv_slowly(&self, revision: i64) -> Result<(Arc<View>, HashKv), Error> {
-        let replica = self.replica.clone();
+        let local = self.local.clone();
         let scan = move || {
             threads::lower_priority();
-            let view = replica.view.load_full();
+            let view = local.view.load_full();
             let mut pacer = Pacer::new(SLOW_HASH_PAUSE, SLOW_HASH_PAUSES_MAX);
-            let mut pause = || pacer.step(|| replica.view.load().applied_index);
-            hash::compute_hash_kv_in_steps(&view.kv, &*replica.storage, revision, &mut pause).map(|hash| (view, hash))
+            let mut pause = || pacer.step(|| local.view.load().applied_index);
+            hash::compute_hash_kv_in_steps(&view.kv, &*local.storage, revision, &mut pause).map(|hash| (view, hash))
         };
-        let hashed = self.replica.limits.slow_hashes.run_blocking(scan).await;
+        let hashed = self.local.limits.slow_hashes.run_blocking(scan).await;
         Ok(hashed.map_err(|e| Error::Storage(e.to_string()))??)
     }
 }
@@ -260,7 +260,7 @@ mod tests {
             let (apply, mailbox) = Mailbox::new("apply", 1, 1);
             node.maintenance.apply = apply;
             let node = Arc::new(node);
-            let storage = node.replica.storage.load();
+            let storage = node.local.storage.load();
             // Hashes read this row from its file.
             let mut batch = WriteBatch::default();
             batch.put(Bucket::Key, actd_store::mvcc::Revision::new(1, 0).to_row_key(false), "");

@@ -30,7 +30,7 @@ use actd_store::{
 };
 use futures_util::future::join_all;
 
-use super::{Caller, Error, Invalid, Replica, leader};
+use super::{Caller, Error, Invalid, LocalMember, leader};
 use crate::admission::budgets;
 
 /// A member counts as healthy after it has been connected for this time.
@@ -46,7 +46,7 @@ const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Operations on the member list and the cluster version.
 pub struct Membership {
-    pub(super) replica: Arc<Replica>,
+    pub(super) local: Arc<LocalMember>,
     /// Lets one member join at a time. Otherwise two could both pass the check of the learner limit. If their log
     /// entries carry no limit, appliers with different settings would then disagree.
     pub(super) admissions: tokio::sync::Semaphore,
@@ -54,19 +54,19 @@ pub struct Membership {
 
 impl Membership {
     pub async fn member_list(&self, caller: &Caller, request: MemberListRequest) -> Result<MemberListResponse, Error> {
-        self.replica.reject_invalid_token(caller)?;
-        budgets::wait(budgets::take_of_owner(&self.replica, caller, 0)?).await;
+        self.local.reject_invalid_token(caller)?;
+        budgets::wait(budgets::take_of_owner(&self.local, caller, 0)?).await;
         let view = match request.linearizable {
-            true => self.replica.linearizable_view(caller).await?,
-            false => self.replica.view.load_full(),
+            true => self.local.linearizable_view(caller).await?,
+            false => self.local.view.load_full(),
         };
-        self.replica.require_user(caller).await?;
+        self.local.require_user(caller).await?;
         Ok(MemberListResponse { header: self.member_header(), members: view.members.list() })
     }
 
     pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, Error> {
         let peer_urls = parse_peer_urls(&request.peer_urls).ok_or(Invalid::MemberUrls)?;
-        self.replica.require_root(caller).await?;
+        self.local.require_root(caller).await?;
         let id = ids::member_id_for_add(&peer_urls, unix_time().as_secs());
         let member = Member { id, peer_urls, is_learner: request.is_learner, ..Member::default() };
         let members = repeat_if_lost(|| self.check_and_add(caller, member.clone())).await?;
@@ -77,7 +77,7 @@ impl Membership {
         self.check_reconfig(|voters| voters.may_add(member.is_learner))?;
         let change = match member.is_learner {
             true => {
-                let members = &self.replica.linearizable_view(caller).await?.members;
+                let members = &self.local.linearizable_view(caller).await?.members;
                 // Check for duplicate URLs before the learner limit, in the same order as the applier.
                 if members.with_any_url(&member.peer_urls).is_some() {
                     return Err(Refusal::PeerUrlExists.into());
@@ -90,15 +90,15 @@ impl Membership {
                 Change::Add(member)
             }
         };
-        self.replica.change_members(caller, change).await
+        self.local.change_members(caller, change).await
     }
 
     /// Returns the limit for the addition of a learner. A member with one of the `replaced_urls` is removed before that, so
     /// its settings do not count.
     fn learner_limit(&self, members: &Members, replaced_urls: &[String], is_automatic: bool) -> LearnerLimit {
         let replaced = members.with_any_url(replaced_urls).map(|member| member.id);
-        let others = self.replica.mark_support(members.iter().filter(|member| Some(member.id) != replaced));
-        LearnerLimit::new(self.replica.settings.max_learners, &others, is_automatic)
+        let others = self.local.mark_support(members.iter().filter(|member| Some(member.id) != replaced));
+        LearnerLimit::new(self.local.settings.max_learners, &others, is_automatic)
     }
 
     pub async fn member_remove(
@@ -106,21 +106,21 @@ impl Membership {
         caller: &Caller,
         MemberRemoveRequest { id }: MemberRemoveRequest,
     ) -> Result<MemberRemoveResponse, Error> {
-        self.replica.require_root(caller).await?;
+        self.local.require_root(caller).await?;
         let check_and_remove = || async {
             self.check_reconfig(|voters| voters.may_remove(id))?;
             // A voter that runs can help to commit its own removal. So the commit does not prove that the others have a quorum.
-            let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
-            let is_running = || id == self.replica.settings.member_id || self.replica.connected_since(id).is_some();
+            let is_voter = self.local.view.load().members.get(id).is_some_and(|member| !member.is_learner);
+            let is_running = || id == self.local.settings.member_id || self.local.connected_since(id).is_some();
             if is_voter && is_running() {
                 self.check_disks(|voters| voters.have_quorum_without(id)).await?;
             }
-            self.replica.change_members(caller, Change::Remove(id)).await
+            self.local.change_members(caller, Change::Remove(id)).await
         };
-        let is_own_removal = || id == self.replica.settings.member_id && self.replica.removed.initialized();
+        let is_own_removal = || id == self.local.settings.member_id && self.local.removed.initialized();
         let mut members = match repeat_if_lost(check_and_remove).await {
             // Another member can report the removal before this one knows that its entry is committed.
-            Err(Error::Request(request::Error::Stopped)) if is_own_removal() => self.replica.view.load().members.list(),
+            Err(Error::Request(request::Error::Stopped)) if is_own_removal() => self.local.view.load().members.list(),
             removed => removed?.list(),
         };
         members.retain(|member| member.id != id);
@@ -132,8 +132,8 @@ impl Membership {
         caller: &Caller,
         MemberUpdateRequest { id, peer_urls }: MemberUpdateRequest,
     ) -> Result<MemberUpdateResponse, Error> {
-        self.replica.require_root(caller).await?;
-        let update = || self.replica.change_members(caller, Change::Update { id, peer_urls: peer_urls.clone() });
+        self.local.require_root(caller).await?;
+        let update = || self.local.change_members(caller, Change::Update { id, peer_urls: peer_urls.clone() });
         let members = repeat_if_lost(update).await?;
         Ok(MemberUpdateResponse { header: self.member_header(), members: members.list() })
     }
@@ -150,12 +150,12 @@ impl Membership {
 
     /// Promotes a learner. If another member leads, the request is forwarded to it (C-22).
     pub async fn promote(&self, caller: &Caller, id: u64) -> Result<Vec<Member>, Error> {
-        let was_learner = self.replica.view.load().members.get(id).is_some_and(|member| member.is_learner);
+        let was_learner = self.local.view.load().members.get(id).is_some_and(|member| member.is_learner);
         let has_unknown_result = &AtomicBool::new(false);
         let forward = |url: String, time_left| async move {
             // Set the flag before the call, because a change of the leader cancels the call.
             let was_unknown = has_unknown_result.swap(true, Relaxed);
-            let promoted = self.replica.peer_client.promote(&url, id, caller.token.as_deref(), time_left).await;
+            let promoted = self.local.peer_client.promote(&url, id, caller.token.as_deref(), time_left).await;
             if let Err(e @ client::Error::NoValidResponse { .. }) = &promoted {
                 tracing::warn!("cannot forward the promotion of a learner to the leader: {e}");
             } else {
@@ -164,12 +164,12 @@ impl Membership {
             promoted
         };
         let try_here = |_| async move { Ok(self.promote_and_count(caller, id).await?.iter().cloned().collect()) };
-        match leader::call(&self.replica, try_here, forward).await {
+        match leader::call(&self.local, try_here, forward).await {
             // An earlier attempt has succeeded, but its response was lost.
             Err(Error::Request(request::Error::Member(Refusal::NotLearner)))
                 if was_learner && has_unknown_result.load(Relaxed) =>
             {
-                let view = self.replica.linearizable_view(caller).await?;
+                let view = self.local.linearizable_view(caller).await?;
                 Ok(view.members.iter().cloned().collect())
             }
             promoted => promoted,
@@ -179,9 +179,9 @@ impl Membership {
     /// Promotes a learner if this member leads, and counts the result for metrics.
     async fn promote_and_count(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
         let promoted = self.promote_learner_here(caller, id).await;
-        let refused = |reason: &str| self.replica.metrics.promotions_refused.with(&[("Reason", reason)]).increment(1);
+        let refused = |reason: &str| self.local.metrics.promotions_refused.with(&[("Reason", reason)]).increment(1);
         match &promoted {
-            Ok(_) => self.replica.metrics.promotions.increment(1),
+            Ok(_) => self.local.metrics.promotions.increment(1),
             Err(Error::Request(request::Error::NotLeader | request::Error::LeaderChanged)) => {}
             // The labels of this metric are the error texts of etcd, including their prefix.
             Err(Error::Request(request::Error::Member(Refusal::NotFound))) => refused("membership: ID not found"),
@@ -194,25 +194,25 @@ impl Membership {
     }
 
     async fn promote_learner_here(&self, caller: &Caller, id: u64) -> Result<Members, Error> {
-        self.replica.require_root(caller).await?;
-        let actd_replica::raft::Inspection { progress, commit, .. } = self.replica.inspect_raft().await?;
+        self.local.require_root(caller).await?;
+        let actd_replica::raft::Inspection { progress, commit, .. } = self.local.inspect_raft().await?;
         let matched = |id| progress.iter().find(|p| p.id == id).map(|p| u128::from(p.matched));
-        let own_index = matched(self.replica.settings.member_id).ok_or(request::Error::NotLeader)?;
+        let own_index = matched(self.local.settings.member_id).ok_or(request::Error::NotLeader)?;
         // The leader's own disk may be behind the commit index.
         let own_index = own_index.max(commit.into());
         let learner_index = matched(id).ok_or(Refusal::NotFound)?;
         // A voter must get the error `NotLearner` from the applier, even if it lags.
-        let is_voter = self.replica.view.load().members.get(id).is_some_and(|member| !member.is_learner);
+        let is_voter = self.local.view.load().members.get(id).is_some_and(|member| !member.is_learner);
         let is_behind = learner_index * 10 < own_index * IN_SYNC_TENTHS;
         if !is_voter && is_behind {
             // A new leader does not know the learner's log until the learner responds. `NotLeader` lets the caller retry.
-            let timeout = self.replica.settings.election_timeout;
-            let is_new = self.replica.raft_status.leader_since().is_some_and(|since| since.elapsed() < timeout);
-            let is_unknown = is_new && learner_index == 0 && self.replica.connected_since(id).is_some();
+            let timeout = self.local.settings.election_timeout;
+            let is_new = self.local.raft_status.leader_since().is_some_and(|since| since.elapsed() < timeout);
+            let is_unknown = is_new && learner_index == 0 && self.local.connected_since(id).is_some();
             return Err(if is_unknown { request::Error::NotLeader } else { request::Error::LearnerNotReady }.into());
         }
         self.check_reconfig(|voters| voters.may_promote())?;
-        self.replica.change_members(caller, Change::Promote(id)).await
+        self.local.change_members(caller, Change::Promote(id)).await
     }
 
     /// Adds a member without data as a learner, at its own request. If a member with the same URL is listed and was started
@@ -221,7 +221,7 @@ impl Membership {
         let caller = &Caller::MEMBER;
         let peer_urls = parse_peer_urls(&peer_urls).ok_or(Invalid::MemberUrls)?;
         let _turn = self.admissions.acquire().await.map_err(|_| request::Error::Stopped)?;
-        let mut members = self.replica.linearizable_view(caller).await?.members.clone();
+        let mut members = self.local.linearizable_view(caller).await?.members.clone();
         loop {
             let limit = self.learner_limit(&members, &peer_urls, true);
             match repair::admit(&members, &peer_urls, as_standby, limit.max, unix_time().as_secs()) {
@@ -230,7 +230,7 @@ impl Membership {
                     let id = change.member_id();
                     self.check_replacement(&members, id, limit).await?;
                     tracing::warn!(id = ids::hex(id), "a member has lost its data; replacing it by a new one");
-                    members = self.replica.change_members(caller, change).await?;
+                    members = self.local.change_members(caller, change).await?;
                 }
                 Admission::OnlyAsStandby => return Err(Invalid::MemberWasReplaced.into()),
                 Admission::Refuse(Refusal::TooManyLearners) => return Err(no_place(limit)),
@@ -244,7 +244,7 @@ impl Membership {
                     let member =
                         Member { id, peer_urls, is_learner: true, is_standby: as_standby, ..Member::default() };
                     let change = limit.add(member, &members).ok_or_else(|| no_place(limit))?;
-                    return self.replica.change_members(caller, change).await;
+                    return self.local.change_members(caller, change).await;
                 }
             }
         }
@@ -254,8 +254,8 @@ impl Membership {
     async fn check_replacement(&self, members: &Members, id: u64, limit: LearnerLimit) -> Result<(), Error> {
         // Anybody can name a URL, and the member may only be cut off. So the process at its URL must confirm the loss.
         let urls = members.get(id).map_or(&[][..], |member| &member.peer_urls);
-        let answers = join_all(urls.iter().map(|url| self.replica.peer_client.members(url, REPORT_TIMEOUT))).await;
-        if self.replica.connected_since(id).is_some() || answers.iter().any(Result::is_ok) {
+        let answers = join_all(urls.iter().map(|url| self.local.peer_client.members(url, REPORT_TIMEOUT))).await;
+        if self.local.connected_since(id).is_some() || answers.iter().any(Result::is_ok) {
             return Err(Invalid::MemberRuns.into());
         }
         if !answers.iter().any(|answer| matches!(answer, Err(client::Error::NoData { .. }))) {
@@ -263,11 +263,11 @@ impl Membership {
         }
         let reports = self.current_reports().await;
         self.check_removal(id, &reports)?;
-        let raft = self.replica.raft_status.read();
+        let raft = self.local.raft_status.read();
         let leader_runs_actd = raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.runs_actd());
         let will_promote = |id| {
-            let is_ready = match id == self.replica.settings.member_id {
-                true => self.replica.settings.is_standby && !self.replica.is_disk_full(),
+            let is_ready = match id == self.local.settings.member_id {
+                true => self.local.settings.is_standby && !self.local.is_disk_full(),
                 false => reports.get(&id).is_some_and(|report| report.is_standby && can_store(report)),
             };
             is_ready && leader_runs_actd
@@ -282,8 +282,8 @@ impl Membership {
     /// Proposes a step of a replacement. Raft rejects the proposal if this member no longer leads in `term`.
     pub(crate) async fn change_as_leader(&self, term: u64, change: Change) -> Result<(), Error> {
         let is_promotion = matches!(change, Change::Promote(_));
-        self.replica.change_members_as_leader(term, change).await?;
-        self.replica.metrics.promotions.increment(u64::from(is_promotion));
+        self.local.change_members_as_leader(term, change).await?;
+        self.local.metrics.promotions.increment(u64::from(is_promotion));
         Ok(())
     }
 
@@ -295,10 +295,10 @@ impl Membership {
     /// Asks the other members for their current state, and omits those that do not respond. An open connection is not
     /// enough: it stays open for seconds after a machine has failed.
     pub(crate) async fn current_reports(&self) -> BTreeMap<u64, MemberReport> {
-        let members = self.replica.view.load().members.clone();
-        let others = members.iter().filter(|member| self.replica.connected_since(member.id).is_some());
+        let members = self.local.view.load().members.clone();
+        let others = members.iter().filter(|member| self.local.connected_since(member.id).is_some());
         let others: Vec<_> = others.collect();
-        self.replica.peer_client.reports(&others, REPORT_TIMEOUT).await
+        self.local.peer_client.reports(&others, REPORT_TIMEOUT).await
     }
 
     /// Fails unless a quorum of the voters without the member `id` has just reported that it can store entries. Does nothing
@@ -311,19 +311,19 @@ impl Membership {
     /// Fails unless the voters that sync a new entry pass `check`. A member whose disk stalls still answers and applies, and
     /// in a quiet cluster it does not even know of the stall. Does nothing without `--strict-reconfig-check`.
     pub(super) async fn check_disks(&self, check: impl Fn(&Voters) -> Result<(), UnsafeChange>) -> Result<(), Error> {
-        let replica = &self.replica;
-        if !replica.settings.strict_reconfig_check || replica.view.load().members.voter_count() == 1 {
+        let local = &self.local;
+        if !local.settings.strict_reconfig_check || local.view.load().members.voter_count() == 1 {
             return Ok(());
         }
         // This request changes nothing, and all versions of etcd know it.
         let list_alarms = AlarmRequest { action: AlarmAction::Get.into(), ..AlarmRequest::default() };
-        replica.propose(&Caller::MEMBER, list_alarms).await?;
-        let index = replica.view.load().applied_index;
+        local.propose(&Caller::MEMBER, list_alarms).await?;
+        let index = local.view.load().applied_index;
         let deadline = Instant::now() + SYNC_TIMEOUT;
         loop {
             let reports = self.current_reports().await;
             let has_synced = |id| match reports.get(&id) {
-                _ if id == replica.settings.member_id => replica.raft_status.read().durable_index >= index,
+                _ if id == local.settings.member_id => local.raft_status.read().durable_index >= index,
                 Some(report) => report.synced_index.is_none_or(|synced| synced >= index),
                 None => false,
             };
@@ -340,15 +340,15 @@ impl Membership {
     /// Fails if the cluster could lose its quorum after a membership change. Does nothing without
     /// `--strict-reconfig-check`.
     fn check_reconfig(&self, check: impl FnOnce(&Voters) -> Result<(), UnsafeChange>) -> Result<(), Error> {
-        if !self.replica.settings.strict_reconfig_check {
+        if !self.local.settings.strict_reconfig_check {
             return Ok(());
         }
-        let view = self.replica.view.load();
-        let is_connected = |id| self.replica.connected_since(id).is_some();
-        let is_healthy = |id| self.replica.connected_since(id).is_some_and(|since| since.elapsed() >= HEALTHY_AFTER);
+        let view = self.local.view.load();
+        let is_connected = |id| self.local.connected_since(id).is_some();
+        let is_healthy = |id| self.local.connected_since(id).is_some_and(|since| since.elapsed() >= HEALTHY_AFTER);
         let voters = Voters {
             members: &view.members,
-            own_id: self.replica.settings.member_id,
+            own_id: self.local.settings.member_id,
             is_healthy: &is_healthy,
             is_connected: &is_connected,
         };
@@ -360,7 +360,7 @@ impl Membership {
 
     /// Creates the header for responses about members, which has no revision (C-4, G-6).
     fn member_header(&self) -> Option<ResponseHeader> {
-        Some(self.replica.header(0, self.replica.raft_status.read().term))
+        Some(self.local.header(0, self.local.raft_status.read().term))
     }
 }
 
@@ -427,10 +427,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (node, mailbox) = test_node(dir.path());
         let change_members = |change| {
-            let view = View::clone(&node.replica.view.load());
+            let view = View::clone(&node.local.view.load());
             let mut members = view.members.clone();
             members.apply(change, 1, &mut WriteBatch::default()).unwrap();
-            node.replica.view.publish(Arc::new(View { members, ..view }));
+            node.local.view.publish(Arc::new(View { members, ..view }));
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

@@ -1,7 +1,7 @@
 //! The operations of a member for clients, other members and its own actors.
 //!
 //! [`Node`] has a part for each service: keys, leases, members, users, maintenance, and so on. Each operation checks its
-//! request, proposes it or reads from a view, and returns the same response as etcd. All parts use the [`Replica`], which
+//! request, proposes it or reads from a view, and returns the same response as etcd. All parts use the [`LocalMember`], which
 //! identifies callers, proposes requests and selects views. Each call has a [`Caller`]. gRPC handlers, HTTP endpoints,
 //! actors and tests all call these operations, so the rules for requests exist only once.
 //!
@@ -26,6 +26,7 @@ mod kv;
 pub(crate) mod leader;
 pub(crate) mod lease;
 mod leave;
+mod local_member;
 mod maintenance;
 mod members;
 pub(crate) mod other_members;
@@ -35,7 +36,6 @@ mod pods;
 mod propose;
 pub(crate) mod read;
 pub mod recipes;
-mod replica;
 mod span_attributes;
 #[cfg(test)]
 pub(crate) mod test_support;
@@ -72,11 +72,11 @@ pub(crate) use key_request::KeyRequest;
 pub(crate) use key_use::Branches;
 pub use kv::Keys;
 pub use lease::Leases;
+pub use local_member::{Feature, LocalMember, Settings};
 pub use maintenance::Maintenance;
 pub use members::Membership;
 pub use read::list::{Chunk, ChunkPermits, List};
 pub use recipes::Recipes;
-pub use replica::{Feature, Replica, Settings};
 use tokio::sync::SetOnce;
 pub use users::Users;
 pub use v2::V2Keys;
@@ -89,7 +89,7 @@ use crate::{
 
 /// The operations of this member, by service. There is one node per process.
 pub struct Node {
-    pub replica: Arc<Replica>,
+    pub local: Arc<LocalMember>,
     pub keys: Keys,
     pub leases: Arc<Leases>,
     pub members: Arc<Membership>,
@@ -153,7 +153,7 @@ impl Node {
         let Handles { leases, snapshotter, store_writer, removed, registry, .. } = handles;
         let Wiring { apply, hubs, tracing, .. } = wiring;
         let has_joined = Arc::new(SetOnce::new());
-        let replica = Arc::new(Replica {
+        let local = Arc::new(LocalMember {
             settings: handles.settings,
             view: handles.view,
             storage: handles.storage,
@@ -174,24 +174,24 @@ impl Node {
             request_ids: wiring.request_ids,
             defragmentations: 0.into(),
         });
-        let leases = Arc::new(Leases::new(replica.clone(), leases));
-        let members = Arc::new(Membership { replica: replica.clone(), admissions: tokio::sync::Semaphore::new(1) });
+        let leases = Arc::new(Leases::new(local.clone(), leases));
+        let members = Arc::new(Membership { local: local.clone(), admissions: tokio::sync::Semaphore::new(1) });
         let traffic = Traffic::new(hubs.len());
-        let watches = Arc::new(Watches::new(replica.clone(), hubs));
-        let keys = Keys { replica: replica.clone(), watches: watches.clone() };
+        let watches = Arc::new(Watches::new(local.clone(), hubs));
+        let keys = Keys { local: local.clone(), watches: watches.clone() };
         Self {
-            authors: blame::Authors { replica: replica.clone() },
-            users: Users { replica: replica.clone() },
-            maintenance: Maintenance { replica: replica.clone(), members: members.clone(), apply, store_writer },
+            authors: blame::Authors { local: local.clone() },
+            users: Users { local: local.clone() },
+            maintenance: Maintenance { local: local.clone(), members: members.clone(), apply, store_writer },
             recipes: Arc::new(Recipes {
                 keys: keys.clone(),
                 leases: leases.clone(),
                 watches: watches.clone(),
                 stopping: SetOnce::new(),
             }),
-            v2: V2Keys::new(replica.clone()),
+            v2: V2Keys::new(local.clone()),
             traffic,
-            replica,
+            local,
             keys,
             leases,
             members,

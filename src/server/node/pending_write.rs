@@ -13,7 +13,7 @@ use actd_kit::actor::Permit;
 use actd_store::request::{self, Outcome, ReplySender, Request, Response};
 use tokio::{runtime::Handle, sync::oneshot};
 
-use super::{Caller, Error, Replica, audit};
+use super::{Caller, Error, LocalMember, audit};
 use crate::admission::write::Held;
 
 /// Gets the response to a write whose call was canceled after its proposal. The ranges in such a response may be empty.
@@ -21,7 +21,7 @@ pub(super) type OnLateResponse = Box<dyn FnOnce(Response) + Send + Sync>;
 
 /// A write request that has not been answered yet.
 pub(super) struct PendingWrite<'a> {
-    replica: &'a Replica,
+    local: &'a LocalMember,
     caller: &'a Caller,
     notes: Notes,
     pub held: Held,
@@ -40,18 +40,22 @@ struct Notes {
 }
 
 impl<'a> PendingWrite<'a> {
-    pub(crate) fn new(replica: &'a Replica, caller: &'a Caller, request: &Request) -> Self {
-        let mut write = Self::with_event(replica, caller, || audit::describe(request));
+    pub(crate) fn new(local: &'a LocalMember, caller: &'a Caller, request: &Request) -> Self {
+        let mut write = Self::with_event(local, caller, || audit::describe(request));
         write.notes.revokes_keys = matches!(request, Request::LeaseRevoke(_)).then(Arc::default);
         write
     }
 
     /// `event` is called only if there is an audit log.
-    pub(crate) fn with_event(replica: &'a Replica, caller: &'a Caller, event: impl FnOnce() -> Option<Event>) -> Self {
-        let event = replica.accounts.has_audit_log().then(event).flatten();
+    pub(crate) fn with_event(
+        local: &'a LocalMember,
+        caller: &'a Caller,
+        event: impl FnOnce() -> Option<Event>,
+    ) -> Self {
+        let event = local.accounts.has_audit_log().then(event).flatten();
         let event = event.map(|event| Box::new(audit::with_caller(event, caller)));
         Self {
-            replica,
+            local,
             caller,
             notes: Notes { event, revokes_keys: None },
             held: Held::default(),
@@ -77,7 +81,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     pub(crate) fn finish(self, outcome: &mut Result<Response, Error>) {
-        self.notes.record(&self.replica.accounts, self.caller, outcome);
+        self.notes.record(&self.local.accounts, self.caller, outcome);
     }
 }
 
@@ -85,7 +89,7 @@ impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
         let Some(answer) = self.answer.take() else { return };
         let Ok(runtime) = Handle::try_current() else { return };
-        let accounts = self.replica.accounts.clone();
+        let accounts = self.local.accounts.clone();
         let notes = std::mem::take(&mut self.notes);
         let caller = self.caller.as_member();
         let mut held = std::mem::take(&mut self.held);

@@ -13,10 +13,10 @@ use actd_store::{
     watch_hub::MayRead,
 };
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, LocalMember};
 use crate::admission::budgets;
 
-impl Replica {
+impl LocalMember {
     /// Determines the user of a call. All clients are anonymous while authentication is disabled.
     pub(super) async fn user(&self, caller: &Caller) -> Result<User, Error> {
         if caller.is_member {
@@ -184,8 +184,8 @@ pub(super) mod tests {
     use crate::node::test_support::test_node;
 
     /// Enables authentication, with the user root.
-    pub(in crate::node) fn enable_authentication(replica: &Replica) {
-        let view = View::clone(&replica.view.load());
+    pub(in crate::node) fn enable_authentication(local: &LocalMember) {
+        let view = View::clone(&local.view.load());
         let mut auth = view.auth.clone();
         let add = AuthUserAddRequest { name: ROOT.into(), ..Default::default() };
         let grant = AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
@@ -193,7 +193,7 @@ pub(super) mod tests {
         auth.add_user(&add, 1, batch).unwrap();
         auth.grant_role(&grant, batch).unwrap();
         auth.enable(batch).unwrap();
-        replica.view.publish(Arc::new(View { auth, applied_index: 9, ..view }));
+        local.view.publish(Arc::new(View { auth, applied_index: 9, ..view }));
     }
 
     #[tokio::test]
@@ -201,12 +201,12 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (node, _) = test_node(dir.path());
         let (expirer, mailbox) = actd_store::lease_expirer::mailbox();
-        let leases = crate::node::lease::Leases::new(node.replica.clone(), expirer);
+        let leases = crate::node::lease::Leases::new(node.local.clone(), expirer);
         let mut caller = Caller::client(1);
         caller.certificate_name = Some(ROOT.into());
         let mut list = std::pin::pin!(leases.lease_leases(&caller, Default::default()));
         assert!(futures_util::FutureExt::now_or_never(&mut list).is_none());
-        enable_authentication(&node.replica);
+        enable_authentication(&node.local);
         drop(mailbox.try_recv());
         assert_eq!(list.await.map(drop), Ok(()));
     }
@@ -222,15 +222,11 @@ pub(super) mod tests {
             caller.certificate_name = certificate.map(Arc::from);
             caller
         };
-        assert_eq!(
-            node.replica.user(&caller(Some("x"), Some("x"))).await.unwrap(),
-            User::Anonymous,
-            "auth is disabled"
-        );
+        assert_eq!(node.local.user(&caller(Some("x"), Some("x"))).await.unwrap(), User::Anonymous, "auth is disabled");
 
-        enable_authentication(&node.replica);
+        enable_authentication(&node.local);
         let issued = TokenChange::Issued { token: "abc.7".into(), user: "alice".into() };
-        node.replica.logins.tokens.update(&[issued], Instant::now());
+        node.local.logins.tokens.update(&[issued], Instant::now());
         let named = |name: &str| User::Named { name: name.into(), revision: None };
         let invalid = Error::from(auth::Error::InvalidToken);
         for (token, certificate, expected) in [
@@ -241,7 +237,7 @@ pub(super) mod tests {
             (Some("x"), Some("bob"), Err(invalid.clone())),
             (Some("xyz.7"), None, Err(invalid)),
         ] {
-            assert_eq!(node.replica.user(&caller(token, certificate)).await, expected, "{token:?} {certificate:?}");
+            assert_eq!(node.local.user(&caller(token, certificate)).await, expected, "{token:?} {certificate:?}");
         }
         // The log may contain the login that issued this token, although this member has not applied it yet. So the
         // member must start a read round before it rejects the token.
@@ -252,7 +248,7 @@ pub(super) mod tests {
             }
         };
         tokio::select! {
-            user = node.replica.user(&caller_with_newer_token) => panic!("no read round: {user:?}"),
+            user = node.local.user(&caller_with_newer_token) => panic!("no read round: {user:?}"),
             started = tokio::time::timeout(Duration::from_secs(2), read_round) => started.expect("a read round starts"),
         }
         // A forged token starts no read round. If it did, these calls would not return.
@@ -262,7 +258,7 @@ pub(super) mod tests {
             let error = tokio::time::timeout(Duration::from_secs(2), list).await.expect("no read round").unwrap_err();
             assert_eq!(error, auth::Error::InvalidToken.into(), "{token}");
         }
-        assert_eq!(node.replica.user(&Caller::MEMBER).await, Ok(User::Member));
-        assert_eq!(node.replica.user(&Caller::forwarded(None)).await, Ok(User::Anonymous));
+        assert_eq!(node.local.user(&Caller::MEMBER).await, Ok(User::Member));
+        assert_eq!(node.local.user(&Caller::forwarded(None)).await, Ok(User::Anonymous));
     }
 }

@@ -22,13 +22,12 @@ static LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
 impl Membership {
     /// Removes the dead pods beyond the size. If no quorum is left to do this, returns the details of that problem.
     pub(crate) async fn remove_dead_pods(&self) -> Result<Option<String>, Error> {
-        let replica = &self.replica;
-        let own_id = self.replica.settings.member_id;
-        let Some(own_name) = &replica.settings.pod_name else { return Ok(None) };
-        let number =
-            |member: &Member| pod_number(member, own_name, &replica.view.load().members.get(own_id)?.peer_urls);
+        let local = &self.local;
+        let own_id = self.local.settings.member_id;
+        let Some(own_name) = &local.settings.pod_name else { return Ok(None) };
+        let number = |member: &Member| pod_number(member, own_name, &local.view.load().members.get(own_id)?.peer_urls);
         let others =
-            || replica.view.load().members.iter().filter(|member| member.id != own_id).cloned().collect::<Vec<_>>();
+            || local.view.load().members.iter().filter(|member| member.id != own_id).cloned().collect::<Vec<_>>();
         let mut reports = self.current_reports().await;
         while others().iter().any(|member| !reports.contains_key(&member.id) && number(member).is_some()) {
             let pod = match Pod::read(own_name).await {
@@ -47,7 +46,7 @@ impl Membership {
             let Some(dead) = voter_or_else_learner.filter(|_| !sim::has(Bug::DeadPodStays)) else {
                 break;
             };
-            let members = &replica.view.load_full().members;
+            let members = &local.view.load_full().members;
             let voters = || members.iter().filter(|member| !member.is_learner);
             let running_voters = voters().filter(|member| member.id == own_id || !is_dead(member)).count();
             let has_quorum = 2 * running_voters > voters().count();
@@ -57,12 +56,12 @@ impl Membership {
                     .then(|| format!("{} still votes, and all voters fit into the size {size}", dead.name)));
             }
             // Without a quorum, the removal would wait in a log, and could take effect after the size has changed.
-            replica.linearizable_view(&self.short_call()).await?;
+            local.linearizable_view(&self.short_call()).await?;
             let is_healthy = &|id| reports.get(&id).is_some_and(can_store);
             Voters { members, own_id, is_healthy, is_connected: is_healthy }
                 .have_quorum_without(dead.id)
                 .or(Err(Error::Unhealthy))?;
-            replica.change_members(&self.short_call(), Change::Remove(dead.id)).await?;
+            local.change_members(&self.short_call(), Change::Remove(dead.id)).await?;
             tracing::warn!(
                 id = ids::hex(dead.id),
                 "removed {}, which the StatefulSet no longer has",

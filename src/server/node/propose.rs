@@ -23,7 +23,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    Caller, Error, Replica, audit,
+    Caller, Error, LocalMember, audit,
     pending_write::{OnLateResponse, PendingWrite},
 };
 use crate::admission::{
@@ -53,7 +53,7 @@ pub(super) struct Written {
     pub memory: Option<Permit>,
 }
 
-impl Replica {
+impl LocalMember {
     /// Appends a request to the log, and returns its response when this member has applied it.
     pub async fn propose<R: Replicated + Into<Request>>(
         self: &Arc<Self>,
@@ -314,7 +314,7 @@ mod tests {
         let (node, mailbox) = test_node(dir.path());
         // The mailbox of the test node has 10 slots.
         for _ in 0..20 {
-            node.replica.propose_without_waiting(Some(1), LeaseCheckpointRequest::default()).unwrap();
+            node.local.propose_without_waiting(Some(1), LeaseCheckpointRequest::default()).unwrap();
         }
         assert_eq!(std::iter::from_fn(|| mailbox.try_recv()).count(), 20);
     }

@@ -31,7 +31,7 @@ use actd_store::{
     request::{Replicated, Request},
 };
 
-use super::{Caller, Error, Replica, audit};
+use super::{Caller, Error, LocalMember, audit};
 use crate::admission::Class;
 
 static LOGIN_LOG_LIMITER: PerCauseLogLimiter = PerCauseLogLimiter::new();
@@ -50,7 +50,7 @@ macro_rules! user_changes {
 }
 
 pub struct Users {
-    pub(super) replica: Arc<Replica>,
+    pub(super) local: Arc<LocalMember>,
 }
 
 impl Users {
@@ -61,27 +61,27 @@ impl Users {
     ) -> Result<AuthenticateResponse, Error> {
         let outcome = self.log_in(caller, &name, &password).await;
         let login = || Some(Event { user: name, ..Event::new(Kind::Login, "Authenticate".to_owned()) });
-        audit::record(self.replica.accounts(), caller, login, &outcome);
+        audit::record(self.local.accounts(), caller, login, &outcome);
         outcome
     }
 
     async fn log_in(&self, caller: &Caller, name: &str, password: &str) -> Result<AuthenticateResponse, Error> {
-        let mut view = self.replica.linearizable_view(caller).await?;
+        let mut view = self.local.linearizable_view(caller).await?;
         loop {
             let revision = view.auth.revision();
             self.check_password(caller, &view.auth, name, password).await?;
             // The login still counts for the client's address, whose budget must not lock root out.
             let is_root = view.auth.user(name).is_some_and(|user| user.roles.iter().any(|role| role == auth::ROOT));
             let caller = &caller.with_class(if is_root { Class::Priority } else { Class::Ordinary });
-            let token = match &self.replica.logins.tokens {
+            let token = match &self.local.logins.tokens {
                 TokenProvider::Disabled => return Err(auth::Error::LoginFailed.into()),
                 // The token contains the auth revision, so it becomes invalid when users or roles change.
                 TokenProvider::Jwt(_) => Some(self.issue_jwt(name.to_owned(), view.auth.clone()).await?),
                 TokenProvider::Simple(_) => self.issue_simple_token(caller, name, revision).await?,
             };
-            view = self.replica.view.load_full();
+            view = self.local.view.load_full();
             if let Some(token) = token {
-                return Ok(AuthenticateResponse { header: Some(self.replica.header_of(&view)), token });
+                return Ok(AuthenticateResponse { header: Some(self.local.header_of(&view)), token });
             }
             // Users or roles have changed since the password was checked, so check it again.
         }
@@ -119,13 +119,13 @@ impl Users {
         let hash = user.password.clone();
         let offered_password = password.to_owned();
         let check = self.on_password_thread(caller, name, move || auth::check_password(&hash, &offered_password));
-        let is_correct = self.replica.logins.is_password_correct(&user.password, password, check).await?;
+        let is_correct = self.local.logins.is_password_correct(&user.password, password, check).await?;
         if is_correct { Ok(()) } else { Err(auth::Error::LoginFailed.into()) }
     }
 
     /// Checks name and password of a caller that has no token. Fails if the user does not have the role `root`.
     pub(crate) async fn require_root_password(&self, caller: &Caller, name: &str, password: &str) -> Result<(), Error> {
-        let view = self.replica.view.load_full();
+        let view = self.local.view.load_full();
         self.check_password(caller, &view.auth, name, password).await?;
         let user = User::Named { name: name.into(), revision: None };
         Ok(view.auth.access(&user, &view.leases).check_root()?)
@@ -133,7 +133,7 @@ impl Users {
 
     /// Issues a JSON web token. This runs on a thread for blocking work, because a signature can take a millisecond.
     async fn issue_jwt(&self, name: String, auth: Auth) -> Result<String, Error> {
-        let logins = self.replica.logins.clone();
+        let logins = self.local.logins.clone();
         let issue = move || match &logins.tokens {
             TokenProvider::Jwt(jwt) => jwt.issue(&name, &auth, unix_time().as_secs()),
             _ => Err(auth::Error::LoginFailed),
@@ -146,7 +146,7 @@ impl Users {
     async fn issue_simple_token(&self, caller: &Caller, name: &str, revision: u64) -> Result<Option<String>, Error> {
         let simple_token = random_letters(random_byte);
         let login = InternalAuthenticateRequest { name: name.to_owned(), simple_token, ..Default::default() };
-        let new = self.replica.propose(&caller.as_member().with_class(caller.class), login).await?;
+        let new = self.local.propose(&caller.as_member().with_class(caller.class), login).await?;
         Ok((new.auth_revision == revision).then_some(new.token))
     }
 
@@ -161,9 +161,9 @@ impl Users {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let source = caller.source();
-        let _waiting = self.replica.logins.add_waiting_password(source.owner, name).ok_or(Error::TooManyPasswords)?;
+        let _waiting = self.local.logins.add_waiting_password(source.owner, name).ok_or(Error::TooManyPasswords)?;
         caller.owner.iter().for_each(|owner| _ = owner.usage.checked_passwords.fetch_add(1, Relaxed));
-        let gate = self.replica.limits.passwords.clone();
+        let gate = self.local.limits.passwords.clone();
         let stages = stages::current();
         stages::enter(Stage::Gate, Instant::now());
         let work = move || {
@@ -175,7 +175,7 @@ impl Users {
             }
             work()
         };
-        self.replica.limits.passwords.run_blocking_from(source, work).await.map_err(|e| Error::Storage(e.to_string()))
+        self.local.limits.passwords.run_blocking_from(source, work).await.map_err(|e| Error::Storage(e.to_string()))
     }
 
     /// Hashes a new password, so that the password itself is not written to the log.
@@ -184,8 +184,8 @@ impl Users {
             return Err(auth::Error::PasswordTooLong.into());
         }
         // The applier rejects callers without the role `root`. Reject them here, too, before the slow hash.
-        self.replica.require_root(caller).await?;
-        let logins = self.replica.logins.clone();
+        self.local.require_root(caller).await?;
+        let logins = self.local.logins.clone();
         Ok(self.on_password_thread(caller, name, move || logins.hash_password(&password)).await??)
     }
 
@@ -195,8 +195,8 @@ impl Users {
         caller: &Caller,
         request: R,
     ) -> Result<Option<ResponseHeader>, Error> {
-        self.replica.propose(caller, request).await?;
-        Ok(Some(self.replica.header_of(&self.replica.view.load())))
+        self.local.propose(caller, request).await?;
+        Ok(Some(self.local.header_of(&self.local.view.load())))
     }
 
     pub async fn user_add(
@@ -205,7 +205,7 @@ impl Users {
         mut request: AuthUserAddRequest,
     ) -> Result<AuthUserAddResponse, Error> {
         let password = std::mem::take(&mut request.password);
-        if self.replica.may_have_members_older_than(Version::RELEASE_3_5) {
+        if self.local.may_have_members_older_than(Version::RELEASE_3_5) {
             // Members that run an etcd release before 3.5 need the plain password in the log entry. The applier then
             // hashes the password, and also checks the permission.
             request.password = password;
@@ -221,7 +221,7 @@ impl Users {
         mut request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse, Error> {
         let password = std::mem::take(&mut request.password);
-        if self.replica.may_have_members_older_than(Version::RELEASE_3_5) {
+        if self.local.may_have_members_older_than(Version::RELEASE_3_5) {
             request.password = password;
         } else if !password.is_empty() {
             request.hashed_password = self.hash_password(caller, &request.name, password).await?;
@@ -242,9 +242,9 @@ impl Users {
     }
 
     pub async fn auth_status(&self, caller: &Caller, _: AuthStatusRequest) -> Result<AuthStatusResponse, Error> {
-        let view = self.replica.checked_view(caller, false, |_| Ok(())).await?;
+        let view = self.local.checked_view(caller, false, |_| Ok(())).await?;
         Ok(AuthStatusResponse {
-            header: Some(self.replica.header_of(&view)),
+            header: Some(self.local.header_of(&view)),
             enabled: view.auth.is_enabled(),
             auth_revision: view.auth.revision(),
         })
@@ -255,14 +255,14 @@ impl Users {
         caller: &Caller,
         AuthUserGetRequest { name }: AuthUserGetRequest,
     ) -> Result<AuthUserGetResponse, Error> {
-        let view = self.replica.checked_view(caller, false, |access| access.check_user_get(&name)).await?;
+        let view = self.local.checked_view(caller, false, |access| access.check_user_get(&name)).await?;
         let roles = view.auth.user(&name).ok_or(auth::Error::UserNotFound)?.roles.clone();
-        Ok(AuthUserGetResponse { header: Some(self.replica.header_of(&view)), roles })
+        Ok(AuthUserGetResponse { header: Some(self.local.header_of(&view)), roles })
     }
 
     pub async fn user_list(&self, caller: &Caller, _: AuthUserListRequest) -> Result<AuthUserListResponse, Error> {
-        let view = self.replica.checked_view(caller, false, |access| access.check_root()).await?;
-        Ok(AuthUserListResponse { header: Some(self.replica.header_of(&view)), users: view.auth.user_names() })
+        let view = self.local.checked_view(caller, false, |access| access.check_root()).await?;
+        Ok(AuthUserListResponse { header: Some(self.local.header_of(&view)), users: view.auth.user_names() })
     }
 
     pub async fn role_get(
@@ -270,19 +270,19 @@ impl Users {
         caller: &Caller,
         AuthRoleGetRequest { role }: AuthRoleGetRequest,
     ) -> Result<AuthRoleGetResponse, Error> {
-        let view = self.replica.checked_view(caller, false, |access| access.check_role_get(&role)).await?;
+        let view = self.local.checked_view(caller, false, |access| access.check_role_get(&role)).await?;
         let stored_role = view.auth.role(&role).ok_or(auth::Error::RoleNotFound)?;
         let perm = match role == ROOT {
             // The role `root` has all permissions, even if none were granted to it.
             true => vec![Permission { perm_type: Type::Readwrite as i32, key: "".into(), range_end: "\0".into() }],
             false => stored_role.key_permission.clone(),
         };
-        Ok(AuthRoleGetResponse { header: Some(self.replica.header_of(&view)), perm })
+        Ok(AuthRoleGetResponse { header: Some(self.local.header_of(&view)), perm })
     }
 
     pub async fn role_list(&self, caller: &Caller, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Error> {
-        let view = self.replica.checked_view(caller, false, |access| access.check_root()).await?;
-        Ok(AuthRoleListResponse { header: Some(self.replica.header_of(&view)), roles: view.auth.role_names() })
+        let view = self.local.checked_view(caller, false, |access| access.check_root()).await?;
+        Ok(AuthRoleListResponse { header: Some(self.local.header_of(&view)), roles: view.auth.role_names() })
     }
 }
 

@@ -16,7 +16,7 @@ use actd_store::{
     v2::{self, ErrorCode, Event, Request},
 };
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, LocalMember};
 
 /// How long another member may take to answer whether it supports v2 keys.
 const V2_SUPPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,27 +61,27 @@ impl Counts {
 
 /// The keys of the v2 API.
 pub struct V2Keys {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     /// Counts the reads and watches.
     pub counts: Counts,
 }
 
 impl V2Keys {
-    pub(super) fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, counts: Counts::default() }
+    pub(super) fn new(local: Arc<LocalMember>) -> Self {
+        Self { local, counts: Counts::default() }
     }
 
     /// Puts a write into the log, and returns the change that it made.
     pub async fn write(&self, caller: &Caller, mut request: Request) -> Result<Arc<Event>, Error> {
         // The first write contains the list of members that support v2 keys. If another member joins before this write
         // is applied, the applier refuses the write.
-        if self.replica.view.load().v2.index() == 0 {
+        if self.local.view.load().v2.index() == 0 {
             request.supported_by = self.members_if_all_support_v2_keys().await?;
         }
         if request.method != "DELETE" {
-            self.replica.check_quota((request.path.len() + request.value.len()) as u64)?;
+            self.local.check_quota((request.path.len() + request.value.len()) as u64)?;
         }
-        let event = self.replica.propose(caller, Box::new(request)).await?;
+        let event = self.local.propose(caller, Box::new(request)).await?;
         event.ok_or_else(|| {
             request::Error::from(v2::Error::new(ErrorCode::Raft, "the write had no effect; try again")).into()
         })
@@ -95,13 +95,13 @@ impl V2Keys {
             time: unix_nanos(),
             ..Request::default()
         };
-        self.replica.propose_as_leader(term, Box::new(request)).await.map(drop)
+        self.local.propose_as_leader(term, Box::new(request)).await.map(drop)
     }
 
     /// Returns the ids of all members. Fails unless all of them can apply requests for v2 keys.
     async fn members_if_all_support_v2_keys(&self) -> Result<Vec<u64>, Error> {
-        let members = self.replica.view.load().members.clone();
-        for member in members.iter().filter(|member| member.id != self.replica.settings.member_id) {
+        let members = self.local.view.load().members.clone();
+        for member in members.iter().filter(|member| member.id != self.local.settings.member_id) {
             let reason = match self.is_supported_by(member).await {
                 Some(true) => continue,
                 Some(false) => "does not support them",
@@ -116,7 +116,7 @@ impl V2Keys {
 
     /// Returns whether a member can apply requests for v2 keys, or `None` if it does not answer.
     pub(crate) async fn is_supported_by(&self, member: &Member) -> Option<bool> {
-        let ask = |url| self.replica.peer_client.supports_v2_keys(url, V2_SUPPORT_TIMEOUT);
+        let ask = |url| self.local.peer_client.supports_v2_keys(url, V2_SUPPORT_TIMEOUT);
         ask_member(&member.peer_urls, ask).await.ok()
     }
 }

@@ -15,7 +15,7 @@ impl Membership {
     /// Returns the release that this member reports to others. Until an upgrade of the cluster is finished, this is the
     /// cluster version, although the member already runs a newer release.
     pub fn reported_release(&self) -> Version {
-        let members = &self.replica.view.load().members;
+        let members = &self.local.view.load().members;
         upgrade::reported_release(Version::own(), members.cluster_version(), members.downgrade().enabled)
     }
 
@@ -28,10 +28,10 @@ impl Membership {
     /// Requests the versions of each other member. `select` chooses one of the releases in the response: the reported
     /// one or the one that the member runs. The returned list begins with `own_release`, the release of this member.
     async fn request_releases(&self, own_release: Version, select: fn(&Versions) -> &str) -> Vec<Option<Version>> {
-        let members = self.replica.view.load().members.clone();
-        let others = members.iter().filter(|member| member.id != self.replica.settings.member_id);
+        let members = self.local.view.load().members.clone();
+        let others = members.iter().filter(|member| member.id != self.local.settings.member_id);
         let releases = others.map(async |member| {
-            let ask = |url| self.replica.peer_client.versions(url, REQUEST_TIMEOUT);
+            let ask = |url| self.local.peer_client.versions(url, REQUEST_TIMEOUT);
             let versions = ask_member(&member.peer_urls, ask).await.ok()?;
             select(&versions).parse().ok().map(Version::cluster_version)
         });
@@ -44,7 +44,7 @@ impl Membership {
     /// that this release can read. From cluster version 3.5 on, returns the cluster version without asking the members,
     /// because all of them can read the current format.
     pub(crate) async fn oldest_release(&self) -> Version {
-        match self.replica.view.load().members.cluster_version() {
+        match self.local.view.load().members.cluster_version() {
             Some(version) if version >= Version::RELEASE_3_5 => version,
             version => upgrade::lowest_possible_release(&self.reported_releases().await, version),
         }
@@ -54,7 +54,7 @@ impl Membership {
     /// (H-40).
     pub(crate) async fn update_cluster_version(&self, term: u64) -> Result<(), Error> {
         let releases = self.reported_releases().await;
-        let target = self.replica.view.load().members.downgrade().target();
+        let target = self.local.view.load().members.downgrade().target();
         self.set_cluster_version(&releases, target, Some(term)).await
     }
 
@@ -71,7 +71,7 @@ impl Membership {
         downgrade_target: Option<Version>,
         required_leader_term: Option<u64>,
     ) -> Result<(), Error> {
-        let current = self.replica.view.load().members.cluster_version();
+        let current = self.local.view.load().members.cluster_version();
         if let Some(version) = upgrade::next_version(current, upgrade::lowest_release(releases), downgrade_target) {
             let oldest_release = upgrade::lowest_possible_release(releases, current);
             self.propose_cluster_version(version, oldest_release, required_leader_term).await?;
@@ -87,10 +87,10 @@ impl Membership {
         required_leader_term: Option<u64>,
     ) -> Result<(), Error> {
         // There is no current version, and so no field `from`, when the cluster is new.
-        let current = self.replica.view.load().members.cluster_version();
+        let current = self.local.view.load().members.cluster_version();
         tracing::info!(from = current.map(tracing::field::display), to = %version, "setting the cluster version");
         let request = bootstrap::cluster_version_request(version);
-        self.replica.propose_readable_by(oldest_release, required_leader_term, request).await.map(drop)
+        self.local.propose_readable_by(oldest_release, required_leader_term, request).await.map(drop)
     }
 }
 

@@ -16,7 +16,7 @@ use actd_store::{
     },
 };
 
-use super::{Caller, Error, Replica};
+use super::{Caller, Error, LocalMember};
 
 /// A linearizable read counts as slow if it takes longer than this.
 const SLOW_READ: Duration = Duration::from_millis(500);
@@ -24,7 +24,7 @@ const SLOW_READ: Duration = Duration::from_millis(500);
 /// The result of a read, with the view that was read.
 pub(crate) type ReadResult<T> = Result<(Arc<View>, T), mvcc::Error>;
 
-impl Replica {
+impl LocalMember {
     /// Returns the view for a range request. For a serializable request, this is the newest view of this member. For a
     /// linearizable request, the view contains all writes that were acknowledged before the call.
     pub(crate) async fn view_for(&self, caller: &Caller, serializable: bool) -> Result<Arc<View>, Error> {
@@ -143,14 +143,14 @@ mod tests {
         let (node, _mailbox) = test_node(dir.path());
         let mut db = test_support::TestStore::new();
         db.put("a", "");
-        let view = Arc::new(View { kv: Arc::new(db.store.view()), ..View::clone(&node.replica.view.load()) });
-        node.replica.view.publish(view.clone());
+        let view = Arc::new(View { kv: Arc::new(db.store.view()), ..View::clone(&node.local.view.load()) });
+        node.local.view.publish(view.clone());
         // The index of the view contains a row that is missing in the store, although nothing was compacted.
         let reads = std::cell::Cell::new(0);
-        let found = node.replica.read(view.clone(), |view| {
+        let found = node.local.read(view.clone(), |view| {
             reads.set(reads.get() + 1);
             assert!(reads.get() < 100, "the read is repeated for ever");
-            range(&view.kv, &*node.replica.storage, &test_support::range("a", ""))
+            range(&view.kv, &*node.local.storage, &test_support::range("a", ""))
         });
         let error = found.map(|(_, answer)| answer).unwrap_err().to_string();
         assert!(error.contains("row 2_0 is missing"), "{error}");
@@ -158,12 +158,11 @@ mod tests {
         // If a compaction that is newer than the view has deleted the row, the newest view is read instead.
         let mut batch = WriteBatch::default();
         batch.put(Bucket::Meta, mvcc::store::SCHEDULED_COMPACT_KEY, Revision::new(3, 0).to_row_key(false));
-        node.replica.storage.commit(batch).unwrap();
+        node.local.storage.commit(batch).unwrap();
         let newest =
             actd_store::mvcc::View { revision: 3, compact_revision: 3, ..test_support::TestStore::new().store.view() };
-        node.replica.view.publish(Arc::new(View { kv: Arc::new(newest), ..View::clone(&view) }));
-        let found =
-            node.replica.read(view, |view| range(&view.kv, &*node.replica.storage, &test_support::range("a", "")));
+        node.local.view.publish(Arc::new(View { kv: Arc::new(newest), ..View::clone(&view) }));
+        let found = node.local.read(view, |view| range(&view.kv, &*node.local.storage, &test_support::range("a", "")));
         assert!(found.unwrap().1.kvs.is_empty());
     }
 }

@@ -8,32 +8,32 @@ use actd_store::watch_hub::{
     hints::{Hint, PrefixId},
 };
 
-use super::{Caller, Replica};
+use super::{Caller, LocalMember};
 
 /// A watcher is reported when it has been behind for this time. A shorter lag is normal for a new or busy watcher.
 const BEHIND_SECONDS_MIN: u64 = 5;
 
 pub struct Watches {
-    pub(super) replica: Arc<Replica>,
+    pub(super) local: Arc<LocalMember>,
     /// The watch hub of each RPC runtime.
     pub hubs: Vec<watch_hub::HubClient>,
     pub loader: Arc<watch_hub::Loader>,
 }
 
 impl Watches {
-    pub(super) fn new(replica: Arc<Replica>, hubs: Vec<watch_hub::HubClient>) -> Self {
+    pub(super) fn new(local: Arc<LocalMember>, hubs: Vec<watch_hub::HubClient>) -> Self {
         let loader = watch_hub::Loader::new(
-            replica.limits().reader.clone(),
-            replica.limits().large_revisions.clone(),
-            replica.limits().free_memory.clone(),
-            replica.settings.row_bytes_max(),
+            local.limits().reader.clone(),
+            local.limits().large_revisions.clone(),
+            local.limits().free_memory.clone(),
+            local.settings.row_bytes_max(),
         );
-        Self { replica, hubs, loader: Arc::new(loader) }
+        Self { local, hubs, loader: Arc::new(loader) }
     }
 
     /// Opens a watch stream in the RPC runtime of the caller. Returns `None` if the member has stopped.
     pub async fn open(&self, caller: &Caller) -> Option<(watch_hub::Requests, watch_hub::Responses)> {
-        let may_read = self.replica.read_permission(caller).await;
+        let may_read = self.local.read_permission(caller).await;
         let client = watch_hub::StreamClient {
             owner: caller.owner.clone(),
             source: caller.source(),
@@ -47,7 +47,7 @@ impl Watches {
     pub(crate) fn slowest(&self, shows_keys: bool) -> Vec<(watch_hub::SlowWatcher, String)> {
         let mut found: Vec<_> = self.hubs.iter().flat_map(|hub| hub.lag().to_vec()).collect();
         found.sort_by_key(|watcher| watcher.since);
-        let prefixes = found.iter().map(|watcher| self.replica.accounts.prefixes.name_of(&watcher.key, shows_keys));
+        let prefixes = found.iter().map(|watcher| self.local.accounts.prefixes.name_of(&watcher.key, shows_keys));
         let mut seen = BTreeSet::new();
         let with_prefixes = found.iter().cloned().zip(prefixes);
         with_prefixes
@@ -73,11 +73,11 @@ impl Watches {
     pub(super) fn on_get(&self, key: &[u8], revision: i64) {
         let hint = Hint { prefix: PrefixId::of_get(key), revision };
         self.hubs.iter().for_each(|hub| hub.offer_hint(hint));
-        self.replica.member_connections.offer_hint(hint);
+        self.local.member_connections.offer_hint(hint);
     }
 
     /// Called when a hub accepts hints for other prefixes than before.
     pub(crate) fn on_prefixes_changed(&self) {
-        self.replica.member_connections.announce_prefixes();
+        self.local.member_connections.announce_prefixes();
     }
 }

@@ -213,7 +213,7 @@ pub(crate) async fn respond(
         let unauthorized = |()| Error::new(ErrorCode::Unauthorized, "Insufficient credentials");
         authorize(handler, request.headers()).await.map_err(unauthorized)
     };
-    let auth_revision = || node.replica.view().load().auth.revision_if_enabled();
+    let auth_revision = || node.local.view().load().auth.revision_if_enabled();
     let checked_auth_revision = auth_revision();
     authorize().await?;
     let form = read_form(request, body).await?;
@@ -225,11 +225,11 @@ pub(crate) async fn respond(
         Method::GET if key_request.wait && !key_request.quorum => return watch(handler, request, &key_request),
         Method::GET | Method::HEAD => {
             let view = match key_request.quorum && *method == Method::GET {
-                true => node.replica.linearizable_view(&handler.caller).await.map_err(to_v2_error)?,
-                false => node.replica.view().load_full(),
+                true => node.local.linearizable_view(&handler.caller).await.map_err(to_v2_error)?,
+                false => node.local.view().load_full(),
             };
             let (keys, recursive) = (view.v2.clone(), key_request.recursive);
-            let memory = node.replica.limits().free_memory.clone();
+            let memory = node.local.limits().free_memory.clone();
             let body = if recursive && keys.bytes() > QUICK_READ_BYTES_MAX {
                 // This thread also serves other clients, which a long read would delay.
                 let read =
@@ -257,7 +257,7 @@ pub(crate) async fn respond(
 }
 
 fn add_raft_headers(handler: &Handler, headers: &mut http::HeaderMap) {
-    let raft = handler.node.replica.raft_status().read();
+    let raft = handler.node.local.raft_status().read();
     headers.insert("x-raft-index", raft.commit.into());
     headers.insert("x-raft-term", raft.term.into());
 }
@@ -279,11 +279,11 @@ async fn read_form(request: &Request<()>, body: impl web::AnyBody) -> Result<For
 /// Returns a response that sends the next change of the key. If the client has requested a stream, the response also
 /// sends all later changes.
 fn watch(handler: &Handler, request: &Request<()>, key_request: &v2::Request) -> Result<http::Response<Body>, Error> {
-    let view = handler.node.replica.view().load_full();
+    let view = handler.node.local.view().load_full();
     let mut watch = Watch::new(&view.v2, path_of(key_request), key_request.recursive, key_request.since)?;
     let first_event = watch.next(&view.v2)?;
     let guard = handler.node.v2.counts.count_watch();
-    let (views, is_stream, index) = (handler.node.replica.view().clone(), key_request.stream, view.v2.index());
+    let (views, is_stream, index) = (handler.node.local.view().clone(), key_request.stream, view.v2.index());
     let auth_version = |view: &View| (view.auth.is_enabled(), view.auth.revision());
     let auth_version_at_start = auth_version(&view);
     let events = stream::unfold((watch, first_event, guard), move |(mut watch, first_event, guard)| {

@@ -59,7 +59,7 @@ pub(crate) fn machines(handler: &Handler, request: &Request<()>) -> Response {
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         return web::method_not_allowed("GET,HEAD");
     }
-    let members = handler.node.replica.view().load().members.clone();
+    let members = handler.node.local.view().load().members.clone();
     let mut urls: Vec<&str> = members.iter().flat_map(|member| &member.client_urls).map(String::as_str).collect();
     urls.sort_unstable();
     web::ok(web::PLAIN_TEXT, urls.join(", "))
@@ -91,7 +91,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>, id: &str, 
 }
 
 fn read(node: &Node, id: &str) -> Response {
-    let members = node.replica.view().load().members.clone();
+    let members = node.local.view().load().members.clone();
     match id {
         "" => {
             #[derive(Serialize)]
@@ -100,7 +100,7 @@ fn read(node: &Node, id: &str) -> Response {
             }
             json_response(StatusCode::OK, &List { members: members.iter().map(MemberJson::from).collect() })
         }
-        "leader" => match members.get(node.replica.raft_status().read().leader) {
+        "leader" => match members.get(node.local.raft_status().read().leader) {
             Some(leader) => json_response(StatusCode::OK, &MemberJson::from(leader)),
             None => error(StatusCode::SERVICE_UNAVAILABLE, "During election"),
         },
@@ -175,7 +175,7 @@ fn no_content() -> Response {
 }
 
 async fn remove(handler: &Handler, id: u64) -> Result<Response, ErrorResponse> {
-    if handler.node.replica.view().load().members.is_removed(id) {
+    if handler.node.local.view().load().members.is_removed(id) {
         return Err(failed_change_response(&Refusal::Removed.into(), id));
     }
     let removed = handler.node.members.member_remove(&handler.caller.as_member(), MemberRemoveRequest { id }).await;

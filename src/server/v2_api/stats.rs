@@ -23,7 +23,7 @@ pub(crate) fn respond(handler: &Handler, request: &Request<()>, path: &str) -> R
     let text = match path {
         "/v2/stats/store" => store_stats(node),
         "/v2/stats/self" => own_stats(node),
-        _ if node.replica.raft_status().read().is_leader => follower_stats(node),
+        _ if node.local.raft_status().read().is_leader => follower_stats(node),
         _ => return error(StatusCode::FORBIDDEN, "not current leader"),
     };
     web::ok("application/json", text)
@@ -31,7 +31,7 @@ pub(crate) fn respond(handler: &Handler, request: &Request<()>, path: &str) -> R
 
 /// Returns the counters of requests to `/v2/keys`. The fields have the same order as in etcd.
 fn store_stats(node: &Node) -> String {
-    let (view, local_counts) = (node.replica.view().load(), &node.v2.counts);
+    let (view, local_counts) = (node.local.view().load(), &node.v2.counts);
     let write_counts = view.v2.counts();
     let fields = [
         ("getsSuccess", local_counts.gets.load(Relaxed)),
@@ -75,16 +75,16 @@ fn own_stats(node: &Node) -> String {
         uptime: String,
         start_time: String,
     }
-    let (raft, view, now) = (node.replica.raft_status().read(), node.replica.view().load(), Instant::now());
+    let (raft, view, now) = (node.local.raft_status().read(), node.local.view().load(), Instant::now());
     let time = |instant: Instant| {
         let time = OffsetDateTime::now_utc() - now.saturating_duration_since(instant);
         time.format(&Rfc3339).unwrap_or_default()
     };
-    let leader_since = node.replica.raft_status().leader_since().unwrap_or(now);
+    let leader_since = node.local.raft_status().leader_since().unwrap_or(now);
     let uptime = i64::try_from(now.saturating_duration_since(leader_since).as_nanos()).unwrap_or(i64::MAX);
     let own_stats = OwnStats {
-        name: view.members.get(node.replica.settings().member_id).map_or("", |member| &member.name),
-        id: hex(node.replica.settings().member_id),
+        name: view.members.get(node.local.settings().member_id).map_or("", |member| &member.name),
+        id: hex(node.local.settings().member_id),
         state: if raft.is_leader { "StateLeader" } else { "StateFollower" },
         // The time of leases is measured from the start of this member.
         start_time: time(node.leases.clock_start),
@@ -93,18 +93,18 @@ fn own_stats(node: &Node) -> String {
             uptime: GoDuration::from_nanos(uptime).to_string(),
             start_time: time(leader_since),
         },
-        recv_append_request_cnt: node.replica.raft_status().appends_received.load(Relaxed),
-        send_append_request_cnt: node.replica.raft_status().appends_sent.load(Relaxed),
+        recv_append_request_cnt: node.local.raft_status().appends_received.load(Relaxed),
+        send_append_request_cnt: node.local.raft_status().appends_sent.load(Relaxed),
     };
     serde_json::to_string(&own_stats).expect("strings and numbers always encode")
 }
 
 fn follower_stats(node: &Node) -> String {
-    let members = node.replica.view().load().members.clone();
-    let others = members.iter().filter(|member| member.id != node.replica.settings().member_id);
+    let members = node.local.view().load().members.clone();
+    let others = members.iter().filter(|member| member.id != node.local.settings().member_id);
     let follower = |id| {
         let Latency { count, failures, last, sum, sum_of_squares, minimum, maximum, .. } =
-            node.replica.member_connections().latency(id);
+            node.local.member_connections().latency(id);
         let average = sum / count.max(1) as f64;
         let deviation = (sum_of_squares / count.max(1) as f64 - average * average).max(0.0).sqrt();
         // The order of the fields is etcd's.
@@ -114,5 +114,5 @@ fn follower_stats(node: &Node) -> String {
         )
     };
     let followers: Vec<String> = others.map(|member| follower(member.id)).collect();
-    format!(r#"{{"leader":"{}","followers":{{{}}}}}"#, hex(node.replica.settings().member_id), followers.join(","))
+    format!(r#"{{"leader":"{}","followers":{{{}}}}}"#, hex(node.local.settings().member_id), followers.join(","))
 }

@@ -43,7 +43,7 @@ use actd_store::{
 use anyhow::{Context, anyhow};
 use serde_json::{Value, json};
 
-use crate::node::{Caller, Handles, Node, Replica, actors::find_peer};
+use crate::node::{Caller, Handles, LocalMember, Node, actors::find_peer};
 
 /// In the directory `member`.
 const LIMITS_FILE: &str = "limits.json";
@@ -52,7 +52,7 @@ const LIMITS_FILE: &str = "limits.json";
 pub(crate) struct Unstarted(Mailbox<Message, Control>, Queues, Option<RotatingFile>);
 
 struct ServerEnvironment {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     hubs: Vec<HubClient>,
     registry: Registry,
     /// The members by whose names the limits of single peers were assigned.
@@ -87,7 +87,7 @@ pub(crate) fn start(
     file: Tuning,
     apply: ApplySender,
 ) -> anyhow::Result<()> {
-    let replica = &node.replica;
+    let local = &node.local;
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
     let audit_worker =
         audit_file.as_ref().map_or_else(|| Ok(Worker::default()), |_| Worker::with_thread("audit-log"))?;
@@ -102,11 +102,11 @@ pub(crate) fn start(
     for (setting, value) in limits.values() {
         tracing::info!(%setting, value = setting.format(value), "a limit differs from its default");
     }
-    let (members, connections) = (view.clone(), replica.member_connections().clone());
+    let (members, connections) = (view.clone(), local.member_connections().clone());
     let peers = move || members.load().members.iter().map(|member| connections.report(member.id).limits).collect();
-    let core = AccountsCore::new(queues, view, Box::new(peers), replica.accounts().budgets.clone(), limits);
+    let core = AccountsCore::new(queues, view, Box::new(peers), local.accounts().budgets.clone(), limits);
     let environment = ServerEnvironment {
-        replica: replica.clone(),
+        local: local.clone(),
         hubs: node.watches.hubs.clone(),
         registry: handles.registry.clone(),
         members: RefCell::default(),
@@ -127,15 +127,15 @@ pub(crate) fn start(
 
 impl ServerEnvironment {
     fn apply_limits(&self) {
-        let Accounts { budgets, prefixes, .. } = &**self.replica.accounts();
+        let Accounts { budgets, prefixes, .. } = &**self.local.accounts();
         self.limit_actors();
         self.limit_owners();
         prefixes.set_budgets(&budgets.current().prefixes);
     }
 
     fn limit_owners(&self) {
-        let Accounts { budgets, owners, .. } = &**self.replica.accounts();
-        let (budgets, view) = (budgets.current(), self.replica.view().load());
+        let Accounts { budgets, owners, .. } = &**self.local.accounts();
+        let (budgets, view) = (budgets.current(), self.local.view().load());
         // Without authentication, a name proves no role.
         let has_exemptions = budgets.owners.0.contains_key(ALL_OWNERS) && view.auth.is_enabled();
         let root_users = if has_exemptions { view.auth.root_users().collect() } else { BTreeSet::new() };
@@ -143,12 +143,12 @@ impl ServerEnvironment {
     }
 
     fn limit_actors(&self) {
-        let members = self.replica.view().load().members.clone();
+        let members = self.local.view().load().members.clone();
         let for_registry = |(setting, value): (Setting, u64)| match setting.is_of_one_peer() {
             true => Some((Setting { name: find_peer(&setting.name, &members)?, ..setting }, value)),
             false => Some((setting, value)),
         };
-        let values = self.replica.accounts().budgets.limits().values();
+        let values = self.local.accounts().budgets.limits().values();
         self.registry.set_limits(values.into_iter().filter_map(for_registry).collect());
         self.members.replace(members);
     }
@@ -184,7 +184,7 @@ impl ServerEnvironment {
             }
         };
         let text = format!("{text}, by {author}");
-        self.replica.monitor().report(Event::Setting { text, public_text, old_value });
+        self.local.monitor().report(Event::Setting { text, public_text, old_value });
         let (kind, name) = (setting.kind.to_string(), setting.name);
         tracing::info!(kind, name, setting = setting.key, old, new, author, "changed a setting at runtime");
     }
@@ -194,10 +194,10 @@ impl Environment<AccountsCore> for ServerEnvironment {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
             Effect::Propose(change) => {
-                let _ = self.replica.change_limits(&Caller::MEMBER, ROOT, change).await;
+                let _ = self.local.change_limits(&Caller::MEMBER, ROOT, change).await;
                 Message::Proposed
             }
-            Effect::Read(count) => Message::Read(count, self.replica.linearizable_view(&Caller::MEMBER).await.ok()),
+            Effect::Read(count) => Message::Read(count, self.local.linearizable_view(&Caller::MEMBER).await.ok()),
             Effect::SaveLimits(local, time) => {
                 let path = self.limits_path.clone();
                 Message::LimitsSaved(self.limits_worker.run(move || save_limits(&path, &local, time)).await)
@@ -216,7 +216,7 @@ impl Environment<AccountsCore> for ServerEnvironment {
                 Message::AuthorsSaved(result.map_err(|e| e.to_string()))
             }
             Effect::WriteAudit(lines) => {
-                let dropped = self.replica.metrics().control.audit_dropped.clone();
+                let dropped = self.local.metrics().control.audit_dropped.clone();
                 let Some(mut file) = self.audit_file.take() else {
                     dropped.increment(lines.records.len() as u64);
                     return Message::AuditWritten(Err("an earlier write has not ended".to_owned()));
@@ -230,24 +230,24 @@ impl Environment<AccountsCore> for ServerEnvironment {
                 Message::AuditWritten(last_error.map_or(Ok(()), |e| Err(e.to_string())))
             }
             Effect::SampleOwners => {
-                self.replica.accounts().owners.sample(Instant::now());
+                self.local.accounts().owners.sample(Instant::now());
                 Message::Done
             }
             Effect::UpdatePrefixes => {
                 let samples: Vec<_> = self.hubs.iter().map(HubClient::watcher_sample).collect();
                 let watchers = samples.iter().flat_map(|sample| sample.keys.iter().map(|key| (&**key, sample.weight)));
-                self.replica.accounts().prefixes.update(Instant::now(), watchers);
+                self.local.accounts().prefixes.update(Instant::now(), watchers);
                 Message::Done
             }
             Effect::LimitNewPeersAndUsers => {
                 self.limit_owners();
-                if !self.members.borrow().is_same(&self.replica.view().load().members) {
+                if !self.members.borrow().is_same(&self.local.view().load().members) {
                     self.limit_actors();
                 }
                 Message::Done
             }
             Effect::TidyMetrics => {
-                let metrics = self.replica.metrics().clone();
+                let metrics = self.local.metrics().clone();
                 self.computing_worker.run(move || metrics.run_upkeep()).await;
                 Message::Done
             }

@@ -36,7 +36,7 @@ use actd_store::{apply::View, cluster::Member, storage::layout::RESTORE_DIR};
 use anyhow::{Context, anyhow, bail};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::node::{Caller, Replica};
+use crate::node::{Caller, LocalMember};
 
 /// Time limit for uploading the last changes when the member stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -76,17 +76,17 @@ impl PreparedBackup {
         Ok(Some(Self { target, rule, settings, sender, mailbox }))
     }
 
-    fn start(self, actor_threads: &mut ActorThreads, config: &Config, replica: &Arc<Replica>) -> anyhow::Result<()> {
+    fn start(self, actor_threads: &mut ActorThreads, config: &Config, local: &Arc<LocalMember>) -> anyhow::Result<()> {
         let wiring = core::Wiring {
-            host: Box::new(ReplicaHost(replica.clone())),
-            view: replica.view().clone(),
-            state: replica.backup().clone(),
+            host: Box::new(ReplicaHost(local.clone())),
+            view: local.view().clone(),
+            state: local.backup().clone(),
             own: self.sender,
             base_interval: self.rule.base_interval(),
         };
-        let member = Arc::new(uploader_wiring(self.target, self.rule, replica));
+        let member = Arc::new(uploader_wiring(self.target, self.rule, local));
         let effects = Effects {
-            replica: replica.clone(),
+            local: local.clone(),
             uploader: Cell::new(Some(Uploader::new(member.clone()))),
             member,
             upload_worker: Worker::with_thread("backup-changes").context("cannot start a thread for the backup")?,
@@ -102,19 +102,19 @@ impl PreparedBackup {
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
-    replica: &Arc<Replica>,
+    local: &Arc<LocalMember>,
     backup: Option<PreparedBackup>,
 ) -> anyhow::Result<Option<BackupSender>> {
     let sender = backup.as_ref().map(|backup| backup.sender.clone());
-    let host = Box::new(ReplicaHost(replica.clone()));
+    let host = Box::new(ReplicaHost(local.clone()));
     let wiring =
-        rounds::Wiring { host, view: replica.view().clone(), state: replica.backup().clone(), backup: sender.clone() };
+        rounds::Wiring { host, view: local.view().clone(), state: local.backup().clone(), backup: sender.clone() };
     let rounds = Rounds::new(wiring, Instant::now(), unix_time());
     if let Some(backup) = backup {
-        backup.start(actor_threads, config, replica)?;
+        backup.start(actor_threads, config, local)?;
     }
     let (_sender, mailbox) = Mailbox::new("timeline", 1, usize::MAX);
-    actor_threads.start(mailbox, ReplicaHost(replica.clone()), move || rounds);
+    actor_threads.start(mailbox, ReplicaHost(local.clone()), move || rounds);
     Ok(sender)
 }
 
@@ -127,21 +127,21 @@ pub(crate) async fn finish(backup: BackupSender) {
     }
 }
 
-fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> uploader::Wiring {
+fn uploader_wiring(target: Target, rule: KeepRule, local: &Arc<LocalMember>) -> uploader::Wiring {
     let runtime = tokio::runtime::Handle::current();
-    // Each closure below owns a handle of the replica.
-    let reader = replica.clone();
-    let identified = replica.clone();
-    let clock = ReplicaHost(replica.clone());
+    // Each closure below owns a handle of the member.
+    let reader = local.clone();
+    let identified = local.clone();
+    let clock = ReplicaHost(local.clone());
     uploader::Wiring {
         target,
         rule,
-        cluster_id: replica.settings().cluster_id,
-        member_id: replica.settings().member_id,
+        cluster_id: local.settings().cluster_id,
+        member_id: local.settings().member_id,
         identity: Box::new(move || identified.peer_client().identity().random),
-        storage: replica.storage().clone(),
-        view: replica.view().clone(),
-        timeline: replica.backup().timeline.clone(),
+        storage: local.storage().clone(),
+        view: local.view().clone(),
+        timeline: local.backup().timeline.clone(),
         wait_until_current: Box::new(move || {
             let reader = reader.clone();
             let read = async move { reader.linearizable_view(&Caller::MEMBER).await.map_err(|e| e.to_string()) };
@@ -149,13 +149,13 @@ fn uploader_wiring(target: Target, rule: KeepRule, replica: &Arc<Replica>) -> up
             view.map(drop).map_err(|e| format!("cannot compare the backup with the cluster: {e}"))
         }),
         clock_state: Box::new(move || clock.clock_state()),
-        metrics: replica.metrics().control.clone(),
+        metrics: local.metrics().control.clone(),
     }
 }
 
 /// The uploader and the file move to a thread for each job, and come back. The actor starts only one such job at a time.
 struct Effects {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     member: Arc<uploader::Wiring>,
     uploader: Cell<Option<Uploader>>,
     upload_worker: Worker,
@@ -166,9 +166,9 @@ impl Environment<Backup> for Effects {
     async fn run(&self, effect: Effect) -> Message {
         match effect {
             Effect::AskForStates(ids) => {
-                let members = self.replica.view().load().members.clone();
+                let members = self.local.view().load().members.clone();
                 let asked: Vec<_> = ids.into_iter().filter_map(|id| members.get(id)).collect();
-                let reports = self.replica.peer_client().reports(&asked, REPORT_TIMEOUT).await;
+                let reports = self.local.peer_client().reports(&asked, REPORT_TIMEOUT).await;
                 Message::States(reports.into_iter().map(|(id, report)| (id, report.backup)).collect())
             }
             Effect::Spill(blocks) => {
@@ -206,7 +206,7 @@ impl Environment<Backup> for Effects {
     }
 }
 
-struct ReplicaHost(Arc<Replica>);
+struct ReplicaHost(Arc<LocalMember>);
 
 impl Environment<Rounds> for ReplicaHost {
     async fn run(&self, ReadRound: ReadRound) -> rounds::Message {
@@ -266,7 +266,7 @@ impl Host for ReplicaHost {
     }
 }
 
-fn rank(replica: &Replica, member_id: u64) -> Rank {
-    let is_voter = replica.view().load().members.get(member_id).is_some_and(|member| !member.is_learner);
-    Rank { is_leader: member_id == replica.raft_status().read().leader, is_voter, member_id }
+fn rank(local: &LocalMember, member_id: u64) -> Rank {
+    let is_voter = local.view().load().members.get(member_id).is_some_and(|member| !member.is_learner);
+    Rank { is_leader: member_id == local.raft_status().read().leader, is_voter, member_id }
 }

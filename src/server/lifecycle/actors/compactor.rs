@@ -19,7 +19,7 @@ const COMPACT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Starts the compactor if the configuration asks for auto-compaction.
 pub(crate) fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) -> anyhow::Result<()> {
-    let (view, raft_status) = (node.replica.view().clone(), node.replica.raft_status().clone());
+    let (view, raft_status) = (node.local.view().clone(), node.local.raft_status().clone());
     let schedule = match config.retention().map_err(|e| anyhow!(e))? {
         Retention::Off => return Ok(()),
         Retention::Period(period) => Schedule::periodic(period.to_std(), Duration::ZERO, view.load().kv.revision),

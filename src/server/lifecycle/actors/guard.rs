@@ -73,19 +73,19 @@ struct Effects {
 impl Environment<Guard> for Effects {
     async fn run(&self, effect: Effect) -> Message {
         let node = &self.node;
-        let replica = &node.replica;
+        let local = &node.local;
         match effect {
             Effect::ReadDisks => {
                 let disks = self.disks.clone();
                 Message::DisksRead(Some(self.worker.run(move || disks.read()).await))
             }
             Effect::UpdateQueueDelay => {
-                let applied_index = replica.view().load().applied_index;
-                self.queue_delay.borrow_mut().update(replica.limits(), applied_index, Instant::now());
+                let applied_index = local.view().load().applied_index;
+                self.queue_delay.borrow_mut().update(local.limits(), applied_index, Instant::now());
                 Message::NoResult
             }
             Effect::Observe => Message::Observed(Box::new(observe(node).await)),
-            Effect::TryRead => Message::ReadTried(replica.catches_up_within(replica.settings().election_timeout).await),
+            Effect::TryRead => Message::ReadTried(local.catches_up_within(local.settings().election_timeout).await),
             Effect::AskMembers => {
                 let reports = node.members.current_reports().await;
                 Message::MembersAnswered(
@@ -97,20 +97,20 @@ impl Environment<Guard> for Effects {
                 Message::NoResult
             }
             Effect::RaiseSpaceAlarm => {
-                let (action, member_id) = (AlarmAction::Activate as i32, replica.settings().member_id);
+                let (action, member_id) = (AlarmAction::Activate as i32, local.settings().member_id);
                 let alarm = AlarmRequest { action, member_id, alarm: AlarmType::Nospace as i32 };
-                Message::AlarmRaised(replica.propose(&Caller::MEMBER, alarm).await.map(drop).map_err(|e| e.to_string()))
+                Message::AlarmRaised(local.propose(&Caller::MEMBER, alarm).await.map(drop).map_err(|e| e.to_string()))
             }
         }
     }
 }
 
 async fn observe(node: &Node) -> Observation {
-    let cluster = other_members::observe(&node.replica).await;
+    let cluster = other_members::observe(&node.local).await;
     let now = Instant::now();
     let actors = node.registry.actors();
     let mut needed_actors = actors.iter().filter(|actor| NEEDED_FOR_WRITES.contains(&actor.name));
-    let store = node.replica.storage().load();
+    let store = node.local.storage().load();
     Observation {
         has_joined: node.has_joined.initialized(),
         has_paused_writes: needed_actors.any(|actor| actor.controls.state() == ActorState::Paused),

@@ -29,7 +29,7 @@ struct NodeHost(Arc<Node>);
 
 impl Host for NodeHost {
     fn leases(&self) -> LeaseSet {
-        self.0.replica.view().load().leases.clone()
+        self.0.local.view().load().leases.clone()
     }
 
     fn backlog(&self) -> Option<Backlog> {
@@ -37,26 +37,26 @@ impl Host for NodeHost {
     }
 
     fn leading_term(&self) -> Option<u64> {
-        self.0.replica.raft_status().leading_term(self.0.replica.view())
+        self.0.local.raft_status().leading_term(self.0.local.view())
     }
 
     fn has_other_voters(&self) -> bool {
-        self.0.replica.view().load().members.conf_state().voters.len() > 1
+        self.0.local.view().load().members.conf_state().voters.len() > 1
     }
 
     fn leadership_change(&self, known: Option<u64>) -> LocalBoxFuture<'static, ()> {
-        self.0.replica.raft_status().clone().leadership_change(self.0.replica.view().clone(), known).boxed_local()
+        self.0.local.raft_status().clone().leadership_change(self.0.local.view().clone(), known).boxed_local()
     }
 
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64) {
         // If the proposal is refused, the leases are checkpointed at the next interval.
-        if let Err(e) = self.0.replica.propose_without_waiting(Some(term), LeaseCheckpointRequest { checkpoints }) {
+        if let Err(e) = self.0.local.propose_without_waiting(Some(term), LeaseCheckpointRequest { checkpoints }) {
             tracing::debug!("cannot propose lease checkpoints: {e}");
         }
     }
 
     fn record_revocation_delay(&mut self, delay: Duration) {
-        self.0.replica.metrics().lease_expiry_delays.with(&[]).record(delay);
+        self.0.local.metrics().lease_expiry_delays.with(&[]).record(delay);
     }
 }
 
@@ -68,8 +68,8 @@ impl Environment<LeaseExpirerActor<NodeHost>> for NodeHost {
 }
 
 async fn revoke(node: &Node, id: i64, term: u64) {
-    match node.replica.propose_as_leader(term, LeaseRevokeRequest { id }).await {
-        Ok(_) => node.replica.metrics().leases_expired.increment(1),
+    match node.local.propose_as_leader(term, LeaseRevokeRequest { id }).await {
+        Ok(_) => node.local.metrics().leases_expired.increment(1),
         // The lease no longer exists. The applier sends no notice after a failed revocation, so tell the expirer here
         // that the lease is gone.
         Err(Error::Request(request::Error::LeaseNotFound)) => {
@@ -97,7 +97,7 @@ mod tests {
         let node = Arc::new(node);
         NodeHost(node.clone()).checkpoint(vec![LeaseCheckpoint { id: 7, remaining_ttl: 20 }], 1);
         let checkpoints = vec![LeaseCheckpoint { id: 7, remaining_ttl: 0 }];
-        let clear = node.replica.propose(&Caller::MEMBER, LeaseCheckpointRequest { checkpoints });
+        let clear = node.local.propose(&Caller::MEMBER, LeaseCheckpointRequest { checkpoints });
         pin_mut!(clear);
         assert!((&mut clear).now_or_never().is_none());
         tokio::task::yield_now().await;

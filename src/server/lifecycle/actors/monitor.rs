@@ -81,15 +81,15 @@ pub(crate) fn start(
     node: &Arc<Node>,
     mailbox: MonitorMailbox,
 ) -> RunningMonitor {
-    let replica = &node.replica;
+    let local = &node.local;
     let wiring = Wiring {
-        member_id: replica.settings().member_id,
+        member_id: local.settings().member_id,
         name: config.name.clone(),
-        quota_bytes: replica.settings().quota_bytes,
-        view: replica.view().clone(),
+        quota_bytes: local.settings().quota_bytes,
+        view: local.view().clone(),
         started_at: Instant::now(),
         guard: handles.guard.clone(),
-        raft_status: replica.raft_status().clone(),
+        raft_status: local.raft_status().clone(),
         handle: handles.monitor.clone(),
     };
     let (history_file, history) =
@@ -159,7 +159,7 @@ impl Workers {
 impl Environment<Monitor> for Effects {
     async fn run(&self, effect: Effect) -> Message {
         let Self { node, config, files, history_file, incidents_file, workers } = self;
-        let replica = &node.replica;
+        let local = &node.local;
         match effect {
             Effect::InspectRaft => {
                 // Measure the delays first, because inspecting raft wakes its thread.
@@ -168,7 +168,7 @@ impl Environment<Monitor> for Effects {
                     .iter()
                     .filter(|thread| !watchdog::measures(thread))
                     .for_each(ThreadStats::measure_delay);
-                Message::RaftInspected(replica.inspect_raft().await.ok())
+                Message::RaftInspected(local.inspect_raft().await.ok())
             }
             Effect::SampleLoad => Message::LoadSampled(Some(sample_load(node))),
             Effect::Observe => Message::Observed(Box::new(observe(node))),
@@ -177,8 +177,8 @@ impl Environment<Monitor> for Effects {
                 Message::CertificatesRead(workers.certificates.run(move || files.read_certificates()).await)
             }
             Effect::CheckNextStart => {
-                let (config, replica) = (config.clone(), node.replica.clone());
-                let find = move || next_start::find_obstacles(&config, replica.peer_client().requested_certificate());
+                let (config, local) = (config.clone(), node.local.clone());
+                let find = move || next_start::find_obstacles(&config, local.peer_client().requested_certificate());
                 Message::NextStartChecked(workers.certificates.run(find).await)
             }
             Effect::CopyCounters => Message::CountersCopied(Arc::new(copy_counters(node))),
@@ -197,16 +197,16 @@ impl Environment<Monitor> for Effects {
                 Message::NoResult
             }
             Effect::LocateDeletion(revision) => {
-                let view = replica.view().clone();
+                let view = local.view().clone();
                 let locate = move || incidents::deleted_prefix(&view.load_full().kv, revision);
                 Message::DeletionLocated(revision, workers.computing.run(locate).await)
             }
             Effect::MeasurePrefixes => {
-                let view = replica.view().clone();
+                let view = local.view().clone();
                 Message::PrefixesMeasured(workers.computing.run(move || growth::measure(&view.load().kv.index)).await)
             }
             Effect::FindWriters => {
-                let found = node.authors.writers(&Caller::MEMBER, &replica.view().load_full(), Vec::new()).await;
+                let found = node.authors.writers(&Caller::MEMBER, &local.view().load_full(), Vec::new()).await;
                 Message::WritersFound(found.map(|(writers, _)| writers).unwrap_or_default())
             }
         }
@@ -225,7 +225,7 @@ fn sample_load(node: &Node) -> Sample {
 }
 
 fn copy_counters(node: &Node) -> EarlierCounters {
-    let (now, replica, registry) = (Instant::now(), &node.replica, &node.registry);
+    let (now, local, registry) = (Instant::now(), &node.local, &node.registry);
     EarlierCounters {
         copied_at: now,
         actors: registry.actors().iter().map(|actor| (actor.name, Work::of(actor, registry, now))).collect(),
@@ -236,18 +236,18 @@ fn copy_counters(node: &Node) -> EarlierCounters {
             .map(|thread| (thread.name.clone(), registry.thread_busy_time(thread, now)))
             .collect(),
         gate_waits: registry.gates().iter().map(|gate| (gate.name(), gate.wait_times().counts())).collect(),
-        call_waits: replica.metrics().call_waits.counts(),
+        call_waits: local.metrics().call_waits.counts(),
         calls: node.traffic.calls(),
-        failed_calls: replica.metrics().rpcs.failures(),
-        read_times: replica.metrics().read_times.counts(),
-        write_times: replica.metrics().write_times.counts(),
-        log_syncs: replica.metrics().wal_sync_times.with(&[]).counts(),
-        applied_index: replica.view().load().applied_index,
+        failed_calls: local.metrics().rpcs.failures(),
+        read_times: local.metrics().read_times.counts(),
+        write_times: local.metrics().write_times.counts(),
+        log_syncs: local.metrics().wal_sync_times.with(&[]).counts(),
+        applied_index: local.view().load().applied_index,
     }
 }
 
 fn measure_period(node: &Node, last: &Period) -> Period {
-    let metrics = node.replica.metrics();
+    let metrics = node.local.metrics();
     let (reads, writes) = (metrics.read_times.counts(), metrics.write_times.counts());
     Period {
         calls: node.traffic.calls(),
@@ -262,19 +262,19 @@ fn measure_period(node: &Node, last: &Period) -> Period {
 
 /// The core adds the fields that are left out here.
 fn observe(node: &Node) -> Observation {
-    let (now, replica) = (Instant::now(), &node.replica);
-    let view = replica.view().load();
-    let links = replica.member_connections().links();
+    let (now, local) = (Instant::now(), &node.local);
+    let view = local.view().load();
+    let links = local.member_connections().links();
     let members = view.members.iter().map(|member| {
-        let is_self = member.id == replica.settings().member_id;
+        let is_self = member.id == local.settings().member_id;
         let report = match is_self {
             true => {
-                MemberReport { flags: replica.settings().common_flags.clone(), ..MemberReport::new(false, Vec::new()) }
+                MemberReport { flags: local.settings().common_flags.clone(), ..MemberReport::new(false, Vec::new()) }
             }
-            false => replica.member_connections().report(member.id),
+            false => local.member_connections().report(member.id),
         };
-        let latency = replica.member_connections().latency(member.id);
-        let signs_of_life = replica.member_connections().signs_of_life(member.id);
+        let latency = local.member_connections().latency(member.id);
+        let signs_of_life = local.member_connections().signs_of_life(member.id);
         MemberObservation {
             id: member.id,
             client_urls: member.client_urls.clone(),
@@ -285,9 +285,9 @@ fn observe(node: &Node) -> Observation {
                 false => member.name.clone(),
             },
             is_learner: member.is_learner,
-            is_standby: replica.is_standby(member),
-            is_connected: is_self || replica.connected_since(member.id).is_some(),
-            connected_for: replica.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
+            is_standby: local.is_standby(member),
+            is_connected: is_self || local.connected_since(member.id).is_some(),
+            connected_for: local.connected_since(member.id).map(|since| now.saturating_duration_since(since)),
             signs_of_life,
             silent_for: Duration::ZERO,
             round_trip: latency.last_round_trip(),
@@ -298,35 +298,35 @@ fn observe(node: &Node) -> Observation {
             obstacle: report.obstacle,
             is_log_late: report.is_log_late,
             matched: None,
-            address_fault: replica.member_connections().address_fault(member.id),
+            address_fault: local.member_connections().address_fault(member.id),
             link: links.iter().find(|link| link.peer == hex(member.id)).cloned(),
             flags: report.flags,
-            reaches: other_members::reached_by(replica, member.id),
-            revision_difference: other_members::revision_difference(replica, member.id),
+            reaches: other_members::reached_by(local, member.id),
+            revision_difference: other_members::revision_difference(local, member.id),
             release: report.release,
             is_disk_full: report.is_disk_full,
             problems: report.problems,
             backup_difference: report
                 .backup_settings
-                .filter(|_| !replica.backup().url.is_empty())
-                .and_then(|other| replica.backup().settings.difference(other)),
+                .filter(|_| !local.backup().url.is_empty())
+                .and_then(|other| local.backup().settings.difference(other)),
         }
     });
-    let owners = replica.accounts().owners.reports(now);
-    let store = replica.storage().load();
+    let owners = local.accounts().owners.reports(now);
+    let store = local.storage().load();
     let shows_keys = !view.auth.is_enabled();
     Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
-        needs_write_to_compact: deletions::needs_write_to_compact(replica),
-        deletable_keys: deletions::deletable_keys(replica),
+        needs_write_to_compact: deletions::needs_write_to_compact(local),
+        deletable_keys: deletions::deletable_keys(local),
         counters: node.bottleneck_counters(now),
-        outcomes: replica.metrics().rpcs.outcomes.read(),
+        outcomes: local.metrics().rpcs.outcomes.read(),
         overload: Overload::find(&owners),
         holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),
         greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
-        slow_calls: replica.monitor().take_slow_calls(),
+        slow_calls: local.monitor().take_slow_calls(),
         bulk_writer: owners::bulk_writer(&owners),
         large_writer: owners::large_writer(&owners),
         greedy_reader: owners::greedy_reader(&owners),
@@ -343,17 +343,17 @@ fn observe(node: &Node) -> Observation {
 
 /// Runs the rules that need no memory of earlier observations.
 fn find_problems(node: &Node, owners: &[owners::Report], shows_keys: bool, now: Instant) -> Found {
-    let replica = &node.replica;
-    let mut found = replica.backup().status.load().problems.clone();
-    found.add_all(&kinds::STORE_DAMAGED, replica.storage().load().damage());
+    let local = &node.local;
+    let mut found = local.backup().status.load().problems.clone();
+    found.add_all(&kinds::STORE_DAMAGED, local.storage().load().damage());
     found.add_all(&kinds::SPACE_NOT_FREED, node.maintenance.store_writer.rewrite_failure());
     found.add_all(&kinds::NO_ROOM_FOR_SNAPSHOT, node.snapshotter.refusal(now));
-    found.add_all(&kinds::READS_SLOW, replica.limits().reader.describe_slowness(now));
+    found.add_all(&kinds::READS_SLOW, local.limits().reader.describe_slowness(now));
     found.add_all(&kinds::WATCHERS_BEHIND, node.watches.describe_slowest(shows_keys));
     found.add_all(&kinds::HEAVY_READS, owners::heavy_reads(owners, shows_keys));
     found.add_all(&kinds::PREFIX_FULL, node.full_prefixes(shows_keys));
     found.add_all(&kinds::BUDGET_REACHED, owners::reached_limits(owners));
-    found.add_all(&kinds::BUDGET_REACHED, replica.accounts().prefixes.reached_limits(now, shows_keys));
+    found.add_all(&kinds::BUDGET_REACHED, local.accounts().prefixes.reached_limits(now, shows_keys));
     found.add_all(&kinds::LIMIT_TOO_LOW, node.exhausted_knobs());
     found.add_all(&kinds::CALLS_FAIL, failing_owners::find(owners));
     found

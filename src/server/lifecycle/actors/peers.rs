@@ -166,8 +166,8 @@ mod tests {
     }
 
     fn raft_forwarder(node: &Node) -> RaftForwarder {
-        let Node { replica, removed, registry, .. } = node;
-        let (raft, raft_status, view) = (replica.raft(), replica.raft_status(), replica.view());
+        let Node { local, removed, registry, .. } = node;
+        let (raft, raft_status, view) = (local.raft(), local.raft_status(), local.view());
         let raft_forwarder = RaftForwarder::new(
             raft.clone(),
             raft_status.clone(),

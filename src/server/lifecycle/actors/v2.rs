@@ -16,7 +16,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(500);
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn start(actor_threads: &mut ActorThreads, node: &Arc<Node>) {
-    let actor = V2Expirer { view: node.replica.view().clone(), raft_status: node.replica.raft_status().clone() };
+    let actor = V2Expirer { view: node.local.view().clone(), raft_status: node.local.raft_status().clone() };
     let (_, mailbox) = Mailbox::new("v2", 1, usize::MAX);
     actor_threads.start(mailbox, node.clone(), move || actor);
 }

@@ -32,18 +32,14 @@ const SLOW_HASH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Starts the verifier. The member must have joined its cluster.
 pub(crate) fn start(actor_threads: &mut ActorThreads, config: &Config, node: &Arc<Node>) {
-    let (replica, checks_compactions) = (&node.replica, config.feature_gates.enabled("CompactHashCheck"));
+    let (local, checks_compactions) = (&node.local, config.feature_gates.enabled("CompactHashCheck"));
     let settings = Settings {
-        member_id: replica.settings().member_id,
+        member_id: local.settings().member_id,
         members_interval: (config.corrupt_check_time > GoDuration::ZERO).then(|| config.corrupt_check_time.to_std()),
         compactions_interval: checks_compactions.then(|| config.compact_hash_check_time.to_std()),
     };
-    let verifier = Verifier::new(
-        settings,
-        replica.view().clone(),
-        replica.raft_status().clone(),
-        replica.metrics().control.clone(),
-    );
+    let verifier =
+        Verifier::new(settings, local.view().clone(), local.raft_status().clone(), local.metrics().control.clone());
     let (_, mailbox) = Mailbox::new("verifier", 1, usize::MAX);
     actor_threads.start(mailbox, Effects(node.clone()), move || verifier);
 }
@@ -65,7 +61,7 @@ impl Environment<Verifier> for Effects {
                 Message::MembersAnswered(ask_members(node, &members).await.map_err(|e| format!("{e:#}")))
             }
             Effect::AskForCompaction { own, members } => {
-                let (mut answers, timeout) = (Vec::new(), node.replica.settings().request_timeout);
+                let (mut answers, timeout) = (Vec::new(), node.local.settings().request_timeout);
                 for member in &members {
                     answers.push((member.id, request_hash(node, member, own.hash_revision, false, timeout).await));
                 }
@@ -73,11 +69,9 @@ impl Environment<Verifier> for Effects {
             }
             Effect::RaiseAlarms(check, ids) => Message::Ended(check, raise_alarms(node, ids).await),
             Effect::Exit => {
-                let replica = node.replica.clone();
+                let local = node.local.clone();
                 let mark = move || {
-                    replica
-                        .backup()
-                        .mark_as_wrong(replica.peer_client().identity().random, replica.settings().member_id);
+                    local.backup().mark_as_wrong(local.peer_client().identity().random, local.settings().member_id);
                 };
                 let _ = tokio::time::timeout(Duration::from_secs(3), jobs::run_on_thread("backup-mark", mark)).await;
                 actd_kit::actor::shell::exit()
@@ -87,8 +81,8 @@ impl Environment<Verifier> for Effects {
 }
 
 fn revision_differences(node: &Node) -> RevisionDifferences {
-    let difference = |member: &Member| Some((member.id, other_members::revision_difference(&node.replica, member.id)?));
-    node.replica.view().load().members.iter().filter_map(difference).collect()
+    let difference = |member: &Member| Some((member.id, other_members::revision_difference(&node.local, member.id)?));
+    node.local.view().load().members.iter().filter_map(difference).collect()
 }
 
 async fn hash_slowly(node: &Node) -> Result<SlowHash, String> {
@@ -107,7 +101,7 @@ async fn ask_voter(node: &Node, voter: &Member, revision: i64, skips_etcd: bool)
     // Only actd supports v2 keys. A member that does not confirm this support is assumed to run etcd.
     let is_skipped = skips_etcd && node.v2.is_supported_by(voter).await != Some(true);
     let hash = if is_skipped { None } else { request_hash(node, voter, revision, true, SLOW_HASH_TIMEOUT).await };
-    VoterAnswer { id: voter.id, hash, runs_etcd: !node.replica.member_connections().report(voter.id).runs_actd() }
+    VoterAnswer { id: voter.id, hash, runs_etcd: !node.local.member_connections().report(voter.id).runs_actd() }
 }
 
 async fn ask_members(node: &Arc<Node>, members: &[Member]) -> anyhow::Result<LeaderHashes> {
@@ -120,7 +114,7 @@ async fn ask_members(node: &Arc<Node>, members: &[Member]) -> anyhow::Result<Lea
         }
     }
     // After this read, this member has applied all revisions that the others have reported.
-    node.replica.linearizable_view(&Caller::MEMBER).await?;
+    node.local.linearizable_view(&Caller::MEMBER).await?;
     Ok(LeaderHashes { before, others, after: own_hash(node).await? })
 }
 
@@ -135,9 +129,9 @@ async fn raise_alarms(node: &Node, ids: Vec<u64>) -> Result<(), String> {
 
 /// Fails if another member has different data at the same revision.
 pub(crate) async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
-    let own_id = node.replica.settings().member_id;
+    let own_id = node.local.settings().member_id;
     let own = own_hash(node).await?;
-    let members = node.replica.view().load().members.clone();
+    let members = node.local.view().load().members.clone();
     for member in members.iter().filter(|member| member.id != own_id) {
         // Skip members that do not respond, are behind, or have compacted to another revision.
         let Some(other) = request_hash(node, member, own.revision, false, HASH_TIMEOUT).await else { continue };
@@ -155,12 +149,12 @@ pub(crate) async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
 
 /// Hashes the current data of this member.
 async fn own_hash(node: &Arc<Node>) -> anyhow::Result<MemberHash> {
-    let reader = node.replica.clone();
+    let reader = node.local.clone();
     let scan = move || {
         let view = reader.view().load_full();
         reader.read(view, |view| hash::compute_hash_kv(&view.kv, &**reader.storage(), 0))
     };
-    let (view, hash_kv) = node.replica.limits().member_hashes.run_blocking(scan).await??;
+    let (view, hash_kv) = node.local.limits().member_hashes.run_blocking(scan).await??;
     Ok(MemberHash { revision: view.kv.revision, compact_revision: hash_kv.compact_revision, hash: hash_kv.hash })
 }
 
@@ -173,8 +167,7 @@ async fn request_hash(
     slowly: bool,
     timeout: Duration,
 ) -> Option<MemberHash> {
-    let ask =
-        |url| node.replica.peer_client().hash_kv(url, node.replica.settings().cluster_id, revision, slowly, timeout);
+    let ask = |url| node.local.peer_client().hash_kv(url, node.local.settings().cluster_id, revision, slowly, timeout);
     let answer = client::ask_member(&member.peer_urls, ask).await;
     let client::HashKv { revision, compact_revision, hash, .. } =
         answer.inspect_err(|e| tracing::debug!("cannot get a member's hash: {e}")).ok()?;

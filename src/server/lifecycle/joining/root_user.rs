@@ -122,7 +122,7 @@ impl Root {
 /// it was done before.
 pub(crate) async fn enable_authentication(node: &Node, root: Option<&Root>) {
     let Some(Root { password, .. }) = root else { return };
-    while !node.replica.view().load().auth.is_enabled() {
+    while !node.local.view().load().auth.is_enabled() {
         match create_root_and_enable(node, password).await {
             Ok(()) => tracing::info!("authentication is enabled"),
             Err(Error::Request(request::Error::Stopped)) => break,

@@ -20,7 +20,7 @@ pub(crate) fn defragment_at_start(node: &Node, config: &Config) {
         return;
     }
     let threshold_bytes = config.bootstrap_defrag_threshold_megabytes.saturating_mul(1 << 20);
-    let freeable_bytes = node.replica.storage().load().dead_bytes();
+    let freeable_bytes = node.local.storage().load().dead_bytes();
     if freeable_bytes >= threshold_bytes {
         tracing::info!(freeable_bytes, threshold_bytes, "defragmenting the store in the background");
         node.maintenance.store_writer.defragment();
@@ -51,14 +51,14 @@ pub(crate) async fn wait_for_first_files(config: &Config) {
 /// Publishes this member's name and client URLs. If it is the only member, also sets the cluster version. After each
 /// start, these are the first entries that this member adds to the log.
 pub(crate) async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> anyhow::Result<()> {
-    let member = node.replica.settings().member_id;
+    let member = node.local.settings().member_id;
     let urls: Vec<String> = config.advertise_client_urls.iter().map(ToString::to_string).collect();
     let attempt = || async {
         // Wait for a leader, and until all committed entries are applied, because they contain the member list.
-        let raft = node.replica.raft_status().until(|now| now.leader != 0).await;
-        node.replica.view().until(|view| view.applied_index >= raft.commit && view.members.get(member).is_some()).await;
+        let raft = node.local.raft_status().until(|now| now.leader != 0).await;
+        node.local.view().until(|view| view.applied_index >= raft.commit && view.members.get(member).is_some()).await;
         let oldest_release = node.members.oldest_release().await;
-        node.replica
+        node.local
             .propose_readable_by(oldest_release, None, bootstrap::publish_request(member, &config.name, &urls))
             .await
     };
@@ -79,7 +79,7 @@ pub(crate) async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> 
             },
         }
     }
-    if let Some(term) = node.replica.raft_status().term_if_only_member() {
+    if let Some(term) = node.local.raft_status().term_if_only_member() {
         // A single member does not need the versions of others. It sets the cluster version before it serves clients,
         // so that every client sees this version.
         if let Err(e) = node.members.update_cluster_version(term).await {

@@ -26,7 +26,7 @@ use arc_swap::ArcSwap;
 use tokio::{task::AbortHandle, time::Instant};
 
 use super::ROW_COST;
-use crate::node::{Error, Replica};
+use crate::node::{Error, LocalMember};
 
 /// A download may stall for as long.
 const KEEP_TIME: Duration = Duration::from_secs(60);
@@ -54,10 +54,10 @@ enum Rows {
 }
 
 impl KeptRows {
-    pub(super) fn start(replica: Arc<Replica>, source: Source, cursor: &RangeCursor, next: NextCompaction) -> Self {
+    pub(super) fn start(local: Arc<LocalMember>, source: Source, cursor: &RangeCursor, next: NextCompaction) -> Self {
         let rows = ArcSwap::from_pointee(Rows::InStore(next.clone()));
         let shared = Arc::new(Shared { revision: cursor.revision(), rows, checks_since_chunk: 0.into() });
-        let task = tokio::spawn(shared.clone().run(replica, source, cursor.clone(), next));
+        let task = tokio::spawn(shared.clone().run(local, source, cursor.clone(), next));
         Self { shared, task: task.abort_handle() }
     }
 
@@ -92,18 +92,18 @@ impl Shared {
         self.rows.store(Arc::new(rows));
     }
 
-    async fn run(self: Arc<Self>, replica: Arc<Replica>, source: Source, cursor: RangeCursor, next: NextCompaction) {
-        let earlier_defragmentations = replica.defragmentations.load(Relaxed);
+    async fn run(self: Arc<Self>, local: Arc<LocalMember>, source: Source, cursor: RangeCursor, next: NextCompaction) {
+        let earlier_defragmentations = local.defragmentations.load(Relaxed);
         let pinned = self.wait_until_passed(next).await;
         let end = Instant::now() + KEEP_TIME;
         // Compactions can follow each other much faster than the checks below.
-        if !replica.limits.free_memory.is_short() {
+        if !local.limits.free_memory.is_short() {
             self.set(Rows::Kept(pinned.clone()));
             // If the reader is overloaded, the list keeps all rows, which is as correct.
-            if let Ok(narrowed) = narrow(&replica, source, cursor, pinned).await {
+            if let Ok(narrowed) = narrow(&local, source, cursor, pinned).await {
                 self.set(Rows::Kept(Arc::new(narrowed)));
             }
-            while Instant::now() < end && !self.must_give_way(&replica, earlier_defragmentations) {
+            while Instant::now() < end && !self.must_give_way(&local, earlier_defragmentations) {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         }
@@ -124,23 +124,22 @@ impl Shared {
     }
 
     /// One check. Returns whether somebody needs the memory or the disk space of the rows.
-    fn must_give_way(&self, replica: &Replica, earlier_defragmentations: u64) -> bool {
-        let guard = replica.guard.state();
-        if guard.is_disk_full || replica.limits.free_memory.is_short() {
+    fn must_give_way(&self, local: &LocalMember, earlier_defragmentations: u64) -> bool {
+        let guard = local.guard.state();
+        if guard.is_disk_full || local.limits.free_memory.is_short() {
             return true;
         }
-        let is_space_wanted =
-            guard.is_space_short() || replica.defragmentations.load(Relaxed) > earlier_defragmentations;
+        let is_space_wanted = guard.is_space_short() || local.defragmentations.load(Relaxed) > earlier_defragmentations;
         is_space_wanted && self.checks_since_chunk.fetch_add(1, Relaxed) >= STALLED_CHECKS
     }
 }
 
 async fn narrow(
-    replica: &Replica,
+    local: &LocalMember,
     source: Source,
     cursor: RangeCursor,
     pinned: Arc<PinnedView>,
 ) -> Result<PinnedView, Error> {
-    let admitted = replica.limits.reader.enter(ReadKind::Search, source, cursor.keys_left() * ROW_COST).await?;
+    let admitted = local.limits.reader.enter(ReadKind::Search, source, cursor.keys_left() * ROW_COST).await?;
     Ok(admitted.run(move || cursor.narrow(&pinned)).await?)
 }

@@ -28,7 +28,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::{Delivery, FIRST_PART_KEYS_MAX, ROW_COST, kept_rows::KeptRows, newest_view, read_permitted};
-use crate::node::{Caller, Error, KeyRequest, Replica, key_use::KeyUse};
+use crate::node::{Caller, Error, KeyRequest, LocalMember, key_use::KeyUse};
 
 /// A row that is larger than these limits is a chunk of its own.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ const SMALL_CHUNK_BYTES: usize = 32 << 10;
 const SEND_TIME_MAX: Duration = Duration::from_millis(20);
 
 pub struct List {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     caller: Caller,
     /// The first key of the range. Its prefixes are charged for the bytes.
     key: Bytes,
@@ -87,12 +87,12 @@ struct Turn {
 
 impl List {
     pub(super) async fn begin(
-        replica: &Arc<Replica>,
+        local: &Arc<LocalMember>,
         caller: &Caller,
         request: &RangeRequest,
         delivery: Delivery,
     ) -> Result<Box<Self>, Error> {
-        let sum = replica.view.load().kv.index.summary(KeyRange::new(&request.key, &request.range_end));
+        let sum = local.view.load().kv.index.summary(KeyRange::new(&request.key, &request.range_end));
         let rows = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
@@ -102,33 +102,33 @@ impl List {
         // To compute the length of a message, the first step visits all its rows.
         let visited_rows = if delivery == Delivery::Stream { 0 } else { rows };
         let (queued, turn) =
-            stages::during(Stage::Gate, Turn::wait(replica, caller, visited_rows, rows * row_cost)).await?;
-        let (replica, caller, request) = (replica.clone(), caller.clone(), request.clone());
+            stages::during(Stage::Gate, Turn::wait(local, caller, visited_rows, rows * row_cost)).await?;
+        let (local, caller, request) = (local.clone(), caller.clone(), request.clone());
         let read_first = move || {
             // IMPORTANT: before the view. Otherwise a compaction in between would be missed.
-            let next_compaction = replica.view.next_compaction();
-            let view = newest_view(&replica, &caller, KeyRequest::Range(&request))?;
+            let next_compaction = local.view.next_compaction();
+            let view = newest_view(&local, &caller, KeyRequest::Range(&request))?;
             let keys_max = if delivery == Delivery::Stream { FIRST_PART_KEYS_MAX } else { usize::MAX };
             // The length and the first chunk come from one view. It is newer than `view` if a compaction came in between.
             let read = |view: &View| {
-                let mut cursor = RangeCursor::new(&view.kv, &*replica.storage, &request)?;
-                let header = replica.header_of(view);
+                let mut cursor = RangeCursor::new(&view.kv, &*local.storage, &request)?;
+                let header = local.header_of(view);
                 let form = match delivery {
                     Delivery::OneMessage => Form::message(&cursor, view, header),
                     Delivery::Stream => {
                         Form::Stream { keys_max, checked_auth_revision: view.auth.revision_if_enabled() }
                     }
                 };
-                let rows = cursor.next_chunk(&view.kv, &*replica.storage, keys_max, turn.bytes_max())?;
+                let rows = cursor.next_chunk(&view.kv, &*local.storage, keys_max, turn.bytes_max())?;
                 Ok((cursor, Some(header), form, rows))
             };
             let (cursor, header, form, rows) =
-                read_permitted(&replica, &caller, KeyRequest::Range(&request), view, read)??;
-            replica.metrics.store.ranges.increment(1);
-            KeyUse::range(&request).count_read(&replica, &caller, 0);
+                read_permitted(&local, &caller, KeyRequest::Range(&request), view, read)??;
+            local.metrics.store.ranges.increment(1);
+            KeyUse::range(&request).count_read(&local, &caller, 0);
             let key = request.key;
             let list = Self {
-                replica,
+                local,
                 caller,
                 key,
                 cursor,
@@ -144,7 +144,7 @@ impl List {
         let (mut list, rows, next_compaction, turn) = queued.run(read_first).await??;
         if delivery == Delivery::OneMessage && !list.cursor.is_done() {
             let source = list.caller.source();
-            list.kept_rows = Some(KeptRows::start(list.replica.clone(), source, &list.cursor, next_compaction));
+            list.kept_rows = Some(KeptRows::start(list.local.clone(), source, &list.cursor, next_compaction));
         }
         list.first = Some(list.make_chunk(rows, turn)?);
         Ok(list)
@@ -165,22 +165,22 @@ impl List {
         }
         if self.cursor.is_done() {
             if let Form::Stream { checked_auth_revision, .. } = self.form {
-                self.replica.view.load().auth.check_unchanged(checked_auth_revision)?;
+                self.local.view.load().auth.check_unchanged(checked_auth_revision)?;
             }
             return Ok(None);
         }
         let cost_left = self.cursor.keys_left() * self.row_cost;
-        let (queued, turn) = Turn::wait(&self.replica, &self.caller, self.previous_rows, cost_left).await?;
+        let (queued, turn) = Turn::wait(&self.local, &self.caller, self.previous_rows, cost_left).await?;
         let read = move || Ok::<_, Error>((self.read_rows(turn.bytes_max())?, self, turn));
         let (rows, mut list, turn) = queued.run(read).await??;
         Ok(Some((list.make_chunk(rows, turn)?, list)))
     }
 
     fn read_rows(&mut self, bytes_max: usize) -> Result<RangeResponse, Error> {
-        let Self { replica, cursor, .. } = self;
+        let Self { local, cursor, .. } = self;
         let keys_max = if let Form::Stream { keys_max, .. } = self.form { keys_max } else { usize::MAX };
-        let next = |view: &View| cursor.next_chunk(&view.kv, &*replica.storage, keys_max, bytes_max);
-        let read = replica.read(replica.view.load_full(), next);
+        let next = |view: &View| cursor.next_chunk(&view.kv, &*local.storage, keys_max, bytes_max);
+        let read = local.read(local.view.load_full(), next);
         let rows = match (read, self.kept_rows.as_ref().and_then(KeptRows::for_next_chunk)) {
             (Err(mvcc::Error::Compacted), Some(pinned)) => {
                 sim::count_branch("a list goes on after a compaction");
@@ -205,12 +205,12 @@ impl List {
                     left.ok_or_else(|| Error::Storage("damaged key row: its size differs from the index".into()))?;
             }
             Form::Stream { keys_max, .. } => {
-                *keys_max = next_part_keys(*keys_max, bytes, self.replica.settings.max_request_bytes)
+                *keys_max = next_part_keys(*keys_max, bytes, self.local.settings.max_request_bytes)
             }
         }
         self.previous_rows = rows.kvs.len();
         self.caller.count_rows(rows.kvs.len());
-        self.replica.accounts.prefixes.count_response(self.caller.runtime_number(), &self.key, None, bytes);
+        self.local.accounts.prefixes.count_response(self.caller.runtime_number(), &self.key, None, bytes);
         let permits = ChunkPermits {
             _memory: self.caller.memory().hold_response(bytes),
             _is_unsent: (bytes > SMALL_CHUNK_BYTES).then(|| release_when_sent(turn.list_permit)),
@@ -231,7 +231,7 @@ impl Form {
 impl Turn {
     /// Waits until the caller may read a chunk, for which it visits about `rows` rows. `cost_left` is for the rest of its list.
     async fn wait(
-        replica: &Replica,
+        local: &LocalMember,
         caller: &Caller,
         rows: usize,
         cost_left: usize,
@@ -240,7 +240,7 @@ impl Turn {
         let chunk_bytes =
             || if clients.spare_response_bytes() >= CHUNK_BYTES { CHUNK_BYTES } else { SMALL_CHUNK_BYTES };
         let enter_lists =
-            || replica.limits.reader.enter(ReadKind::List, source(caller, cost_left), rows * ROW_COST + chunk_bytes());
+            || local.limits.reader.enter(ReadKind::List, source(caller, cost_left), rows * ROW_COST + chunk_bytes());
         let with_memory = |AdmittedRead { queued, permit }, reserved| (queued, Self { list_permit: permit, reserved });
         // In this order, the many lists that wait for their turn hold no memory.
         let admitted = enter_lists().await?;

@@ -55,7 +55,7 @@ use self::{
     query::{Found, Query},
 };
 use super::{
-    Answer, Caller, Error, Keys, Replica, WholeMemory, key_request::KeyRequest, key_use::Branches, span_attributes,
+    Answer, Caller, Error, Keys, LocalMember, WholeMemory, key_request::KeyRequest, key_use::Branches, span_attributes,
     validate,
 };
 use crate::admission::{self, budgets, responses, shedding::Queue};
@@ -117,9 +117,9 @@ impl Keys {
         query: &Q,
         delivery: Delivery,
     ) -> Result<Answer<Q::Response>, Error> {
-        let replica = &self.replica;
+        let local = &self.local;
         let request = query.request();
-        request.validate(&replica.settings)?;
+        request.validate(&local.settings)?;
         stages::describe(Class::Read, request.first_key());
         let traced_caller = match (request, delivery) {
             (KeyRequest::Range(range), Delivery::Stream) => {
@@ -127,19 +127,19 @@ impl Keys {
             }
             _ => query.begin_span(caller),
         };
-        let caller = &*admission::admit_read(replica, traced_caller, request).await?;
+        let caller = &*admission::admit_read(local, traced_caller, request).await?;
         let began = Instant::now();
         let check = |access: Access| request.check_permission(access);
-        let mut view = replica.checked_view(caller, query.is_serializable(), check).await?;
+        let mut view = local.checked_view(caller, query.is_serializable(), check).await?;
         // A read round can end the wait of many reads at once. Their responses may not all fit into memory.
         if caller.memory().must_wait() {
             drop(view);
             stages::during(Stage::Gate, caller.memory().wait_for_memory()).await;
-            view = newest_view(replica, caller, request)?;
+            view = newest_view(local, caller, request)?;
         }
         let read_began = Instant::now();
         stages::enter(Stage::Read, read_began);
-        let result = match execute(replica, caller, view, query, short_limits(request, delivery), Fetch::Memory)? {
+        let result = match execute(local, caller, view, query, short_limits(request, delivery), Fetch::Memory)? {
             Ok(found) if found.bytes < LARGE_BYTES => Ok(Answer::Short(self.finish(caller, query, found))),
             attempt => {
                 let read = Read { keys: self.clone(), caller: caller.clone(), query: query.clone(), delivery };
@@ -149,25 +149,25 @@ impl Keys {
         let ended = Instant::now();
         stages::enter(Stage::Respond, ended);
         if Q::KIND == RequestKind::Range {
-            replica.metrics.range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
+            local.metrics.range_times_by_success[usize::from(result.is_ok())].record(ended - read_began);
         }
-        replica.metrics.record_request(Q::KIND, result.is_ok(), ended - began);
+        local.metrics.record_request(Q::KIND, result.is_ok(), ended - began);
         result
     }
 
     /// Counts a read whose rows are complete.
     fn finish<Q: Query>(&self, caller: &Caller, query: &Q, found: Found<Q::Response>) -> Q::Response {
-        let replica = &self.replica;
+        let local = &self.local;
         // Like etcd, count each compare as a range, and count a transaction only if it has more than one compare or range.
-        replica.metrics.store.ranges.increment(found.lookups);
+        local.metrics.store.ranges.increment(found.lookups);
         if found.lookups > 1 {
-            replica.metrics.store.txns.increment(1);
+            local.metrics.store.txns.increment(1);
         }
         caller.count_rows(found.rows);
         // The first range is charged for the whole response.
         let mut bytes = found.bytes;
         query.request().for_each_use(Branches::Expected, &mut |read| {
-            read.count_read(replica, caller, std::mem::take(&mut bytes));
+            read.count_read(local, caller, std::mem::take(&mut bytes));
         });
         if let KeyRequest::Range(range) = query.request() {
             if found.rows >= LIST_ROWS_MIN {
@@ -191,28 +191,28 @@ fn short_limits(request: KeyRequest<'_>, delivery: Delivery) -> ReadLimits {
 }
 
 /// Returns the newest view for a read that has waited, if the caller still has the permission.
-fn newest_view(replica: &Replica, caller: &Caller, request: KeyRequest<'_>) -> Result<Arc<View>, Error> {
-    let view = replica.view.load_full();
-    replica.check_again(caller, &view, |access| request.check_permission(access))?;
+fn newest_view(local: &LocalMember, caller: &Caller, request: KeyRequest<'_>) -> Result<Arc<View>, Error> {
+    let view = local.view.load_full();
+    local.check_again(caller, &view, |access| request.check_permission(access))?;
     Ok(view)
 }
 
-/// Like [`Replica::read`], for a view with which the caller's permission was checked. The outer error means that the read had to be
+/// Like [`LocalMember::read`], for a view with which the caller's permission was checked. The outer error means that the read had to be
 /// repeated with a newer view, in which the caller lacks it.
 fn read_permitted<T>(
-    replica: &Replica,
+    local: &LocalMember,
     caller: &Caller,
     request: KeyRequest<'_>,
     view: Arc<View>,
     read: impl FnMut(&View) -> Result<T, mvcc::Error>,
 ) -> Result<Result<T, mvcc::Error>, Error> {
     let checked_index = view.applied_index;
-    let (view, found) = match replica.read(view, read) {
+    let (view, found) = match local.read(view, read) {
         Ok(read) => read,
         Err(e) => return Ok(Err(e)),
     };
     if view.applied_index != checked_index {
-        replica.check_again(caller, &view, |access| request.check_permission(access))?;
+        local.check_again(caller, &view, |access| request.check_permission(access))?;
     }
     Ok(Ok(found))
 }
@@ -221,15 +221,15 @@ fn read_permitted<T>(
 type Attempt<Q> = Result<Found<<Q as Query>::Response>, mvcc::Error>;
 
 fn execute<Q: Query>(
-    replica: &Replica,
+    local: &LocalMember,
     caller: &Caller,
     view: Arc<View>,
     query: &Q,
     limits: ReadLimits,
     fetch: Fetch,
 ) -> Result<Attempt<Q>, Error> {
-    read_permitted(replica, caller, query.request(), view, |view| {
-        query.execute(&view.kv, &*replica.storage, limits, fetch, replica.header_of(view))
+    read_permitted(local, caller, query.request(), view, |view| {
+        query.execute(&view.kv, &*local.storage, limits, fetch, local.header_of(view))
     })
 }
 
@@ -258,7 +258,7 @@ impl<Q: Query> Read<Q> {
             if needs_disk { self.in_queue(Queue::DiskReads, completing).await? } else { completing.await? };
         let bytes = found.as_ref().map(|found| found.bytes);
         if bytes.is_none_or(|bytes| bytes >= LARGE_BYTES) {
-            budgets::wait(budgets::check_large_response(&keys.replica, caller, Some(query.request()))?).await;
+            budgets::wait(budgets::check_large_response(&keys.local, caller, Some(query.request()))?).await;
         }
         let has_memory =
             |bytes| bytes < LARGE_BYTES || caller.memory().all().response_gate().try_enter(bytes).is_some();
@@ -276,18 +276,18 @@ impl<Q: Query> Read<Q> {
 
     async fn read_long(self: Arc<Self>) -> Result<Answer<Q::Response>, Error> {
         let Self { keys, caller, query, .. } = &*self;
-        let replica = &keys.replica;
+        let local = &keys.local;
         stages::describe(Class::List, query.request().first_key());
         let mut has_few_rows = false;
         if let KeyRequest::Range(range) = query.request() {
             caller.note_list(&range.key, &range.range_end);
             if RangeCursor::supports(range) {
-                return List::begin(replica, caller, range, self.delivery).await.map(Answer::Chunks);
+                return List::begin(local, caller, range, self.delivery).await.map(Answer::Chunks);
             }
             has_few_rows = (1..=FEW_ROWS_MAX).contains(&range.limit);
         }
-        let rows = query.count_visited_keys(&replica.view.load().kv) as usize;
-        replica.accounts.prefixes.count(
+        let rows = query.count_visited_keys(&local.view.load().kv) as usize;
+        local.accounts.prefixes.count(
             caller.runtime_number(),
             query.request().first_key(),
             [(Count::ScannedRows, rows)],
@@ -303,7 +303,7 @@ impl<Q: Query> Read<Q> {
 
     /// Runs `steps`, unless the read is shed before them.
     async fn in_queue<T>(&self, queue: Queue, steps: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let queued = self.keys.replica.limits.shedding.arrive(queue, &self.caller)?;
+        let queued = self.keys.local.limits.shedding.arrive(queue, &self.caller)?;
         let result = steps.await?;
         queued.finish();
         Ok(result)
@@ -332,12 +332,12 @@ impl<Q: Query> Read<Q> {
     }
 
     async fn reserve(&self, bytes: usize) -> Result<WholeMemory, Error> {
-        let replica = &self.keys.replica;
-        let free_memory = &replica.limits.free_memory;
+        let local = &self.keys.local;
+        let free_memory = &local.limits.free_memory;
         // At the gate, a hopeless read would delay all that come after it.
         free_memory.check_limit(bytes as u64).map_err(Error::NoMemoryForRead)?;
-        let permit = responses::reserve_whole(replica, &self.caller, bytes).await?;
-        let timeout = replica.settings.request_timeout;
+        let permit = responses::reserve_whole(local, &self.caller, bytes).await?;
+        let timeout = local.settings.request_timeout;
         let reserving = tokio::time::timeout(timeout, free_memory.reserve(bytes as u64));
         let reserved = reserving.await.map_err(|_| Error::TooManyLongResponses { timeout })?;
         Ok(WholeMemory { permit, reservation: reserved.map_err(Error::NoMemoryForRead)? })
@@ -353,21 +353,20 @@ impl<Q: Query> Read<Q> {
                 return Ok(WholeAttempt::Grown(estimate));
             }
         }
-        let attempt =
-            execute(&self.keys.replica, &self.caller, view, &self.query, ReadLimits::NONE, Fetch::DiskInBulk)?;
+        let attempt = execute(&self.keys.local, &self.caller, view, &self.query, ReadLimits::NONE, Fetch::DiskInBulk)?;
         Ok(WholeAttempt::Found(attempt?))
     }
 
     fn estimate(&self, view: &View) -> Estimate {
-        Estimate { revision: view.kv.revision, bytes: self.query.estimate_bytes(&view.kv, &*self.keys.replica.storage) }
+        Estimate { revision: view.kv.revision, bytes: self.query.estimate_bytes(&view.kv, &*self.keys.local.storage) }
     }
 
     fn newest_view(&self) -> Result<Arc<View>, Error> {
-        newest_view(&self.keys.replica, &self.caller, self.query.request())
+        newest_view(&self.keys.local, &self.caller, self.query.request())
     }
 
     fn execute(&self, limits: ReadLimits, fetch: Fetch) -> Result<Attempt<Q>, Error> {
-        execute(&self.keys.replica, &self.caller, self.newest_view()?, &self.query, limits, fetch)
+        execute(&self.keys.local, &self.caller, self.newest_view()?, &self.query, limits, fetch)
     }
 
     /// Repeats an attempt that lacked rows in memory, as a read of `kind`. Returns `None` if the read exceeds `limits`.
@@ -395,7 +394,7 @@ impl<Q: Query> Read<Q> {
         job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let source = if kind == ReadKind::List { list::source(&self.caller, cost) } else { self.caller.source() };
-        let admitted = stages::during(Stage::Gate, self.keys.replica.limits.reader.enter(kind, source, cost)).await?;
+        let admitted = stages::during(Stage::Gate, self.keys.local.limits.reader.enter(kind, source, cost)).await?;
         let read = self.clone();
         Ok(admitted.run(move || job(&read)).await?)
     }
@@ -423,8 +422,8 @@ mod tests {
         let mut get = std::pin::pin!(node.keys.range(&stranger, &request));
         assert!((&mut get).now_or_never().is_none());
 
-        let first_view = Arc::downgrade(&node.replica.view.load_full());
-        enable_authentication(&node.replica);
+        let first_view = Arc::downgrade(&node.local.view.load_full());
+        enable_authentication(&node.local);
         assert!(first_view.upgrade().is_none(), "the waiting get keeps its view");
         drop(unread);
         assert_eq!(get.await.err(), Some(auth::Error::UserEmpty.into()));

@@ -9,13 +9,13 @@ use futures_util::future::OptionFuture;
 use tokio::runtime::Handle;
 
 use super::steps;
-use crate::node::{Caller, Error, Replica, pending_write::OnLateResponse};
+use crate::node::{Caller, Error, LocalMember, pending_write::OnLateResponse};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Withdraws the key of a call when it is dropped.
 pub(super) struct Cleanup {
-    replica: Arc<Replica>,
+    local: Arc<LocalMember>,
     caller: Caller,
     name: Bytes,
     lease: i64,
@@ -24,8 +24,8 @@ pub(super) struct Cleanup {
 }
 
 impl Cleanup {
-    pub(super) fn new(replica: Arc<Replica>, caller: &Caller, name: Bytes, lease: i64) -> Self {
-        Self { replica, caller: caller.as_root(), name, lease, create_revision: None }
+    pub(super) fn new(local: Arc<LocalMember>, caller: &Caller, name: Bytes, lease: i64) -> Self {
+        Self { local, caller: caller.as_root(), name, lease, create_revision: None }
     }
 
     pub(super) fn armed(mut self, create_revision: i64) -> Self {
@@ -39,8 +39,8 @@ impl Cleanup {
 
     /// Returns the work that a drop starts. It does no harm to do it twice.
     pub(super) fn run(&self) -> OptionFuture<impl Future<Output = ()> + use<>> {
-        let Self { replica, caller, name, lease, create_revision } = self;
-        create_revision.map(|revision| withdraw(replica.clone(), caller.clone(), name.clone(), *lease, revision)).into()
+        let Self { local, caller, name, lease, create_revision } = self;
+        create_revision.map(|revision| withdraw(local.clone(), caller.clone(), name.clone(), *lease, revision)).into()
     }
 
     /// For a call that is canceled in its first transaction. If it has only adopted the key, an earlier call withdraws it.
@@ -56,7 +56,7 @@ impl Cleanup {
     }
 
     fn all_members_put_adopted_keys(&self) -> bool {
-        let Replica { view, settings, member_connections, .. } = &*self.replica;
+        let LocalMember { view, settings, member_connections, .. } = &*self.local;
         let view = view.load();
         let mut others = view.members.iter().filter(|member| member.id != settings.member_id && member.is_started());
         others.all(|member| member_connections.report(member.id).puts_adopted_keys)
@@ -75,12 +75,11 @@ impl Drop for Cleanup {
 }
 
 /// Retries until the transaction is applied, or the key is gone.
-async fn withdraw(replica: Arc<Replica>, caller: Caller, name: Bytes, lease: i64, create_revision: i64) {
+async fn withdraw(local: Arc<LocalMember>, caller: Caller, name: Bytes, lease: i64, create_revision: i64) {
     let key = steps::key_of(&name, lease);
-    let exists =
-        || replica.view.load().kv.index.get(&key, i64::MAX).is_some_and(|meta| meta.created == create_revision);
+    let exists = || local.view.load().kv.index.get(&key, i64::MAX).is_some_and(|meta| meta.created == create_revision);
     while exists() {
-        match replica.propose(&caller, steps::withdraw_request(&name, &key, create_revision)).await {
+        match local.propose(&caller, steps::withdraw_request(&name, &key, create_revision)).await {
             Ok(_) => return,
             Err(e @ (Error::Request(request::Error::Stopped) | Error::RequestTooLarge)) => {
                 let key = String::from_utf8_lossy(&key);

@@ -145,7 +145,7 @@ impl Recipes {
     }
 
     async fn send_leader(&self, leaders: &LeaderSender, revision: i64, kv: RawKeyValue) {
-        let header = Some(self.watches.replica.header(revision, self.watches.replica.raft_status.read().term));
+        let header = Some(self.watches.local.header(revision, self.watches.local.raft_status.read().term));
         // Sending fails if the observer has disconnected. In this case the task ends.
         let _ = leaders.send(Ok(LeaderResponse { header, kv: Some(kv) })).await;
     }

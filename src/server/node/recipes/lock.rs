@@ -28,7 +28,7 @@ impl Recipes {
     /// Deletes the key of a lock. The caller need not hold the lock (LE-12).
     pub async fn unlock(&self, caller: &Caller, request: UnlockRequest) -> Result<UnlockResponse, Error> {
         let UnlockRequest { key } = request;
-        let may_read = self.keys.replica.check_permission(caller, |access| access.check_read(&key, &[])).await.is_ok();
+        let may_read = self.keys.local.check_permission(caller, |access| access.check_read(&key, &[])).await.is_ok();
         let header = match may_read {
             true => self.release(caller, &key, None).await?,
             // As in etcd, the permission to write is enough. A compare would need more.

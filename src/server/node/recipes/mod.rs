@@ -128,7 +128,7 @@ impl Recipes {
         value: Bytes,
     ) -> Result<(Candidate, Cleanup), Error> {
         let request = steps::compete_request(name, lease, value);
-        let new_cleanup = || Cleanup::new(self.keys.replica.clone(), caller, name.clone(), lease);
+        let new_cleanup = || Cleanup::new(self.keys.local.clone(), caller, name.clone(), lease);
         // The router cancels the call at its deadline. Raft must wait longer, because the cleanup needs the result.
         let patient_caller = caller.without_deadline().with_class(Class::Recipe);
         let on_late_response = Some(new_cleanup().after_late_response());
@@ -168,7 +168,7 @@ impl Recipes {
     }
 
     fn missing_key_error(&self, candidate: &Candidate) -> Error {
-        let has_lease = self.keys.replica.view.load().leases.contains(candidate.record.lease);
+        let has_lease = self.keys.local.view.load().leases.contains(candidate.record.lease);
         if has_lease { Error::KeyDeleted } else { Error::SessionExpired }
     }
 
@@ -182,7 +182,7 @@ impl Recipes {
         let is_own = create_revision.map(|revision| Compare::created_at(key, revision));
         let deletion = TxnRequest::when(is_own).then(DeleteRangeRequest::from(key));
         // If this member is behind, the first attempt fails and returns the current revision.
-        let known = self.keys.replica.view.load().kv.index.get(key, i64::MAX);
+        let known = self.keys.local.view.load().kv.index.get(key, i64::MAX);
         let mut mod_revision = known.map_or(0, |meta| meta.modified.main);
         let attempts = if sim::has(Bug::LateUnlockDeletesNewerKey) { 0 } else { GUARDED_RELEASES_MAX };
         for _ in 0..attempts {
@@ -207,7 +207,7 @@ impl Recipes {
     }
 
     async fn watch(&self, caller: &Caller, create: WatchCreateRequest) -> Result<WatchEvents, Error> {
-        self.watches.replica.check_watch(caller, &create.key, &create.range_end).await?;
+        self.watches.local.check_watch(caller, &create.key, &create.range_end).await?;
         let (requests, responses) = self.watches.open(caller).await.ok_or(Error::WatchEnded)?;
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         requests.send(request, None).await.map(|_| WatchEvents(responses)).ok_or(Error::WatchEnded)

@@ -38,11 +38,11 @@ pub(crate) struct Effects {
 
 impl Environment<MembershipCore> for Effects {
     async fn run(&self, effect: Effect) -> Message {
-        let Node { replica, members, v2, .. } = &*self.node;
+        let Node { local, members, v2, .. } = &*self.node;
         match effect {
-            Effect::StopRaft => Message::RaftStopped(replica.stop_raft(Instant::now() + STOP_TIMEOUT).await),
+            Effect::StopRaft => Message::RaftStopped(local.stop_raft(Instant::now() + STOP_TIMEOUT).await),
             Effect::AskStranger(url) => {
-                let client = replica.peer_client().without_identity();
+                let client = local.peer_client().without_identity();
                 // This is the only linearizable read on etcd's peer port.
                 let read =
                     client.downgrade_enabled(&url, QUORUM_TIMEOUT).and_then(|_| client.members(&url, QUORUM_TIMEOUT));
@@ -54,14 +54,14 @@ impl Environment<MembershipCore> for Effects {
             }
             Effect::RemoveDeadPods => Message::PodsChecked(members.remove_dead_pods().await.map_err(failure)),
             Effect::CallFormerMembers { urls, caller } => {
-                let cluster_id = replica.settings().cluster_id;
+                let cluster_id = local.settings().cluster_id;
                 let answers =
-                    ask_all(&urls, |url| replica.peer_client().announce(url, cluster_id, &caller, CALL_TIMEOUT)).await;
+                    ask_all(&urls, |url| local.peer_client().announce(url, cluster_id, &caller, CALL_TIMEOUT)).await;
                 Message::FormerMembersCalled(urls.into_iter().zip(answers).collect())
             }
             Effect::AskForReports => Message::Reports(members.current_reports().await),
             Effect::ReadMembers => {
-                let view = replica.linearizable_view(&Caller::MEMBER).await;
+                let view = local.linearizable_view(&Caller::MEMBER).await;
                 Message::MembersRead(view.ok().map(|view| view.members.clone()))
             }
             Effect::SaveIdentity(identity) => {
@@ -82,14 +82,14 @@ impl Environment<MembershipCore> for Effects {
                 Message::V2Support(join_all(asked).await.into_iter().flatten().collect())
             }
             Effect::InspectLeader => {
-                Message::LeaderInspected(replica.inspect_raft().await.map(|raft| raft.idle_leader()).map_err(failure))
+                Message::LeaderInspected(local.inspect_raft().await.map(|raft| raft.idle_leader()).map_err(failure))
             }
             Effect::ChangeMembers { term, change } => {
                 Message::MembersChanged(members.change_as_leader(term, change).await.map_err(failure))
             }
             Effect::AskForPromotion { url, request } => {
-                let answer = replica.peer_client().join(&url, &request, PROMOTION_TIMEOUT).await;
-                let all: Vec<_> = replica.view().load().members.iter().cloned().collect();
+                let answer = local.peer_client().join(&url, &request, PROMOTION_TIMEOUT).await;
+                let all: Vec<_> = local.view().load().members.iter().cloned().collect();
                 let answer = match (answer, self.root.as_ref().zip(request.promote)) {
                     (Err(e), Some((root, id))) if Root::can_help(&e) => {
                         let log = |e: &_| {
@@ -110,7 +110,7 @@ impl Environment<MembershipCore> for Effects {
             ),
             Effect::EndDowngrade { term } => {
                 let request = DowngradeInfoSetRequest { enabled: false, ver: String::new() };
-                Message::DowngradeEnded(replica.propose_as_leader(term, request).await.map(drop).map_err(failure))
+                Message::DowngradeEnded(local.propose_as_leader(term, request).await.map(drop).map_err(failure))
             }
         }
     }
@@ -119,7 +119,7 @@ impl Environment<MembershipCore> for Effects {
 impl Effects {
     /// Returns false if there is no valid request.
     async fn accept_recovery_request(&self, last_index: u64) -> io::Result<bool> {
-        let (dir, member_id) = (self.config.member_path(), self.node.replica.settings().member_id);
+        let (dir, member_id) = (self.config.member_path(), self.node.local.settings().member_id);
         // This thread must only read, because a stopping member does not wait for it.
         let read = move || recovery_file::is_requested(&dir, member_id, last_index, unix_time().as_secs());
         if !jobs::run_on_thread("recovery-check", read).await? {

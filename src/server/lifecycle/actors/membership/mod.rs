@@ -40,13 +40,13 @@ impl RunningMembership {
         ((sender, mailbox), identity): Parts,
         root: Option<Root>,
     ) -> Self {
-        let (replica, monitor, final_state) = (&node.replica, handles.monitor.clone(), Arc::new(SetOnce::new()));
+        let (local, monitor, final_state) = (&node.local, handles.monitor.clone(), Arc::new(SetOnce::new()));
         let has_joined = config.standby || config.initial_cluster_state != "new";
         let initial = join::initial_cluster(config).ok().filter(|_| has_joined);
         let settings = Settings {
-            cluster_id: replica.settings().cluster_id,
-            member_id: replica.settings().member_id,
-            is_standby: replica.settings().is_standby,
+            cluster_id: local.settings().cluster_id,
+            member_id: local.settings().member_id,
+            is_standby: local.settings().is_standby,
             joins_by_itself: config.joins_by_itself(),
             has_created_alone: created_alone::is_recorded(config),
             is_pod: config.discovery_kubernetes,
@@ -57,9 +57,9 @@ impl RunningMembership {
         let replace_after_ms = config.replace_after.to_std().as_millis() as u64;
         let repair = Repair::new(config.heartbeat_interval_ms, config.election_ticks(), replace_after_ms);
         let wiring = Wiring {
-            view: replica.view().clone(),
-            raft_status: replica.raft_status().clone(),
-            connections: replica.member_connections().clone(),
+            view: local.view().clone(),
+            raft_status: local.raft_status().clone(),
+            connections: local.member_connections().clone(),
             identity,
             is_leaving: handles.is_stopping.clone(),
             removed: node.removed.clone(),

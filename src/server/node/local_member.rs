@@ -1,6 +1,6 @@
 //! This member, as its operations see it: its settings, its view, and its access to the cluster's log.
 //!
-//! All services of [`super::Node`] share one [`Replica`]. It has the three steps that they have in common:
+//! All services of [`super::Node`] share one [`LocalMember`]. It has the three steps that they have in common:
 //! `permissions.rs` identifies the caller and checks its permissions, `propose.rs` writes a request into the log, and
 //! `views.rs` selects the view for a read.
 
@@ -95,7 +95,7 @@ pub struct Feature {
 }
 
 /// Only `node` can send to raft. Other modules propose, read and authorize through the methods.
-pub struct Replica {
+pub struct LocalMember {
     pub(super) settings: Settings,
     /// The newest applied state.
     pub(super) view: ViewCell,
@@ -123,7 +123,7 @@ pub struct Replica {
     pub(super) defragmentations: AtomicU64,
 }
 
-impl Replica {
+impl LocalMember {
     pub(crate) fn record_stages(&self, ended: &Ended<'_>) {
         self.metrics.stages.record(ended, &self.monitor);
     }
