@@ -12,7 +12,7 @@ mod file;
 pub mod flags;
 pub mod gates;
 mod help;
-mod load;
+mod sources;
 mod validate;
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
@@ -26,7 +26,7 @@ use actd_kit::{
 use actd_replica::backup::settings::{BackupUrl, KeepRule};
 pub use file::{parse_limits_file, parse_tuning};
 pub use gates::FeatureGates;
-pub use load::{Exit, StartupAction, load};
+pub use sources::{Exit, StartupAction, load};
 pub use validate::Retention;
 
 /// The commit from which actd was built. Only known in packages.

@@ -10,7 +10,7 @@ use actd_kit::{
 
 use super::{
     Config, flags, gates,
-    load::{Draft, Source},
+    sources::{Draft, Source},
 };
 
 /// Minimum for the timeouts of connections between members. As in etcd, lower values are raised to this minimum only if

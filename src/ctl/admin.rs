@@ -22,7 +22,7 @@ use actd_client::{
     Client,
     admin::{
         keys::MissingMember,
-        load::{LoadReport, MemberConnection},
+        load_report::{LoadReport, MemberConnection},
         problems::STEPPED_ASIDE,
     },
 };

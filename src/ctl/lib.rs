@@ -32,7 +32,7 @@ use crate::{
     bench::check,
     cluster::{alarms, endpoints, members, migrate, recover, users},
     files::{export, save},
-    inspect::{actors, blame, bundle, doctor, du, limits, slow_log, top},
+    inspect::{actors, blame, bundle, doctor, du, limit_command, slow_log, top},
     keys::{concurrency, kv, leases, migrate_v2, mirror, txn, watch},
 };
 
@@ -57,7 +57,7 @@ static ACTDCTL: Command = Command::new(
             &slow_log::SLOWLOG,
             &du::DU,
             &blame::BLAME,
-            &limits::LIMIT,
+            &limit_command::LIMIT,
             &actors::ACTORS,
             &bundle::BUNDLE,
         ],

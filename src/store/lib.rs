@@ -4,7 +4,7 @@
 //! - [`request`] lists what an entry can contain, and how it is encoded.
 //! - [`mvcc`] has the keys with their revisions, [`lease`] the leases, [`auth`] users and roles, [`v2`] the keys of the old API.
 //! - [`lease_expirer`] renews leases on the leader, and decides when they expire.
-//! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`limits`] has those of operators.
+//! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`stored_limits`] has the limits that operators have set.
 //! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files are written.
 //! - [`watch_hub`] sends changes to watchers.
 
@@ -13,12 +13,12 @@ pub mod auth;
 pub mod cluster;
 pub mod lease;
 pub mod lease_expirer;
-pub mod limits;
 pub mod metrics;
 pub mod mvcc;
 mod protobuf;
 pub mod request;
 pub mod storage;
+pub mod stored_limits;
 pub mod text;
 pub mod v2;
 pub mod watch_hub;

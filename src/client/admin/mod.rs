@@ -6,12 +6,12 @@ pub mod incidents;
 pub mod keys;
 pub mod limits;
 pub mod links;
-pub mod load;
+pub mod load_report;
 pub mod problems;
 pub mod slow_log;
 
 use links::Link;
-use load::{OwnerLoad, PrefixLoad};
+use load_report::{OwnerLoad, PrefixLoad};
 use problems::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -70,9 +70,9 @@ pub struct MemberStatus {
     pub owners: Vec<OwnerLoad>,
     pub prefixes: Vec<PrefixLoad>,
     /// As in `/actors`.
-    pub parts: Vec<load::Part>,
+    pub parts: Vec<load_report::Part>,
     /// As in `/actors`.
-    pub latencies: Vec<load::Latency>,
+    pub latencies: Vec<load_report::Latency>,
     /// The last log entry that this member has synced. It may have applied later ones.
     pub last_index: u64,
     /// The term of the entry at `last_index`.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{keys::MissingMember, load::StageTime};
+use super::{keys::MissingMember, load_report::StageTime};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

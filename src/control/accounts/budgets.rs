@@ -2,7 +2,7 @@
 //! bytes a prefix may have.
 //!
 //! The member that receives a request checks them, and never the applier. So members that run etcd do not enforce them.
-//! [`super::limits`] decides which values are in force.
+//! [`super::limits_in_force`] decides which values are in force.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,7 +21,7 @@ use actd_store::{
 };
 use arc_swap::ArcSwap;
 
-use super::limits::Limits;
+use super::limits_in_force::Limits;
 
 /// The budgets that are in force on this member.
 #[derive(Debug, Default)]

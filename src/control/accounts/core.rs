@@ -12,7 +12,7 @@ use actd_kit::actor::{
 };
 use actd_store::{
     apply::{View, ViewCell},
-    limits::{self, END_OF_TRIAL, Record, Version},
+    stored_limits::{self, END_OF_TRIAL, Record, Version},
 };
 use tokio::sync::oneshot;
 
@@ -21,7 +21,7 @@ use super::{
     audit::QueuedLine,
     authors::{Author, Change},
     budgets::{FullPrefix, PublishedBudgets},
-    limits::{
+    limits_in_force::{
         Difference, Limits,
         local::{Local, Login},
     },
@@ -117,7 +117,7 @@ pub struct Refusal {
 }
 
 pub enum Effect {
-    Propose(limits::Change),
+    Propose(stored_limits::Change),
     /// A linearizable read, to check the authors of this number of changes.
     Read(usize),
     /// Replaces the file. The time is that to which the remaining times refer.
@@ -265,7 +265,7 @@ impl AccountsCore {
         let ended = cluster.records.iter().filter(|record| local.remaining_ms(record) == Some(0));
         let ended: Vec<u64> = ended.map(|trial| trial.unix_micros).collect();
         if !ended.is_empty() {
-            self.propose(limits::Change::EndTrials(ended), turn);
+            self.propose(stored_limits::Change::EndTrials(ended), turn);
         }
     }
 
@@ -279,12 +279,12 @@ impl AccountsCore {
         let is_own_row_old = view.limits.version < self.limits.cluster.version;
         let has_peer_with_old_row = || earlier.version.index > 0 && (self.peers)().into_iter().any(is_old);
         if is_own_row_old || has_peer_with_old_row() {
-            self.propose(limits::Change::Repeat(limits::Table::clone(&self.limits.cluster)), turn);
+            self.propose(stored_limits::Change::Repeat(stored_limits::Table::clone(&self.limits.cluster)), turn);
         }
     }
 
     /// A failed proposal is repeated at a later tick.
-    fn propose(&mut self, change: limits::Change, turn: &mut Turn<Self>) {
+    fn propose(&mut self, change: stored_limits::Change, turn: &mut Turn<Self>) {
         if self.has_caught_up && !mem::replace(&mut self.is_proposing, true) {
             turn.run(Effect::Propose(change), NO_TIMEOUT, Message::Proposed);
         }

@@ -1,6 +1,6 @@
 //! The actor `accounts`: who sends requests, what they may send, and what they have done.
 //!
-//! It owns the [`limits`] and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
+//! It owns the [limits](limits_in_force) and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
 //! It also finds expired tokens, which the applier then removes. No request for keys waits for it. Requests share the handle [`Accounts`] with it:
 //!
 //! | a request | how |
@@ -28,7 +28,7 @@ pub mod audit;
 pub mod authors;
 pub mod budgets;
 pub mod core;
-pub mod limits;
+pub mod limits_in_force;
 pub mod owners;
 pub mod prefixes;
 pub(crate) mod records;
@@ -38,7 +38,7 @@ mod tests;
 use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
 
 use actd_kit::actor::{Mailbox, Owner, Permit, Sender, timers::unix_time, tuning::Tuning};
-use actd_store::limits::Record;
+use actd_store::stored_limits::Record;
 use metrics::Counter;
 use tokio::sync::oneshot;
 
@@ -47,7 +47,7 @@ use self::{
     authors::{Author, Change},
     budgets::PublishedBudgets,
     core::{Control, Message, Queues, Refusal, Search},
-    limits::local::Login,
+    limits_in_force::local::Login,
     owners::Owners,
     prefixes::Prefixes,
     records::{Added, RecordSender},

@@ -12,7 +12,7 @@ use std::{
 
 use actd_client::admin::{
     limits::{Kind, Suggestion, format_bytes},
-    load::OwnerLoad,
+    load_report::OwnerLoad,
     problems::{Details, WATCHERS},
 };
 use actd_kit::{

@@ -25,7 +25,7 @@ use std::{
 };
 
 use actd_client::admin::{
-    load::{OTHER_KEYS, PrefixLoad},
+    load_report::{OTHER_KEYS, PrefixLoad},
     problems::Details,
 };
 use actd_kit::actor::{Owner, RateLimits, ReachedLimit, tuning::PrefixBudget};

@@ -9,7 +9,7 @@ use actd_client::admin::limits::Kind as LimitKind;
 use actd_kit::actor::{Actor, Gate, Turn, tuning::Setting, turn::Request};
 use actd_store::{
     apply::{View, ViewCell},
-    limits::{Change as LimitChange, Table, Version},
+    stored_limits::{Change as LimitChange, Table, Version},
 };
 use futures_util::FutureExt;
 
@@ -17,7 +17,7 @@ use super::{
     audit::Kind,
     budgets::FullPrefix,
     core::{AccountsCore, Effect},
-    limits::{Limits, local::Local},
+    limits_in_force::{Limits, local::Local},
     *,
 };
 

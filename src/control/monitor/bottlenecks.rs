@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::load::BOTTLENECK_SHARE;
+use actd_client::admin::load_report::BOTTLENECK_SHARE;
 use actd_kit::actor::stopwatch::Stopwatch;
 
 pub(crate) use self::advice::{MANY_LEASES, Reason, millis};

@@ -18,9 +18,9 @@ use actd_store::{
 
 use super::{
     Control, Effect, Found, Handle, Health, Message, Period, Timer, incidents,
-    load::Sample,
     main_writer::{MainWriter, Store},
     problems::{Detector, Observation, format_time, log_changes, silence::Silences},
+    rates::Sample,
 };
 use crate::{
     guard::{

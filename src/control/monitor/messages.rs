@@ -10,8 +10,8 @@ use super::{
     Found, Period,
     counters::EarlierCounters,
     incidents::{Event, Log},
-    load::Sample,
     problems::Observation,
+    rates::Sample,
 };
 use crate::monitor::history::{History, Record};
 

@@ -26,11 +26,11 @@ pub mod counters;
 pub mod files;
 pub mod history;
 pub mod incidents;
-pub mod load;
 mod main_writer;
 mod messages;
 pub(crate) mod periods;
 pub mod problems;
+pub mod rates;
 pub mod slow_log;
 #[cfg(test)]
 mod tests;
@@ -39,7 +39,7 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::admin::{
     links::Link,
-    load::Latency,
+    load_report::Latency,
     problems::{Problem, REQUESTS_FAIL, Scope, Severity},
 };
 use actd_kit::actor::{Mailbox, Sender};
@@ -48,7 +48,7 @@ use arc_swap::{ArcSwap, Guard};
 
 use self::{
     bottlenecks::{RankedPart, Totals},
-    load::Load,
+    rates::Load,
     slow_log::{SlowCall, SlowLog},
 };
 pub use self::{

@@ -10,7 +10,7 @@ use actd_kit::actor::{Environment, stepped::SteppedActor};
 use actd_replica::raft::Inspection;
 use actd_store::apply::{View, ViewCell};
 
-use super::{load::Sample, *};
+use super::{rates::Sample, *};
 
 /// What the monitor finds outside, and what it has done there.
 #[derive(Default)]

@@ -12,12 +12,12 @@ use actd_kit::go::Url;
 use actd_replica::snapshot::{Error, bbolt::Reader, download, restore::build_member, rewrite::Changes};
 use actd_store::{
     cluster::{bootstrap::InitialCluster, ids::hex},
-    limits::Table,
     mvcc::{Revision, hash::LIMITS_KEY, store::SCHEDULED_COMPACT_KEY},
     storage::{
         Bucket,
         layout::{RESTORE_DIR, has_store},
     },
+    stored_limits::Table,
 };
 use bytes::Bytes;
 use clap::Args;

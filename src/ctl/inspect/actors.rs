@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     limits::{Kind, KnobLoad},
-    load::{ActorLoad, LoadReport, Part, StageTime},
+    load_report::{ActorLoad, LoadReport, Part, StageTime},
     problems::{DISK_SLOW, Problem, SLOW_REQUESTS},
 };
 use actd_kit::actor::placement::kind_of;

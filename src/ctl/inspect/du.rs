@@ -12,7 +12,7 @@ use actd_client::admin::{
 use base64::{Engine, prelude::BASE64_STANDARD};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::load::percent;
+use super::cluster_load::percent;
 use crate::{
     admin::{Admin, missing_text},
     connect::Call,

@@ -3,10 +3,10 @@
 pub(crate) mod actors;
 pub(crate) mod blame;
 pub(crate) mod bundle;
+mod cluster_load;
 pub(crate) mod doctor;
 pub(crate) mod du;
 mod incidents;
-pub(crate) mod limits;
-mod load;
+pub(crate) mod limit_command;
 pub(crate) mod slow_log;
 pub(crate) mod top;

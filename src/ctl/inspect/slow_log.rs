@@ -3,7 +3,7 @@
 use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     limits::format_bytes,
-    load::StageTime,
+    load_report::StageTime,
     slow_log::{SlowLog, SlowRequest},
 };
 use actd_replica::backup::format_second;

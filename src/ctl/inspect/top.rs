@@ -11,7 +11,7 @@ use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     keys::MissingMember,
     limits::format_bytes,
-    load::LoadReport,
+    load_report::LoadReport,
     problems::{MEMBER_TROUBLE, Problem, Severity},
 };
 use actd_kit::go::GoDuration;
@@ -26,7 +26,7 @@ use ratatui::{
 };
 use serde_json::{Value, json};
 
-use super::load::{ClusterLoad, MemberShare, OWNER_HEADINGS, PREFIX_HEADINGS, percent, rate};
+use super::cluster_load::{ClusterLoad, MemberShare, OWNER_HEADINGS, PREFIX_HEADINGS, percent, rate};
 use crate::{
     admin::{Admin, Answers, missing_text},
     connect::Call,

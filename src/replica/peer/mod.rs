@@ -172,7 +172,7 @@ pub struct MemberReport {
     #[serde(skip_serializing_if = "is_default")]
     pub problems: Vec<String>,
     /// The member's applied index, and the version of the limits in its store at that index.
-    pub limits: (u64, actd_store::limits::Version),
+    pub limits: (u64, actd_store::stored_limits::Version),
     /// Whether the member ships the continuous backup, or could.
     pub backup: ShipperState,
     /// The name of the last object that the member has uploaded.

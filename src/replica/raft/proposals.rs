@@ -521,7 +521,7 @@ mod tests {
         assert!(answers.is_empty());
         proposals.reject_if_applier_lags(12, 10, 12, &mut answers);
         assert_eq!((answers.len(), proposals.count()), (3, 1));
-        proposals.queue(proposal(5, actd_store::limits::Change::Set(Vec::new()), now));
+        proposals.queue(proposal(5, actd_store::stored_limits::Change::Set(Vec::new()), now));
         proposals.reject_if_applier_lags(13, 10, 12, &mut answers);
         assert_eq!(errors(answers), vec![Error::TooManyRequests; 4]);
     }

@@ -321,7 +321,7 @@ impl<'a> Importer<'a> {
                         Ok(false)
                     });
                 }
-                LIMITS_KEY => _ = actd_store::limits::Table::decode(value).ok()?,
+                LIMITS_KEY => _ = actd_store::stored_limits::Table::decode(value).ok()?,
                 CONSISTENT_INDEX => self.index = u64::from_be_bytes(value.as_ref().try_into().ok()?),
                 TERM => self.term = u64::from_be_bytes(value.as_ref().try_into().ok()?),
                 SCHEDULED_COMPACT_KEY | FINISHED_COMPACT_KEY => {

@@ -13,7 +13,7 @@ use std::{
 
 use actd_client::admin::{
     limits::{GateLoad, Kind, KnobLoad},
-    load::{ActorLoad, LoadReport, MemberConnection, MemberLoad, Part},
+    load_report::{ActorLoad, LoadReport, MemberConnection, MemberLoad, Part},
 };
 use actd_control::{
     accounts::owners,
@@ -36,7 +36,7 @@ use http::{Method, Request, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{cluster::role, json_response, limits};
+use super::{cluster::role, json_response, limit_endpoints};
 use crate::{
     api::Handler,
     connection::{ServedEndpoints, origin},
@@ -114,7 +114,7 @@ async fn read(handler: &Handler, endpoints: ServedEndpoints, request: &Request<(
                 authorized_client(handler, request, false).await.map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
             }
             match name {
-                "limits" => Ok(json!(limits::report(node).await?)),
+                "limits" => Ok(json!(limit_endpoints::report(node).await?)),
                 _ => Ok(json!(node.keys_behind_problems())),
             }
         }
@@ -136,7 +136,7 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
     // Clients on this machine can resume an actor without a login, because nobody can log in while raft, the log writer
     // or the applier is paused.
     let only_resumes = request.uri().path().starts_with("/actors/")
-        && parse::<limits::StateChange>(&body).is_ok_and(|new| new.state == ActorState::Running);
+        && parse::<limit_endpoints::StateChange>(&body).is_ok_and(|new| new.state == ActorState::Running);
     let (caller, audited) = (handler.http_caller(request.headers()), format!("PATCH {}", request.uri().path()));
     let author = authorized_client(handler, request, only_resumes).await.map_err(|reason| {
         audit::record_denial(handler.node.local.accounts(), &caller, &audited, &reason);
@@ -144,8 +144,8 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
     })?;
     let node = &handler.node;
     let answer = match request.uri().path().split('/').collect::<Vec<_>>()[..] {
-        ["", "limits"] => json!(limits::change(node, &caller, parse(&body)?, author).await?),
-        ["", "actors", name] => json!(limits::change_state(node, name, parse(&body)?, author).await?),
+        ["", "limits"] => json!(limit_endpoints::change(node, &caller, parse(&body)?, author).await?),
+        ["", "actors", name] => json!(limit_endpoints::change_state(node, name, parse(&body)?, author).await?),
         _ => {
             return Err((
                 StatusCode::NOT_FOUND,

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_client::admin::load::OTHER_KEYS;
+use actd_client::admin::load_report::OTHER_KEYS;
 use actd_control::accounts::{
     owners::{self, Totals},
     prefixes::{self, Count},

@@ -27,7 +27,7 @@ pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod incidents;
 pub(crate) mod leave;
-mod limits;
+mod limit_endpoints;
 pub(crate) mod load_metrics;
 pub(crate) mod metrics;
 pub(crate) mod pprof;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use actd_client::{
     admin::{
         keys::MissingMember,
-        load::StageTime,
+        load_report::StageTime,
         slow_log::{SlowLog, SlowRequest},
     },
     prefix_end,

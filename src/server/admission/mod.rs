@@ -22,7 +22,7 @@
 //! | 8 | has `ignore_value` | the gate of each prefix with a quota | | [`mod@write`] |
 //! | 9 | keeps the applier busy | `long_writes` | | [`plan`], [`branches`] |
 //! | 10 | deletes, copies or returns much | memory that others have reserved | it cannot fit | [`memory`] |
-//! | 11 | any | `proposals` | `gate_timeout` has passed | [`limits`], [`queue_delay`] |
+//! | 11 | any | `proposals` | `gate_timeout` has passed | [`gates`], [`queue_delay`] |
 //! | 12 | adds keys or bytes | a quota that others have reserved | the prefix is full | [`mod@write`] |
 //! | 13 | deletes many keys | | no quorum has the disk space | [`deletions`] |
 //!
@@ -44,8 +44,8 @@ mod branches;
 pub(crate) mod budgets;
 mod class;
 pub(crate) mod deletions;
+pub(crate) mod gates;
 mod large_write_lock;
-pub(crate) mod limits;
 mod memory;
 mod plan;
 pub(crate) mod queue_delay;
@@ -58,7 +58,7 @@ pub(crate) mod write;
 use std::borrow::Cow;
 
 pub(crate) use class::Class;
-pub use limits::Limits;
+pub use gates::Limits;
 use shedding::Queue;
 
 use crate::node::{Caller, Error, KeyRequest, LocalMember};

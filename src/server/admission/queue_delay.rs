@@ -9,7 +9,7 @@ use std::{
 
 use actd_kit::actor::{Knob, Stats, tuning::AUTO};
 
-use super::{Limits, limits::PROPOSALS_MAX};
+use super::{Limits, gates::PROPOSALS_MAX};
 
 /// With fewer writes in progress, a member would spend most of its time on fsyncs and wake-ups.
 const SLOTS_MIN: usize = 16;

@@ -82,7 +82,7 @@ use self::{
 };
 pub use self::{joining::auto_join::set_data_aside, start::ready};
 use crate::{
-    admission::limits::whole_answers_bytes,
+    admission::gates::whole_answers_bytes,
     api::status::to_status,
     connection::ServedEndpoints,
     http::{

@@ -12,12 +12,12 @@ use actd_store::{
     apply,
     auth::{ROOT, User},
     cluster::{Change, Members, Version, learners},
-    limits,
     request::{
         self, LoggedRequest, Replicated, Request, Response, Ticket,
         log_format::Mark,
         stages::{self, Stage},
     },
+    stored_limits,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -122,7 +122,7 @@ impl LocalMember {
         self: &Arc<Self>,
         caller: &Caller,
         user: &str,
-        change: limits::Change,
+        change: stored_limits::Change,
     ) -> Result<(), Error> {
         let caller = &caller.with_class(Class::Priority);
         let user = User::Named { name: user.into(), revision: None };

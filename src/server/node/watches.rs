@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use actd_client::admin::{load::OTHER_KEYS, problems::Details};
+use actd_client::admin::{load_report::OTHER_KEYS, problems::Details};
 use actd_store::watch_hub::{
     self,
     hints::{Hint, PrefixId},

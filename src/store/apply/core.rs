@@ -17,7 +17,6 @@ use crate::{
     cluster::{Change as MemberChange, Members, Version},
     lease::{self, Leases},
     lease_expirer::LeaseNotice,
-    limits,
     mvcc::{
         self,
         change::Change,
@@ -32,7 +31,7 @@ use crate::{
         log_format::{Mark, with_enough_stack},
     },
     storage::{Backlog, Bucket, Storage, WriteBatch},
-    v2,
+    stored_limits, v2,
 };
 
 /// Key in `Bucket::Meta`. Its value is the index of the last applied entry: 8 bytes, big-endian.
@@ -98,7 +97,7 @@ pub struct Applier {
     members: Members,
     auth: Auth,
     v2: Arc<v2::Store>,
-    limits: Arc<limits::Table>,
+    limits: Arc<stored_limits::Table>,
     settings: Settings,
     applied_index: u64,
     applied_term: u64,
@@ -137,7 +136,7 @@ impl Applier {
         let members = Members::load(&*storage)?;
         let mut auth = Auth::load(&*storage)?;
         let v2 = Arc::new(v2::Store::load(&*storage)?);
-        let limits = Arc::new(limits::Table::load(&*storage)?);
+        let limits = Arc::new(stored_limits::Table::load(&*storage)?);
         let mut batch = WriteBatch::default();
         auth.initialize(&mut batch);
         let applied_index = read_meta_number(&*storage, APPLIED_INDEX_KEY)?;

@@ -16,10 +16,9 @@ use crate::{
     auth::Auth,
     cluster::Members,
     lease::LeaseSet,
-    limits,
     mvcc::{self, large_revision::LargeRevision, view::PinnedView},
     storage::layout::Progress,
-    v2,
+    stored_limits, v2,
 };
 
 /// The replicated state of this member after the entry with `applied_index`. A view never changes.
@@ -31,7 +30,7 @@ pub struct View {
     pub members: Members,
     pub auth: Auth,
     pub v2: Arc<v2::Store>,
-    pub limits: Arc<limits::Table>,
+    pub limits: Arc<stored_limits::Table>,
     pub applied_index: u64,
     pub applied_term: u64,
     pub epochs: Epochs,
@@ -211,7 +210,7 @@ impl ViewCell {
         self.wait(&self.v2_changed, condition).await
     }
 
-    pub async fn until_limits_differ(self, known: limits::Version) {
+    pub async fn until_limits_differ(self, known: stored_limits::Version) {
         self.wait(&self.limits_changed, |view| view.limits.version != known).await;
     }
 

@@ -11,9 +11,8 @@ use actd_client::pb::{etcdserverpb as pb, membershippb as members};
 use super::{Error, Outcome};
 use crate::{
     cluster::{self, Members},
-    limits,
     request::durations::RequestKind,
-    v2,
+    stored_limits, v2,
 };
 
 /// A request or membership change that every member applies.
@@ -127,7 +126,7 @@ requests! {
     // A change of v2 keys. The response has no event if the request deletes all expired keys, because these are several
     // changes.
     V2: Box<v2::Request> => Option<Arc<v2::Event>>,
-    LimitChange: limits::Change => (),
+    LimitChange: stored_limits::Change => (),
     // Requests that only read and have no effect. Older releases of etcd write them into the log, too.
     Range: Box<pb::RangeRequest> => (),
     AuthStatus: pb::AuthStatusRequest => (),

@@ -2,7 +2,7 @@
 
 use actd_client::admin::{
     limits::{Kind, Source, Suggestion},
-    load::Bottleneck,
+    load_report::Bottleneck,
     problems::{About, Cause, DISK_SLOW},
 };
 use actd_kit::actor::{placement::kind_of, tuning::AUTO};

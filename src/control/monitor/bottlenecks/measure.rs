@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use actd_client::admin::{limits::Kind, load::BOTTLENECK_SHARE};
+use actd_client::admin::{limits::Kind, load_report::BOTTLENECK_SHARE};
 use actd_kit::actor::{placement::kind_of, stopwatch, tuning::Setting};
 use actd_store::request::stages::{Class, Stage};
 

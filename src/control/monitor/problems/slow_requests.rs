@@ -24,7 +24,7 @@ use std::{
 };
 
 use actd_client::admin::{
-    load::{Latency, StageTime},
+    load_report::{Latency, StageTime},
     problems::{About, Cause, Details, Severity},
 };
 use actd_replica::peer::Stalls;

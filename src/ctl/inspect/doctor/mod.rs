@@ -35,8 +35,8 @@ use self::{
     visits::{Prober, TIMEOUT, Visit},
 };
 use super::{
+    cluster_load::{ClusterLoad, MemberShare},
     incidents,
-    load::{ClusterLoad, MemberShare},
 };
 use crate::{connect::Call, output::Format};
 

@@ -10,7 +10,7 @@ use actd_cli::{
 };
 use actd_client::{
     Client,
-    admin::{ClusterStatus, MemberStatus, load::LoadReport},
+    admin::{ClusterStatus, MemberStatus, load_report::LoadReport},
     pb::etcdserverpb::{MemberListRequest, StatusRequest, StatusResponse},
 };
 use actd_kit::actor::timers::unix_time;

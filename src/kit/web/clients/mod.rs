@@ -38,16 +38,16 @@ use tokio::{
 };
 
 use self::{
-    load::Load,
+    call_waits::Load,
     unread::{Reader, Unread},
 };
 pub use self::{
-    load::{LoadSample, LongCall},
+    call_waits::{LoadSample, LongCall},
     unread::{Claim, HeldResponse, attach},
 };
 use crate::{logs::PerCauseLogLimiter, web::refusals};
 
-mod load;
+mod call_waits;
 mod unread;
 
 /// Requests and responses up to this size are not counted, because [`CALL_BYTES`] includes them.

@@ -19,7 +19,7 @@ use actd_control::{
         authors::{Change, Files},
         budgets::ALL_OWNERS,
         core::{AccountsCore, Control, Effect, Message, Queues, Search},
-        limits::{Difference, Limits, local::Local},
+        limits_in_force::{Difference, Limits, local::Local},
         owners::Owners,
     },
     monitor::incidents::Event,
@@ -91,11 +91,20 @@ pub(crate) fn start(
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
     let audit_worker =
         audit_file.as_ref().map_or_else(|| Ok(Worker::default()), |_| Worker::with_thread("audit-log"))?;
-    let (limits_path, view) = (config.member_path().join(LIMITS_FILE), handles.view.clone());
-    let (cluster, mut local) = (view.load().limits.clone(), read_local_limits(&limits_path));
-    local.begin_trials(&cluster.records, Some(unix_time()));
-    let (member, ignores_stored) = (config.name.clone(), config.ignore_stored_limits);
-    let limits = Limits { member, ignores_stored, file, cluster, local, counted_at: Some(Instant::now()) };
+    let limits_path = config.member_path().join(LIMITS_FILE);
+    let view = handles.view.clone();
+    let cluster = view.load().limits.clone();
+    let mut own_limits = read_local_limits(&limits_path);
+    own_limits.begin_trials(&cluster.records, Some(unix_time()));
+    let ignores_stored = config.ignore_stored_limits;
+    let limits = Limits {
+        member: config.name.clone(),
+        ignores_stored,
+        file,
+        cluster,
+        local: own_limits,
+        counted_at: Some(Instant::now()),
+    };
     if ignores_stored {
         tracing::warn!("this member uses none of the limits of `actdctl limit`, because of --ignore-stored-limits");
     }

@@ -16,8 +16,8 @@ use actd_control::{
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
-        load::Sample,
         problems::{MemberObservation, Observation, failing_owners, leaks::Holdings, overload::Overload},
+        rates::Sample,
     },
 };
 use actd_kit::{

@@ -52,7 +52,7 @@ use super::{
 use crate::{
     admission::{
         Limits, deletions,
-        limits::{PROPOSALS_MAX, READS_MAX, URGENT_PROPOSAL_BYTES_MAX, URGENT_PROPOSALS_MAX},
+        gates::{PROPOSALS_MAX, READS_MAX, URGENT_PROPOSAL_BYTES_MAX, URGENT_PROPOSALS_MAX},
     },
     http::runtime,
     lifecycle::{

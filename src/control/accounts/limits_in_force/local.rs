@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use actd_store::{
     auth::Auth,
-    limits::{Record, Table},
+    stored_limits::{Record, Table},
 };
 use serde::{Deserialize, Serialize};
 

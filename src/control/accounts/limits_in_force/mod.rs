@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | default | the release | |
 //! | file | `--limits-file`, `--config-file` | only that file |
-//! | cluster | `actdctl limit` | the store (`actd_store::limits`), through the log |
+//! | cluster | `actdctl limit` | the store (`actd_store::stored_limits`), through the log |
 //! | member | `actdctl limit --member` | a file of that member ([`local`]), so it needs no quorum |
 //!
 //! **Failures.** A value that this release refuses is never in force, wherever it comes from. It stays stored,
@@ -32,7 +32,7 @@ use actd_kit::{
     },
     go::GoDuration,
 };
-use actd_store::limits::{Record, Table};
+use actd_store::stored_limits::{Record, Table};
 
 use self::local::Local;
 

@@ -2,7 +2,7 @@
 //! the requests of its own clients.
 
 use actd_client::admin::limits::format_bytes;
-use actd_client::admin::load::{OTHER_KEYS, OwnerLoad, PrefixLoad};
+use actd_client::admin::load_report::{OTHER_KEYS, OwnerLoad, PrefixLoad};
 use serde::Serialize;
 
 /// An owner or a prefix dominates if it causes more than this share of the cost.

@@ -20,7 +20,7 @@ fn change(limits: &Limits, change: Value) -> Limits {
     new.local.begin_trials(&records, None);
     match change.member {
         Some(_) => new.local.unchecked.push((Login::default(), records)),
-        None => Arc::make_mut(&mut new.cluster).apply(&actd_store::limits::Change::Set(records), 1),
+        None => Arc::make_mut(&mut new.cluster).apply(&actd_store::stored_limits::Change::Set(records), 1),
     }
     new
 }

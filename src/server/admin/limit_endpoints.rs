@@ -11,7 +11,7 @@ use actd_client::admin::limits::{ChangeReport, ChangedValue, Kind, Limit, LimitC
 use actd_control::{
     accounts::{
         budgets::ALL_OWNERS,
-        limits::{Limits, Row, local::Login},
+        limits_in_force::{Limits, Row, local::Login},
     },
     monitor::{incidents::Event, problems::format_time},
 };
@@ -20,9 +20,9 @@ use actd_kit::actor::{
     tuning::{ActorState, Setting},
 };
 use actd_store::{
-    limits::{Change, Record},
     mvcc::prefix_sizes::prefix_summary,
     request,
+    stored_limits::{Change, Record},
 };
 use http::StatusCode;
 use serde::Deserialize;
