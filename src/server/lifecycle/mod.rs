@@ -9,7 +9,7 @@
 //!   only after it was compared with the store, because lost data can look like a torn end.
 //! - **Panic in an actor.** Ends the process, so that no member goes on without a part of its work. Only the compactor
 //!   and the monitor are restarted.
-//! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the log writer,
+//! - **Stop.** A leader first transfers its leadership, and clients finish their requests. Then raft, the WAL writer,
 //!   the applier and the store writer end, one after the other. If the data directory was deleted, the stop saves no
 //!   incidents, checkpoint or index. A deletion that runs at the same time can still meet new files.
 //! - **Clients of a member that stops** get an HTTP/2 GOAWAY, and their writes in progress are answered
@@ -147,6 +147,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let began = Instant::now();
     let prepared = prepare(config)?;
     let config = &join::with_members_from_dns(config).await?;
+
     // Bind before writing data: if a port is in use, the start must fail and leave the data directory empty.
     let peer_port = peer::BoundSockets::bind(&config.listen_peer_urls, config.socket_reuse_port).await?;
     let mut client_ports = ports::bind(config).await?;
@@ -157,17 +158,20 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         waiting: Waiting::start(&mut client_ports, &security, prepared.descriptors.clients)?,
         root: Root::read(config, &security.clients)?,
     };
+
     // From here on, the server creates files only in the data directory, where other users have no access. The storage
     // engine cannot set the mode of its files. Sockets are not affected, because they exist already.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let store_options = storage::Options { open_tables: prepared.descriptors.tables, ..storage::Options::default() };
     let opened = open_data(config, &store_options, &starting).await?;
     let Starting { client: peer_client, peer_port, waiting, root } = starting;
+    let ids = opened.ids;
     let has_created_alone = opened.has_created_alone;
-    let (ids, is_restart) = (opened.ids, opened.apply_core.applied_index() > 0);
+    let is_restart = opened.apply_core.applied_index() > 0;
 
     let mut actors = start_actors(config, &prepared, &security, peer_client, store_options, peer_port, opened)?;
-    let (node, threads) = (&actors.node, &mut actors.actor_threads);
+    let node = &actors.node;
+    let threads = &mut actors.actor_threads;
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join. gRPC connections wait in their handshake.
@@ -176,33 +180,28 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, http_state.clone()));
     let start_metrics_runtime = || Runtimes::start_for_metrics(node, &limits, http_state);
     drop(waiting);
-    let (client_urls, listeners) = serve_clients(client_ports, &runtimes, start_metrics_runtime, &security, &prepared);
+    let served = serve_clients(client_ports, &runtimes, start_metrics_runtime, &security, &prepared);
     let clients = prepared.clients;
     node.registry.add_gate(clients.response_gate());
 
-    let membership =
-        RunningMembership::start(threads, config, (&actors.handles, node), actors.for_membership, root.clone());
-    let is_removed = tokio::select! {
-        joined = async {
-            startup::publish_name_and_urls(node, config).await?;
-            node.local.accounts().use_cluster_limits().await;
-            root_user::enable_authentication(node, root.as_ref()).await;
-            created_alone::listen(config, has_created_alone, &membership).await;
-            auto_join::record_pod(config);
-            anyhow::Ok(false)
-        } => joined?,
-        // If this member was removed while it was down, the other members ignore it, so `publish_name_and_urls` would
-        // never finish.
-        end = membership.end() => match end {
-            End::Removed => true,
-            End::Restart => {
-                actors.monitor.stop(node, Instant::now() + STOP_TIMEOUT).await;
-                bail!(end)
-            }
-        },
+    let membership = RunningMembership::start(threads, config, &actors.handles, node, actors.membership, root.clone());
+    let early_end = tokio::select! {
+        joined = join_cluster(config, node, root.as_ref(), has_created_alone, &membership) => {
+            joined?;
+            None
+        }
+        // If this member was removed while it was down, the other members ignore it, so it would never join.
+        end = membership.end() => Some(end),
     };
+    if early_end == Some(End::Restart) {
+        actors.monitor.stop(node, Instant::now() + STOP_TIMEOUT).await;
+        bail!(End::Restart);
+    }
+
+    let has_joined = early_end.is_none();
     let mut backup = None;
-    if !is_removed {
+    if has_joined {
+        // The check comes before the first answer to a client, who could otherwise read damaged data.
         if is_restart && config.feature_gates.enabled("InitialCorruptCheck") {
             verifier::check_at_start(node).await?;
         }
@@ -220,8 +219,9 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         );
         // Nothing else sets this value.
         let _ = node.has_joined.set(());
-        ports::log_addresses(&client_urls);
+        ports::log_addresses(&served.client_urls);
     }
+
     let Actors { node, actor_threads, wal, monitor, transport, peer_port, .. } = actors;
     let member = RunningMember {
         node,
@@ -229,7 +229,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         actor_threads,
         wal,
         monitor,
-        listeners,
+        listeners: served.listeners,
         clients,
         transport,
         peer_port,
@@ -237,19 +237,42 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
         membership,
         member_dir: config.member_path(),
     };
-    if !is_removed {
-        return Ok(member);
+    if !has_joined {
+        let end = stop_removed_member(config, member).await?;
+        bail!(end);
     }
+    Ok(member)
+}
+
+/// The steps of the start that need a quorum.
+async fn join_cluster(
+    config: &Config,
+    node: &Arc<Node>,
+    root: Option<&Root>,
+    has_created_alone: bool,
+    membership: &RunningMembership,
+) -> anyhow::Result<()> {
+    startup::publish_name_and_urls(node, config).await?;
+    node.local.accounts().use_cluster_limits().await;
+    root_user::enable_authentication(node, root).await;
+    created_alone::listen(config, has_created_alone, membership).await;
+    auto_join::record_pod(config);
+    Ok(())
+}
+
+/// Stops a member that has learned of its removal during its start. Returns what the process must do next.
+async fn stop_removed_member(config: &Config, member: RunningMember) -> anyhow::Result<End> {
     let end = member.end(config).await?;
     // IMPORTANT: stop before the data is moved aside. A checkpoint that misses its files would end the process.
     member.stop().await;
+
     // A pod that may join again does not wait for the kubelet, which delays the restart of a container.
-    if end == End::Removed && config.joins_by_itself() && (config.discovery_kubernetes || auto_join::is_new_pod(config))
-    {
+    let may_join_again = end == End::Removed && config.joins_by_itself();
+    if may_join_again && (config.discovery_kubernetes || auto_join::is_new_pod(config)) {
         set_data_aside(config)?;
-        bail!(End::Restart)
+        return Ok(End::Restart);
     }
-    bail!(end)
+    Ok(end)
 }
 
 /// What a member needs until its data is open.
@@ -294,7 +317,7 @@ struct Actors {
     actor_threads: ActorThreads,
     handles: Handles,
     runtime_parts: Vec<RuntimeParts>,
-    for_membership: membership::Parts,
+    membership: membership::Unstarted,
 }
 
 /// Starts the actors that a member needs before it serves clients, in the order of the data flow, and serves the peer port.
@@ -307,6 +330,7 @@ fn start_actors(
     peer_port: peer::BoundSockets,
     opened: data::OpenedData,
 ) -> anyhow::Result<Actors> {
+    // The mailboxes come first, because the actors send to each other in cycles.
     let (membership, membership_mailbox) = actd_control::membership::mailbox();
     let (raft, raft_mailbox) = wiring::raft_mailbox();
     let (leases, lease_mailbox) = lease_expirer::mailbox();
@@ -318,77 +342,108 @@ fn start_actors(
     let backup = prepared.backup.as_ref();
     let handles = wiring::handles(config, &opened, senders, prepared.logins.clone(), backup);
     actor::threads::measure_thread(&handles.registry, "main");
-    let mut actor_threads = ActorThreads::new(handles.registry.clone());
+    let mut threads = ActorThreads::new(handles.registry.clone());
+
     // Answers are delivered in the runtime in which the caller waits. The first receiver is for the main runtime, in
     // which this function runs. The others are for the runtimes that serve clients.
     let (answer_queues, mut answer_receivers) = AnswerQueues::new(1 + rpc_runtime_count(config));
-    actor::spawn_task(answer_receivers.remove(0).deliver());
-    let (hubs, hub_clients, runtime_parts) = wiring::hubs(config, opened.ids, answer_receivers);
+    let main_receiver = answer_receivers.remove(0);
+    actor::spawn_task(main_receiver.deliver());
+    let hubs = wiring::hub_queues(config, opened.ids, answer_receivers);
+
+    // The path of a write: raft, the WAL writer, the applier and the peers.
+    let identity = Arc::new(opened.identity.clone());
     let pipeline = Pipeline {
         answer_queues,
-        identity: Arc::new(Arc::new(opened.identity.clone()).into()),
+        identity: Arc::new(identity.into()),
         backup: backup.map(|backup| backup.sender.clone()),
         applied: Arc::new(opened.apply_core.applied_index().into()),
         store_options,
         tls: security.peer_connector.clone(),
         membership: membership.clone(),
-        hubs: hub_clients.clone(),
+        hubs: hubs.clients.clone(),
     };
     let StartedPipeline { wal, apply, transport, writer_wiring, store_files } =
-        pipeline.start(config, &mut actor_threads, &handles, opened, raft_mailbox, hubs)?;
+        pipeline.start(config, &mut threads, &handles, opened, raft_mailbox, hubs.for_applier)?;
+
+    // The node, and the actors that must run before other members can connect.
     let identity = pipeline.identity;
     let peer_client = peer_client.with_identity(identity.clone()).with_handshakes_on(Handle::current());
     let (accounts, unstarted_accounts) = accounts::open(config, &handles)?;
-
-    // Start the node, and everything that sends requests through it.
-    let node = wiring::node(config, &handles, (apply.clone(), hub_clients), transport.clone(), peer_client, accounts)?;
-    let file_limits = prepared.file_limits.clone();
-    accounts::start(&mut actor_threads, config, (&handles, &node), unstarted_accounts, file_limits, apply)?;
+    let node = wiring::node(config, &handles, apply.clone(), hubs.clients, transport.clone(), peer_client, accounts)?;
+    accounts::start(&mut threads, config, &handles, &node, unstarted_accounts, prepared.file_limits.clone(), apply)?;
     // IMPORTANT: the guard must protect a full disk before other members can send log entries.
-    guard::start(&mut actor_threads, config, (&handles, &node), prepared.clients.clone(), guard_mailbox);
-    let monitor = monitor::start(&mut actor_threads, config, &handles, &node, monitor_mailbox);
-    let started = handles.store_writer.start(&mut actor_threads, store_writer_mailbox, writer_wiring, store_files);
+    guard::start(&mut threads, config, &handles, &node, prepared.clients.clone(), guard_mailbox);
+    let monitor = monitor::start(&mut threads, config, &handles, &node, monitor_mailbox);
+    let started = handles.store_writer.start(&mut threads, store_writer_mailbox, writer_wiring, store_files);
     started.context("cannot start a thread for checkpoints")?;
-    let (storage, metrics) = (handles.storage.clone(), handles.metrics.replica.clone());
-    snapshotter::start(&mut actor_threads, handles.snapshotter.clone(), snapshotter_mailbox, storage, metrics);
-    v2::start(&mut actor_threads, &node);
-    let raft_thread = actor_threads.thread_handle(Thread::Raft);
+    let snapshot_metrics = handles.metrics.replica.clone();
+    snapshotter::start(
+        &mut threads,
+        handles.snapshotter.clone(),
+        snapshotter_mailbox,
+        handles.storage.clone(),
+        snapshot_metrics,
+    );
+    v2::start(&mut threads, &node);
+
+    let raft_thread = threads.thread_handle(Thread::Raft);
     let peer_port = peer_port.serve(&raft_thread, &transport, &wiring::peer_handler(&node), prepared.descriptors.peers);
     for url in &config.listen_peer_urls {
         tracing::info!(address = %url, "serving peers");
     }
-    lease_expiry::start(&mut actor_threads, lease_mailbox, wiring::expirer(config), &node);
-    compactor::start(&mut actor_threads, config, &node)?;
+
+    lease_expiry::start(&mut threads, lease_mailbox, wiring::expirer(config), &node);
+    compactor::start(&mut threads, config, &node)?;
     actor::spawn_task(actor::watchdog::watch(node.registry.clone()));
-    if actd_kit::sim::machine().is_none()
+    // A real thread would make the simulation nondeterministic.
+    if sim::machine().is_none()
         && let Err(e) = actor::freezes::start()
     {
         tracing::warn!("cannot start the thread that measures freezes: {e}; they will count for other stages");
     }
     startup::defragment_at_start(&node, config);
-    let for_membership = ((membership, membership_mailbox), identity);
-    Ok(Actors { peer_port, monitor, node, transport, wal, actor_threads, handles, runtime_parts, for_membership })
+
+    Ok(Actors {
+        peer_port,
+        monitor,
+        node,
+        transport,
+        wal,
+        actor_threads: threads,
+        handles,
+        runtime_parts: hubs.runtime_parts,
+        membership: membership::Unstarted { sender: membership, mailbox: membership_mailbox, identity },
+    })
 }
 
-/// Accepts connections at the ports for clients and for metrics. Returns the URLs for clients, and the tasks that accept.
+struct ServedPorts {
+    client_urls: Vec<Url>,
+    /// The tasks that accept connections, also at the metrics ports.
+    listeners: Vec<JoinHandle<()>>,
+}
+
+/// Accepts connections at the ports for clients and for metrics.
 fn serve_clients(
-    client_ports: Vec<ports::Port>,
+    ports: Vec<ports::Port>,
     runtimes: &Arc<Runtimes>,
     start_metrics_runtime: impl FnOnce() -> Runtimes,
     security: &Security,
     prepared: &Prepared,
-) -> (Vec<Url>, Vec<JoinHandle<()>>) {
+) -> ServedPorts {
     let (metrics_ports, client_ports): (Vec<_>, Vec<_>) =
-        client_ports.into_iter().partition(|port| port.endpoints == ServedEndpoints::Metrics);
-    let [metrics_urls, client_urls] =
-        [&metrics_ports, &client_ports].map(|ports| ports.iter().map(|port| port.url.clone()).collect::<Vec<_>>());
-    let mut listeners = match metrics_ports.is_empty() {
-        true => Vec::new(),
-        false => ports::serve(metrics_ports, &Arc::new(start_metrics_runtime()), security, &prepared.metrics_clients),
-    };
+        ports.into_iter().partition(|port| port.endpoints == ServedEndpoints::Metrics);
+    let metrics_urls: Vec<Url> = metrics_ports.iter().map(|port| port.url.clone()).collect();
+    let client_urls = client_ports.iter().map(|port| port.url.clone()).collect();
+
+    let mut listeners = Vec::new();
+    if !metrics_ports.is_empty() {
+        let metrics_runtime = Arc::new(start_metrics_runtime());
+        listeners = ports::serve(metrics_ports, &metrics_runtime, security, &prepared.metrics_clients);
+    }
     ports::log_addresses(&metrics_urls);
     listeners.extend(ports::serve(client_ports, runtimes, security, &prepared.clients));
-    (client_urls, listeners)
+    ServedPorts { client_urls, listeners }
 }
 
 /// Opens the data directory. If the member was removed and can join automatically, moves its old data aside first.
@@ -423,7 +478,8 @@ impl RunningMember {
     /// Serves a connection that has not come through a port. For the simulation.
     pub async fn serve(&self, socket: AnySocket) {
         if let Some(open) = self.clients.open(None, true).await {
-            let (socket, endpoints) = (ClientSocket::InMemory(socket), ServedEndpoints::GrpcAndHttp);
+            let socket = ClientSocket::InMemory(socket);
+            let endpoints = ServedEndpoints::GrpcAndHttp;
             self.runtimes.assign(AcceptedConnection { socket, address: None, endpoints, tls: None, open });
         }
     }
@@ -445,12 +501,18 @@ impl RunningMember {
         let local = &self.node.local;
         local.fail_requests();
         let ids = data::Ids { member: local.settings().member_id, cluster: local.settings().cluster_id };
-        let (members, peer_urls) = (local.view().load().members.clone(), self.transport.known_urls());
+        let members = local.view().load().members.clone();
+        let peer_urls = self.transport.known_urls();
         let by_recovery = self.membership.has_followed_recovery();
+        let end_watches = async {
+            for hub in &self.node.watches.hubs {
+                hub.end_streams(to_status(request::Error::Stopped));
+            }
+        };
         let (end, ..) = tokio::join!(
             standby::after_removal(config, local.peer_client(), ids, &members, peer_urls, by_recovery),
             self.clients.drain(STOP_TIMEOUT, || false),
-            async { self.node.watches.hubs.iter().for_each(|hub| hub.end_streams(to_status(request::Error::Stopped))) },
+            end_watches,
             // Wait, so that the last raft messages and the response to the client that removed this member can be sent.
             tokio::time::sleep(Duration::from_secs(1))
         );
@@ -472,7 +534,7 @@ impl RunningMember {
         let RunningMember { node, actor_threads, wal, monitor, transport, peer_port, backup, member_dir, .. } = self;
         let finish = async move {
             let deadline = Instant::now() + 2 * STOP_TIMEOUT;
-            // Stop the actors in the order of the data flow and wait for each one, because raft panics if the log
+            // Stop the actors in the order of the data flow and wait for each one, because raft panics if the WAL
             // writer or the applier stops first. If one does not stop in time, the next ones keep running until the
             // process exits. The store may then be ahead of the log, so it gets no checkpoint.
             let stopped = node.local.stop_raft(deadline).await

@@ -49,7 +49,11 @@ use crate::node::{Caller, Handles, LocalMember, Node, actors::find_peer};
 const LIMITS_FILE: &str = "limits.json";
 
 /// What the actor needs besides the node, which needs the handle of the actor first.
-pub(crate) struct Unstarted(Mailbox<Message, Control>, Queues, Option<RotatingFile>);
+pub(crate) struct Unstarted {
+    mailbox: Mailbox<Message, Control>,
+    queues: Queues,
+    audit_file: Option<RotatingFile>,
+}
 
 struct ServerEnvironment {
     local: Arc<LocalMember>,
@@ -75,22 +79,22 @@ pub(crate) fn open(config: &Config, handles: &Handles) -> anyhow::Result<(Arc<Ac
     let audit = filter.map(|filter| (filter, handles.metrics.control.audit_dropped.clone()));
     let owners = Owners::new(config.trusted_proxy_addresses().map_err(|e| anyhow!(e))?);
     let (accounts, mailbox, queues) = Accounts::new(owners, audit);
-    Ok((Arc::new(accounts), Unstarted(mailbox, queues, audit_file)))
+    Ok((Arc::new(accounts), Unstarted { mailbox, queues, audit_file }))
 }
 
 /// Applies the limits, and starts the actor.
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
-    (handles, node): (&Handles, &Node),
-    Unstarted(mailbox, queues, audit_file): Unstarted,
+    handles: &Handles,
+    node: &Node,
+    Unstarted { mailbox, queues, audit_file }: Unstarted,
     file: Tuning,
     apply: ApplySender,
 ) -> anyhow::Result<()> {
     let local = &node.local;
     // The log may be a pipe that nobody reads, so the stop of the member waits for it only for a limited time.
-    let audit_worker =
-        audit_file.as_ref().map_or_else(|| Ok(Worker::default()), |_| Worker::with_thread("audit-log"))?;
+    let audit_worker = if audit_file.is_some() { Worker::with_thread("audit-log")? } else { Worker::default() };
     let limits_path = config.member_path().join(LIMITS_FILE);
     let view = handles.view.clone();
     let cluster = view.load().limits.clone();

@@ -25,7 +25,8 @@ use crate::{
 pub(crate) fn start(
     actor_threads: &mut ActorThreads,
     config: &Config,
-    (handles, node): (&Handles, &Arc<Node>),
+    handles: &Handles,
+    node: &Arc<Node>,
     clients: Clients,
     mailbox: GuardMailbox,
 ) {

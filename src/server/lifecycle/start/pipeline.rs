@@ -1,4 +1,4 @@
-//! Starts the actors that process a write: raft, the log writer, the applier, and the connections to other members.
+//! Starts the actors that process a write: raft, the WAL writer, the applier, and the connections to other members.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -61,7 +61,8 @@ impl Pipeline {
         hubs: Vec<watch_hub::PublishedViewSender>,
     ) -> anyhow::Result<StartedPipeline> {
         let OpenedData { ids, wal: log, recovered, apply_core, apply_settings, stores, first_peers, .. } = opened;
-        let (stores, members) = (Arc::new(stores), apply_core.members().clone());
+        let stores = Arc::new(stores);
+        let members = apply_core.members().clone();
         let transport = wiring::transport(config, actor_threads, handles, &stores, self);
         let snapshot_index = recovered.last_compacted.index;
         // The entries with which a cluster is created have the term 1.

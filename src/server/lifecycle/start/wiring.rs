@@ -64,7 +64,7 @@ use crate::{
     telemetry::{Metrics, Tracing, spans},
 };
 
-/// Limit on the total size of the entries that wait for the log writer or the applier. Above this limit, proposals
+/// Limit on the total size of the entries that wait for the WAL writer or the applier. Above this limit, proposals
 /// wait, and entries from the leader are dropped.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of the log entries that are kept in memory for followers that are behind.
@@ -393,7 +393,8 @@ fn request_timeout(config: &Config) -> Duration {
 pub(crate) fn node(
     config: &Config,
     handles: &Handles,
-    (apply, hubs): (ApplySender, Vec<watch_hub::HubClient>),
+    apply: ApplySender,
+    hubs: Vec<watch_hub::HubClient>,
     member_connections: Arc<Transport>,
     peer_client: Client,
     accounts: Arc<Accounts>,
@@ -429,25 +430,27 @@ fn tracing(config: &Config) -> anyhow::Result<Option<Tracing>> {
     Ok(Some(tracing))
 }
 
-/// Creates the queues of the watch hubs, one hub for each runtime that serves clients. Returns the senders for the
-/// applier, the senders for the node, and the parts with which the runtimes start.
-pub(crate) fn hubs(
-    config: &Config,
-    ids: Ids,
-    answer_receivers: Vec<AnswerReceiver>,
-) -> (Vec<watch_hub::PublishedViewSender>, Vec<watch_hub::HubClient>, Vec<runtime::RuntimeParts>) {
+/// The ends of the queues of the watch hubs. Each list has one element for each runtime that serves clients.
+#[derive(Default)]
+pub(crate) struct HubQueues {
+    pub for_applier: Vec<watch_hub::PublishedViewSender>,
+    pub clients: Vec<watch_hub::HubClient>,
+    pub runtime_parts: Vec<runtime::RuntimeParts>,
+}
+
+pub(crate) fn hub_queues(config: &Config, ids: Ids, answer_receivers: Vec<AnswerReceiver>) -> HubQueues {
     let hub_config = hub_config(config, ids);
-    let (mut senders, mut clients, mut parts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut queues = HubQueues::default();
     for (index, answer_receiver) in answer_receivers.into_iter().enumerate() {
         // Names of actors must be `'static`. Leaking them is acceptable, because there is only one hub per runtime.
         let name = Box::leak(format!("watch_hub-{index}").into_boxed_str());
         let (sender, client, hub) =
             watch_hub::create_hub_queues(name, hub_config.stream_queue_bytes_max, watch_hub::QUEUED_VIEWS_MAX);
-        senders.push(sender);
-        clients.push(client);
-        parts.push(runtime::RuntimeParts { answer_receiver, hub, hub_config: hub_config.clone() });
+        queues.for_applier.push(sender);
+        queues.clients.push(client);
+        queues.runtime_parts.push(runtime::RuntimeParts { answer_receiver, hub, hub_config: hub_config.clone() });
     }
-    (senders, clients, parts)
+    queues
 }
 
 fn hub_config(config: &Config, ids: Ids) -> watch_hub::HubConfig {

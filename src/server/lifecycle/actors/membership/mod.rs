@@ -24,7 +24,11 @@ use crate::{
 };
 
 /// The parts of the actor that others need before it starts.
-pub(crate) type Parts = ((MembershipSender, MembershipMailbox), IdentityCell);
+pub(crate) struct Unstarted {
+    pub sender: MembershipSender,
+    pub mailbox: MembershipMailbox,
+    pub identity: IdentityCell,
+}
 
 pub(crate) struct RunningMembership {
     sender: MembershipSender,
@@ -36,11 +40,14 @@ impl RunningMembership {
     pub(crate) fn start(
         actor_threads: &mut ActorThreads,
         config: &Config,
-        (handles, node): (&Handles, &Arc<Node>),
-        ((sender, mailbox), identity): Parts,
+        handles: &Handles,
+        node: &Arc<Node>,
+        Unstarted { sender, mailbox, identity }: Unstarted,
         root: Option<Root>,
     ) -> Self {
-        let (local, monitor, final_state) = (&node.local, handles.monitor.clone(), Arc::new(SetOnce::new()));
+        let local = &node.local;
+        let monitor = handles.monitor.clone();
+        let final_state = Arc::new(SetOnce::new());
         let has_joined = config.standby || config.initial_cluster_state != "new";
         let initial = join::initial_cluster(config).ok().filter(|_| has_joined);
         let settings = Settings {
