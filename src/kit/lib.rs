@@ -6,7 +6,7 @@
 //! - [`memory`]: the memory limit of the process, the sizes of buffers, and the memory for large requests.
 //! - [`web`]: listening sockets, limits for clients, and simple HTTP responses.
 //! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own
-//!   metrics, but those of the log writer are in the server's `telemetry::metrics`.
+//!   metrics, but those of the WAL writer are in the server's `telemetry::metrics`.
 //! - [`go`]: durations, URLs and numbers in the formats that etcd inherits from Go.
 //! - [`random`]: random numbers for secrets and ids.
 //! - [`sim`]: switches and hooks for the simulation. They do nothing in a release.

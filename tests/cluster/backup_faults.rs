@@ -132,7 +132,7 @@ impl Scene {
                 }
             }
             Fault::Partition => self.site.cut_off(&[victim]),
-            Fault::FrozenDisk => self.set_log_writer(victim, "state=paused"),
+            Fault::FrozenDisk => self.set_wal_writer(victim, "state=paused"),
             Fault::FrozenProcess => self.site.members[victim].pause(),
             Fault::WrongClock => self.clocks[victim].shift([-3600, -10, -4, 4, 10, 3600][self.rng.random_range(0..6)]),
             Fault::Twin => {
@@ -157,7 +157,7 @@ impl Scene {
     fn end(&mut self, fault: Fault, victim: usize) {
         match fault {
             Fault::SlowLink | Fault::Partition => self.site.network.heal(),
-            Fault::FrozenDisk => self.set_log_writer(victim, "state=running"),
+            Fault::FrozenDisk => self.set_wal_writer(victim, "state=running"),
             Fault::FrozenProcess => self.site.members[victim].resume(),
             Fault::WrongClock => self.clocks[victim].shift(0),
             Fault::Twin => {}
@@ -171,7 +171,7 @@ impl Scene {
         }
     }
 
-    fn set_log_writer(&self, i: usize, setting: &str) {
+    fn set_wal_writer(&self, i: usize, setting: &str) {
         self.site.actdctl(i, &["limit", "actor", "wal", setting], "").expect("the setting is changed");
     }
 

@@ -112,7 +112,7 @@ fn every_tool_reports_the_problems_of_a_cluster() {
         follow_advice(&cluster.members[b], "writes_paused");
         expect_problems(&cluster.members[b], &[]).await;
 
-        // The log writer of a follower does not work, so the follower lacks new entries.
+        // The WAL writer of a follower does not work, so the follower lacks new entries.
         assert!(set_state(port, "wal", "paused"), "the actor cannot be paused");
         cluster.members[leader].client().put(put("k", "v")).await.expect("a quorum works");
         let text = expect_problems(&cluster.members[leader], &["member_behind", "member_trouble"]).await;

@@ -112,7 +112,7 @@ fn a_member_whose_log_stalls_serves_its_clients_and_says_that_it_is_not_ready() 
         assert!(has_role(stalled), "there was an election");
         assert!(!run(other, "cluster restart-plan --dry-run --health-timeout=1s").status.success());
 
-        // The queue of the log writer is lost.
+        // The queue of the WAL writer is lost.
         members[position].restart();
         assert_eq!(block_on(async { Client::connect(&members[position]).await.revision().await }), revision);
     }

@@ -277,7 +277,7 @@ fn foreign_web_pages_and_ordinary_users_cannot_change_limits() {
     });
     assert_eq!(send(""), 403, "an anonymous client");
     let resumed = patch(&server, "/actors/wal", &json!({ "state": "running" }));
-    assert_eq!(resumed.0, 200, "resuming must need no login, because nobody can log in while the log writer is paused");
+    assert_eq!(resumed.0, 200, "resuming must need no login, because nobody can log in while the WAL writer is paused");
     assert_eq!(patch(&server, "/actors/wal", &json!({ "state": "paused" })).0, 403);
     assert_eq!(send(&format!("Authorization: {}\r\n", tokens[1])), 403, "a user without the role");
     assert_eq!(send(&format!("Authorization: {}\r\n", tokens[0])), 200, "a user with the role");

@@ -27,7 +27,7 @@ pub struct Delays {
     pub late_percent: u32,
     /// Each message is delayed by up to this time.
     pub message_delay_max: Duration,
-    /// Each turn of the log writer is delayed by up to this time.
+    /// Each turn of the WAL writer is delayed by up to this time.
     pub sync_time_max: Duration,
     /// So many turns of all actors wait for others, or for the next tick.
     pub late_turn_percent: u32,
@@ -41,7 +41,7 @@ pub struct State {
     pub stalled_logs: BTreeMap<usize, Stall>,
     /// Until when the reads for snapshots hang, by machine.
     pub hanging_reads: BTreeMap<usize, Duration>,
-    /// When the last delayed turn of a log writer is due. That can be long after its fault has ended.
+    /// When the last delayed turn of a WAL writer is due. That can be long after its fault has ended.
     pub log_delayed_until: Duration,
     /// When each follower has last responded to each leader, by their site and ids. A twin has the same ids.
     pub responded_at: BTreeMap<(usize, u64, u64), Duration>,
@@ -49,7 +49,7 @@ pub struct State {
     pub silence: BTreeMap<(usize, u64, u64), std::ops::Range<Duration>>,
 }
 
-/// The log writer of a machine does nothing until the end.
+/// The WAL writer of a machine does nothing until the end.
 pub struct Stall {
     /// Whether the stall begins only when a new leader replaces the end of this log.
     pub waits_for_conflict: bool,

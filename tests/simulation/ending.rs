@@ -126,7 +126,7 @@ impl World {
                     "a renewal fails although there are no faults"
                 );
                 must_write(next, LeaseRevokeRequest { id }).await;
-                // A slow turn of the log writer can outlast its fault. Only the health check notices that.
+                // A slow turn of the WAL writer can outlast its fault. Only the health check notices that.
                 let delayed_until = delays().log_delayed_until;
                 sleep(delayed_until.saturating_sub(now())).await;
                 let health = request(machine, "GET /health", "").await;

@@ -75,7 +75,7 @@ faults! {
     Resets,
     SlowLinks,
     LossyNetwork,
-    /// A slow log writer or applier stands for a slow disk.
+    /// A slow WAL writer or applier stands for a slow disk.
     SlowActor,
     /// The log stores nothing, while the store's files can still be written. Mostly, the power fails at the end.
     StalledLog,

@@ -1,5 +1,5 @@
 //! The table of all actors: the task of each actor, its thread, and whether a panic ends the process.
-//! `src/DECISIONS.md` explains why raft, the log writer and the applier have separate threads.
+//! `src/DECISIONS.md` explains why raft, the WAL writer and the applier have separate threads.
 
 use std::time::Instant;
 

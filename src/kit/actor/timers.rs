@@ -13,7 +13,7 @@
 //!
 //! So a sudden load is measured up to a second late. Threads for RPCs, the log and the applier have no regular timer. A
 //! put of a single client causes eight switches between threads: two for the RPC thread (request, response), two for
-//! raft (proposal, persisted), three for the log writer (the append, and two waits for the disk within one sync), and
+//! raft (proposal, persisted), three for the WAL writer (the append, and two waits for the disk within one sync), and
 //! one for the applier. The last two threads have no sockets, so they wait on a futex, which is cheaper to wake than
 //! `epoll`.
 

@@ -133,7 +133,7 @@ async fn change_settings(handler: &Handler, request: &Request<()>, body: impl we
         let is_late = matches!(e, BodyError::Timeout);
         (if is_late { StatusCode::REQUEST_TIMEOUT } else { StatusCode::BAD_REQUEST }, e.to_string())
     })?;
-    // Clients on this machine can resume an actor without a login, because nobody can log in while raft, the log writer
+    // Clients on this machine can resume an actor without a login, because nobody can log in while raft, the WAL writer
     // or the applier is paused.
     let only_resumes = request.uri().path().starts_with("/actors/")
         && parse::<limit_endpoints::StateChange>(&body).is_ok_and(|new| new.state == ActorState::Running);
@@ -320,7 +320,7 @@ impl StatusReport<'_> {
         let capacities = actors.iter().map(|actor| actor.controls.capacity.load(Relaxed));
         let has_capacity = placement::actor_info(name).mailbox_limit != MailboxLimit::Clients;
         let metrics = self.node.local.metrics();
-        // The log writer syncs once for all messages of a batch.
+        // The WAL writer syncs once for all messages of a batch.
         let sync_time = || self.node.recent_p99(&metrics.wal_sync_times.with(&[]), |earlier| &earlier.log_syncs);
         // Calls wait in their sockets, and not in the mailbox of `rpc`.
         let call_wait = || self.node.recent_p99(&metrics.call_waits, |earlier| &earlier.call_waits);

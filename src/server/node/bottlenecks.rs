@@ -18,7 +18,7 @@ use actd_store::cluster::ids::hex;
 
 use super::Node;
 
-/// The actors whose threads can be saturated, and the log writer.
+/// The actors whose threads can be saturated, and the WAL writer.
 const MEASURED_ACTORS: [&str; 5] = ["wal", "apply", "raft", "rpc", "watch_hub"];
 
 fn waits(times: &AtomicHistogram, oldest: Duration) -> Waits {

@@ -207,7 +207,7 @@ impl StoreWriterCore {
             return;
         };
         let needed_index = wait.index.max(progress.applied_index);
-        // At a stop, the log writer has written all entries, but raft no longer says so.
+        // At a stop, the WAL writer has written all entries, but raft no longer says so.
         let is_durable = self.is_stopping || needed_index <= (self.wiring.durable_commit)();
         if is_durable || sim::has(Bug::ManifestBeforeLog) {
             self.wait_for_log = None;

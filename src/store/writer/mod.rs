@@ -162,7 +162,7 @@ impl StoreWriter {
         let _ = self.sender.try_send(Message::Defragment);
     }
 
-    /// Writes a last checkpoint, saves the index, and waits for both. The applier must have stopped, and the log writer must
+    /// Writes a last checkpoint, saves the index, and waits for both. The applier must have stopped, and the WAL writer must
     /// have written its queue.
     pub async fn stop(&self, deadline: Instant) {
         stop_actor(&self.sender, Control::Stop, deadline).await;

@@ -58,7 +58,7 @@ pub(crate) fn wait_at(now: &mut Observation, gate: &str, key: &str) {
     limit(now, if key == "queue_delay" { "raft" } else { gate }, key).waited += 1.0;
 }
 
-/// The log writer syncs for the whole second.
+/// The WAL writer syncs for the whole second.
 fn sync(now: &mut Observation, millis: u64) {
     now.log_syncs.count += 1_000 / millis;
     now.log_syncs.total_time += Duration::from_secs(1);
