@@ -1,10 +1,10 @@
 //! `actd demo`: a cluster of three members on this machine, with a little load, for the tour in the README.
 //!
-//! Each member is a child process of this program. It listens on loopback, gets no environment variables, and keeps its data and
-//! its log in a new temporary directory. A member that was killed starts again, as under a service manager.
+//! Each member is a child process of this program. It listens on loopback, gets no environment variables, and keeps its
+//! data and its log in a new temporary directory. A member that was killed starts again, as under a service manager.
 //!
-//! When the demo ends, it kills the members and deletes the directory. After `kill -9` of the demo, Linux ends the members, but
-//! the directory stays.
+//! When the demo ends, it kills the members and deletes the directory. After `kill -9` of the demo, Linux ends the
+//! members, but the directory stays.
 
 mod noisy;
 
@@ -36,7 +36,8 @@ const USAGE: &str = "Usage: actd demo [--noisy]\n\n\
     Ctrl-C ends the members, and deletes their data.";
 /// The name, client port and peer port of each member. Tools find the first one without a flag.
 const MEMBERS: [(&str, u16, u16); 3] = [("m1", 2379, 2380), ("m2", 22379, 22380), ("m3", 32379, 32380)];
-/// The position of the member that leads at the start. The tour kills it, so it must not be m1, which serves the dashboard.
+/// The position of the member that leads at the start. The tour kills it, so it must not be m1, which serves the
+/// dashboard.
 const FIRST_LEADER: usize = 2;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -103,7 +104,8 @@ async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
         sleep(REQUEST_PAUSE).await;
     }
     let client = Client::new(members.iter().map(|member| &member.endpoint))?.with_timeout(Some(START_TIMEOUT));
-    // Another server may take the port of a killed member. It does not know this lease, so it refuses the demo's writes.
+    // Another server may take the port of a killed member. It does not know this lease, so it refuses the demo's
+    // writes.
     let lease = client.lease_grant(LeaseGrantRequest::seconds(i32::MAX.into())).await.context("cannot get a lease")?.id;
     let mut noisy = if is_noisy { Some(NoisyClient::connect(dir).await?) } else { None };
     print(&format!("Three members run, with their data and logs in {}:\n", dir.display()))?;

@@ -94,7 +94,8 @@ fn main() -> ExitCode {
     let build =
         [("release", env!("CARGO_PKG_VERSION")), ("commit", config::ACTD_COMMIT), ("build", config::ACTD_BUILD)];
     log.log_settings(build.map(|(name, value)| (name, value.into())).into_iter().chain(settings));
-    // Actors run on other threads of this actix system. The main thread starts and stops the member, and answers other members.
+    // Actors run on other threads of this actix system. The main thread starts and stops the member, and answers other
+    // members.
     let system = actix_rt::System::with_tokio_rt(|| {
         tokio::runtime::Builder::new_current_thread()
             .enable_all()

@@ -1,6 +1,8 @@
-//! Every release must read what release 0.1.0 has written, and leave alone what it does not know. See `config/manual/formats.md`.
+//! Every release must read what release 0.1.0 has written, and leave alone what it does not know. See
+//! `config/manual/formats.md`.
 //!
-//! A release that adds a format also adds a fixture: `WRITE_FIXTURE=1 cargo test fixture -- --include-ignored`. Never change an old one.
+//! A release that adds a format also adds a fixture: `WRITE_FIXTURE=1 cargo test fixture -- --include-ignored`. Never
+//! change an old one.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,5 @@
-//! Large values and large revisions reach every client that reads, and are in memory only once. The servers have so little memory
-//! for clients that a copy for each stream would not fit.
+//! Large values and large revisions reach every client that reads, and are in memory only once. The servers have so
+//! little memory for clients that a copy for each stream would not fit.
 
 use actd_client::pb::{
     etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, watch_request::RequestUnion},

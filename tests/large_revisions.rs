@@ -1,4 +1,5 @@
-//! Deletions of so many keys that the server keeps no changes for their watchers, and reads these from the key index instead.
+//! Deletions of so many keys that the server keeps no changes for their watchers, and reads these from the key index
+//! instead.
 
 use std::ops::Range;
 

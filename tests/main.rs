@@ -1,6 +1,6 @@
 //! The tests with real processes and files. They are one program, because each program takes long to build.
-//! `README.md` in this directory says which of them `cargo test` runs. Modules in which it would run none are compiled only with the
-//! feature `all-tests`.
+//! `README.md` in this directory says which of them `cargo test` runs. Modules in which it would run none are compiled
+//! only with the feature `all-tests`.
 
 // Some helpers serve only those modules.
 #![cfg_attr(not(feature = "all-tests"), allow(dead_code, unused_imports))]

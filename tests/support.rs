@@ -92,7 +92,8 @@ pub fn authors(server: &Server, prefix: &str) -> Vec<String> {
     changes.iter().map(|change| change["by"].as_str().unwrap_or("?").to_owned()).collect()
 }
 
-/// Waits until the file `applied` in `data_dir` has the index that the member of `client` has applied. That takes a moment.
+/// Waits until the file `applied` in `data_dir` has the index that the member of `client` has applied. That takes a
+/// moment.
 pub async fn wait_until_applied_is_recorded(client: &mut Client, data_dir: &Path) {
     let applied = client.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().raft_applied_index;
     let recorded =
@@ -106,8 +107,8 @@ pub fn doctor(server: &Server, flags: &str) -> String {
     String::from_utf8_lossy(&run(server, &format!("{flags}doctor")).stdout).into_owned()
 }
 
-/// Makes two tests of an `async fn` that takes the path of a server: one with actd, and one with etcd. Further arguments
-/// are those of `tokio::test`.
+/// Makes two tests of an `async fn` that takes the path of a server: one with actd, and one with etcd. Further
+/// arguments are those of `tokio::test`.
 macro_rules! with_actd_and_etcd {
     ($test:ident $(, $($runtime:tt)*)?) => {
         mod $test {

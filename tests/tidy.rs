@@ -1,4 +1,5 @@
-//! Checks rules that neither the compiler nor clippy can check, for example which modules may use locks, clocks and sockets.
+//! Checks rules that neither the compiler nor clippy can check, for example which modules may use locks, clocks and
+//! sockets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -443,7 +444,8 @@ fn fjall_and_raft_are_each_used_in_one_module() {
     }
 }
 
-/// The compiler keeps the crates in order. Within `server`, each module uses only those that its `lib.rs` lists below it.
+/// The compiler keeps the crates in order. Within `server`, each module uses only those that its `lib.rs` lists below
+/// it.
 #[test]
 fn modules_of_the_server_use_only_lower_ones() {
     let head = read_file("src/server/lib.rs");
@@ -551,6 +553,16 @@ fn no_log_line_has_a_field_with_the_name_message() {
                 name.trim().trim_start_matches(['%', '?']) == "message"
             });
             assert!(!has_message, "{} has a log line with the field `message`", path.display());
+        }
+    }
+}
+
+/// rustfmt does not wrap comments. The rows of tables cannot be wrapped.
+#[test]
+fn comments_fit_into_120_columns() {
+    for (path, text) in ["src", "tests", "benches"].into_iter().flat_map(read_sources) {
+        for line in text.lines().filter(|line| line.trim_start().starts_with("//") && !line.ends_with('|')) {
+            assert!(line.chars().count() <= 120, "{} has a long comment: {line}", path.display());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The table "actd beside etcd": no fault may cost clients more than with etcd, plus one quick election.
 //!
-//! Each fault hits three new clusters at the same time: one of actd and two of etcd. The difference between those two is the
-//! noise. A cluster gets only one fault, because actd is more patient after a needless election.
+//! Each fault hits three new clusters at the same time: one of actd and two of etcd. The difference between those two
+//! is the noise. A cluster gets only one fault, because actd is more patient after a needless election.
 
 use std::{thread, time::Duration};
 

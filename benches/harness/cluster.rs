@@ -276,8 +276,9 @@ pub fn start_members(options: &Options, program: &Path, count: usize, flags: &[&
     members
 }
 
-/// Limits a server to a part of a core, until the result is dropped. A small server is at its limit long before the clients
-/// on the same machine are. The period is short, so that the server pauses for only a few milliseconds at a time.
+/// Limits a server to a part of a core, until the result is dropped. A small server is at its limit long before the
+/// clients on the same machine are. The period is short, so that the server pauses for only a few milliseconds at a
+/// time.
 pub fn limit_cpu(server: &Server, cores: f64) -> CpuQuota {
     CpuQuota::start(server, cores, Duration::from_millis(20)).expect("a CPU quota needs root and cgroups")
 }

@@ -5,7 +5,8 @@ use std::{
     process::Command,
 };
 
-/// Builds `load.go` in a folder below `benches`, with the same version of the client as in the tests. Returns the program.
+/// Builds `load.go` in a folder below `benches`, with the same version of the client as in the tests. Returns the
+/// program.
 pub fn build(folder: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let source = root.join("benches").join(folder).join("load.go");

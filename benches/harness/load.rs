@@ -88,8 +88,8 @@ pub fn cpu_micros(measurements: &[Measurement]) -> Vec<f64> {
     measurements.iter().map(Measurement::cpu_micros).collect()
 }
 
-/// Lets one client of each cluster repeat `job`, and returns the CPU time for each of its `items`, such as listed keys. `job`
-/// returns how many it has got.
+/// Lets one client of each cluster repeat `job`, and returns the CPU time for each of its `items`, such as listed keys.
+/// `job` returns how many it has got.
 pub fn cpu_micros_of_job(
     options: &Options,
     clusters: &[Cluster],

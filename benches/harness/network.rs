@@ -1,8 +1,8 @@
 //! A network that delays and drops packets. Unlike with a TCP relay, the port of a dead member refuses connections.
 //!
-//! Members listen on [`LOCAL`] and advertise [`REMOTE`]. Packets for that address arrive at a TUN device. A thread swaps
-//! their source and destination, which leaves the checksums valid, and writes them back later. Not all kernels have netem
-//! or a firewall.
+//! Members listen on [`LOCAL`] and advertise [`REMOTE`]. Packets for that address arrive at a TUN device. A thread
+//! swaps their source and destination, which leaves the checksums valid, and writes them back later. Not all kernels
+//! have netem or a firewall.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -50,8 +50,8 @@ struct Shared {
 }
 
 impl Network {
-    /// Moves this thread, and the threads and processes that it starts later, to a new network namespace. Returns `None`
-    /// if this is not allowed here.
+    /// Moves this thread, and the threads and processes that it starts later, to a new network namespace. Returns
+    /// `None` if this is not allowed here.
     pub fn enter(link: Link) -> Option<Self> {
         // SAFETY: The call accesses no memory.
         (unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0).then_some(())?;

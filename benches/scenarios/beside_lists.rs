@@ -1,6 +1,7 @@
 //! Latency of short requests on a connection that also carries large responses, compared with etcd.
 //!
-//! Kubernetes has one connection for each resource, so it writes and gets objects while it lists or watches others of their kind.
+//! Kubernetes has one connection for each resource, so it writes and gets objects while it lists or watches others of
+//! their kind.
 
 use std::{
     net::Ipv4Addr,

@@ -111,7 +111,8 @@ impl Experiment {
         }
     }
 
-    /// Runs the load for `duration`, and lets the syncs of the leader hang during `stall`. Returns the puts of all clients.
+    /// Runs the load for `duration`, and lets the syncs of the leader hang during `stall`. Returns the puts of all
+    /// clients.
     pub async fn stall_leader(&mut self, writes: Writes, stall: Range<Duration>, duration: Duration) -> Vec<Timing> {
         let mut clients = join_all(self.cluster.members.iter().map(Client::connect)).await;
         let watches = join_all(clients.iter().map(|client| open_watch(client, self.keys))).await;

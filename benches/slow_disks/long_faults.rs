@@ -132,7 +132,8 @@ async fn measure(options: &Options, row: &Row, server: &str) -> Result<[String; 
     ])
 }
 
-/// Returns the revision of each put, or when it began if it has failed. A get follows each, because read rounds cause traffic, too.
+/// Returns the revision of each put, or when it began if it has failed. A get follows each, because read rounds cause
+/// traffic, too.
 async fn put_until(client: Client, value_bytes: usize, end: Instant) -> Vec<Result<i64, Instant>> {
     let mut puts = JoinSet::new();
     let mut schedule = interval(PUT_INTERVAL);

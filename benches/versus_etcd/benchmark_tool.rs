@@ -1,5 +1,5 @@
-//! Three loads of etcd's tool `benchmark`. The sizes are the defaults of the tool, except for the number of clients that
-//! renew leases.
+//! Three loads of etcd's tool `benchmark`. The sizes are the defaults of the tool, except for the number of clients
+//! that renew leases.
 
 use std::{sync::Arc, time::Duration};
 

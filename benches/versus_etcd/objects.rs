@@ -1,5 +1,5 @@
-//! Objects as Kubernetes stores them. They are several times as large as the value cache, and neighbouring keys were written at
-//! different times.
+//! Objects as Kubernetes stores them. They are several times as large as the value cache, and neighbouring keys were
+//! written at different times.
 
 use std::sync::Arc;
 

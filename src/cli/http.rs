@@ -97,8 +97,8 @@ pub async fn request(
     Err(failed(&text).because(is_not_serving.then_some(Cause::NotServing)))
 }
 
-/// Returns the error if TLS is the reason why a server closes connections. A server refuses a client's certificate after the
-/// handshake, and the HTTP library then only says that the connection was closed.
+/// Returns the error if TLS is the reason why a server closes connections. A server refuses a client's certificate
+/// after the handshake, and the HTTP library then only says that the connection was closed.
 async fn find_tls_error(url: &Url, options: DialOptions) -> Option<io::Error> {
     /// The type of a TLS alert, and the first number of its version.
     const ALERT: [u8; 2] = [21, 3];

@@ -1,4 +1,5 @@
-//! Makes names safe to print. Clients choose the names of keys and users, and could control an operator's terminal with them.
+//! Makes names safe to print. Clients choose the names of keys and users, and could control an operator's terminal with
+//! them.
 //!
 //! Commands that etcd does not have use this module for all names. The others print what etcdctl prints.
 

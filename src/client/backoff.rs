@@ -1,5 +1,5 @@
-//! Exponential backoff with jitter, for calls that an overloaded member has rejected. Such a call has had no effect, so writes are
-//! repeated, too.
+//! Exponential backoff with jitter, for calls that an overloaded member has rejected. Such a call has had no effect, so
+//! writes are repeated, too.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -14,8 +14,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Ends a call that has no deadline.
 const RETRIES_MAX: u32 = 20;
 
-/// Returns whether load shedding has rejected the call. If the error has details, they name a rate limit or another limit that is
-/// reached, and the caller should see that at once.
+/// Returns whether load shedding has rejected the call. If the error has details, they name a rate limit or another
+/// limit that is reached, and the caller should see that at once.
 pub(crate) fn is_shed(status: &Status) -> bool {
     status.message() == OVERLOAD_ERROR && status.details().is_empty()
 }
@@ -26,7 +26,8 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the pause before the next attempt, or `None` if there should be none. The attempt gets at least half of `time_left`.
+    /// Returns the pause before the next attempt, or `None` if there should be none. The attempt gets at least half of
+    /// `time_left`.
     pub(crate) fn next_pause(&mut self, time_left: Duration) -> Option<Duration> {
         let longest = FIRST_PAUSE.saturating_mul(1 << self.retries).min(PAUSE_MAX);
         // Each `RandomState` has other keys.

@@ -28,8 +28,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
 
     let mut files = compiler.include_source_info(true).file_descriptor_set();
-    // prost would call the fields `clientURLs` and `peerURLs` `client_ur_ls` and `peer_ur_ls`. These names are used only in
-    // Rust, not in messages or in `descriptors.bin`.
+    // prost would call the fields `clientURLs` and `peerURLs` `client_ur_ls` and `peer_ur_ls`. These names are used
+    // only in Rust, not in messages or in `descriptors.bin`.
     for field in files.file.iter_mut().flat_map(|file| &mut file.message_type).flat_map(|message| &mut message.field) {
         field.name = field.name.take().map(|name| name.replace("URLs", "Urls"));
     }

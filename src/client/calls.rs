@@ -14,7 +14,8 @@ use crate::pb::{
 const RETRYABLE: bool = true;
 const NOT_RETRYABLE: bool = false;
 
-/// Defines a method of [`Client`] for each RPC of a service. Each line begins with the names of the RPC and of the method.
+/// Defines a method of [`Client`] for each RPC of a service. Each line begins with the names of the RPC and of the
+/// method.
 macro_rules! calls {
     ($($service:literal by $call:ident {
         $($rpc:ident = $method:ident($request:ident) -> $response:ident, $retryable:ident;)*

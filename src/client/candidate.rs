@@ -2,8 +2,9 @@
 //!
 //! The session whose key has the lowest create revision wins. The others wait until all older keys are deleted.
 //!
-//! A request whose call has failed or was canceled can still be applied later. So each attempt to win puts the key, even if it
-//! exists, and each deletion names the mod revision that it expects. A late deletion then spares the key of a newer attempt.
+//! A request whose call has failed or was canceled can still be applied later. So each attempt to win puts the key,
+//! even if it exists, and each deletion names the mod revision that it expects. A late deletion then spares the key of
+//! a newer attempt.
 
 use tokio::task::JoinSet;
 use tonic::Status;

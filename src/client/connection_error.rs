@@ -1,4 +1,5 @@
-//! Why a connection has failed. An error gets its [`ConnectionFault`] where it arises, so that nobody has to read its text.
+//! Why a connection has failed. An error gets its [`ConnectionFault`] where it arises, so that nobody has to read its
+//! text.
 
 use std::{error::Error, fmt, io};
 

@@ -24,8 +24,9 @@ use crate::{ConnectionFault, names};
 
 /// HTTP/2 flow control: how many bytes a member may send on a stream before the caller has read them.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The same for a connection. The HTTP/2 library allows about one unread small message for each 500 bytes of this window,
-/// and closes the connection beyond that. So an adaptive window, which starts small, would fail at 150 responses at once.
+/// The same for a connection. The HTTP/2 library allows about one unread small message for each 500 bytes of this
+/// window, and closes the connection beyond that. So an adaptive window, which starts small, would fail at 150
+/// responses at once.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 
 #[cfg(not(feature = "tls"))]
@@ -127,8 +128,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
 
 type AnySocket = Box<dyn Socket>;
 
-/// Error texts for connections on which the client has not sent a request yet. The HTTP/2 library keeps only the text of a socket's
-/// error, so these constants also identify the errors.
+/// Error texts for connections on which the client has not sent a request yet. The HTTP/2 library keeps only the text
+/// of a socket's error, so these constants also identify the errors.
 const CLOSED: &str = "the server closed the connection without an answer; check the port and the TLS settings";
 const NEEDS_TLS: &str = "the server requires TLS; use an address that begins with https://";
 const NO_GRPC: &str = "the server does not speak gRPC; use the port for clients";
@@ -358,7 +359,8 @@ mod tests {
         assert_eq!(error(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None, "a SETTINGS frame");
     }
 
-    /// The HTTP library writes the preface before it reads. If this write waited, all calls to the endpoint would wait forever.
+    /// The HTTP library writes the preface before it reads. If this write waited, all calls to the endpoint would wait
+    /// forever.
     #[tokio::test]
     async fn a_connection_that_is_reset_before_the_preface_fails() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};

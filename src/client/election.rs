@@ -30,8 +30,8 @@ impl<'a> Election<'a> {
         self.candidate.record.as_ref().map(|record| &record.key[..])
     }
 
-    /// Waits until this candidate is the leader. Observers see `value`. If this call fails or is canceled, repeat it or call
-    /// [`Self::resign`].
+    /// Waits until this candidate is the leader. Observers see `value`. If this call fails or is canceled, repeat it or
+    /// call [`Self::resign`].
     pub async fn campaign(&mut self, value: &[u8]) -> Result<(), Error> {
         let position = self.candidate.join(value).await?;
         // The key of an earlier call has kept its value.
@@ -63,8 +63,8 @@ impl<'a> Election<'a> {
         Ok(header)
     }
 
-    /// Ends the leadership or the candidacy, so that another candidate can lead. After an error, it is safe to repeat this
-    /// call or to campaign again.
+    /// Ends the leadership or the candidacy, so that another candidate can lead. After an error, it is safe to repeat
+    /// this call or to campaign again.
     pub async fn resign(&mut self) -> Result<(), Error> {
         self.candidate.withdraw().await
     }

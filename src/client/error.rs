@@ -46,8 +46,8 @@ pub enum Error {
     SessionExpired(Status),
     /// The cluster has not answered in time.
     Timeout(Status),
-    /// The server is overloaded or a rate limit is reached, and it has not executed the call. After an overload, the client has
-    /// already repeated the call with backoff.
+    /// The server is overloaded or a rate limit is reached, and it has not executed the call. After an overload, the
+    /// client has already repeated the call with backoff.
     TooManyRequests(Status),
     /// No member can be reached, or the connection was closed.
     Unavailable(Status),
@@ -57,8 +57,8 @@ pub enum Error {
 
 type Variant = fn(Status) -> Error;
 
-/// The variant for each of these error texts. The gRPC code is not enough, because several errors share one. When a server
-/// cancels a watch, its reason contains the same texts.
+/// The variant for each of these error texts. The gRPC code is not enough, because several errors share one. When a
+/// server cancels a watch, its reason contains the same texts.
 const TEXTS: [(&str, Variant); 14] = [
     ("etcdserver: mvcc: required revision has been compacted", Error::Compacted),
     ("etcdserver: key not found", Error::KeyNotFound),

@@ -54,8 +54,8 @@
 //!
 //! # Coming from the crate `etcd-client`
 //!
-//! This table is for its version 0.19. Here, methods of [`Client`] need no `&mut`, options are part of the request instead
-//! of a last argument, and responses have fields instead of getters.
+//! This table is for its version 0.19. Here, methods of [`Client`] need no `&mut`, options are part of the request
+//! instead of a last argument, and responses have fields instead of getters.
 //!
 //! | `etcd-client` | here |
 //! |---|---|
@@ -164,7 +164,8 @@ pub use crate::pb::{
 
 /// Pause before a call is repeated, for example after all endpoints have failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// After this time, a call fails early if no endpoint accepts a connection because the settings of the client are wrong.
+/// After this time, a call fails early if no endpoint accepts a connection because the settings of the client are
+/// wrong.
 const SETTINGS_CHECK_AFTER: Duration = Duration::from_millis(1500);
 /// Interval at which a waiting call repeats the check whether to fail early.
 const GIVE_UP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -239,8 +240,8 @@ struct Shared {
 }
 
 impl Client {
-    /// Creates a client from [`Options`], or only from endpoints, such as `["localhost:2379"]`. It connects when the first
-    /// call is made. Fails if an endpoint is invalid.
+    /// Creates a client from [`Options`], or only from endpoints, such as `["localhost:2379"]`. It connects when the
+    /// first call is made. Fails if an endpoint is invalid.
     pub fn new(options: impl Into<Options>) -> Result<Self, Error> {
         let options = options.into();
         if options.endpoints.is_empty() {
@@ -305,8 +306,8 @@ impl Client {
         Self { token, ..self.clone() }
     }
 
-    /// Returns a client that uses the same connections, but tells the server that it is a proxy for this address. A server
-    /// believes this only if the proxy is in its `--trusted-proxies`.
+    /// Returns a client that uses the same connections, but tells the server that it is a proxy for this address. A
+    /// server believes this only if the proxy is in its `--trusted-proxies`.
     #[must_use]
     pub fn with_forwarded_for(self, address: Option<AsciiMetadataValue>) -> Self {
         Self { forwarded_for: address, ..self }

@@ -30,8 +30,8 @@ impl<'a> Mutex<'a> {
         self.revision
     }
 
-    /// Waits for the lock. If this call fails or is canceled, repeat it or call [`Mutex::unlock`]. Otherwise the key of the
-    /// session may stay, and block the others.
+    /// Waits for the lock. If this call fails or is canceled, repeat it or call [`Mutex::unlock`]. Otherwise the key of
+    /// the session may stay, and block the others.
     pub async fn lock(&mut self) -> Result<ResponseHeader, Error> {
         let (revision, header) = self.candidate.acquire().await?;
         self.revision = revision;

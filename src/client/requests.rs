@@ -66,7 +66,8 @@ pub(crate) async fn wait_for_event(client: &Client, create_request: WatchCreateR
 
 /// Deletes a key, unless it was deleted and created again since `record` was read.
 ///
-/// If this call fails or is canceled, its request can still be applied later. It then spares a key that was put meanwhile.
+/// If this call fails or is canceled, its request can still be applied later. It then spares a key that was put
+/// meanwhile.
 pub(crate) async fn delete_record(client: &Client, record: &KeyValue) -> Result<(), Error> {
     let KeyValue { ref key, create_revision, mut mod_revision, .. } = *record;
     loop {

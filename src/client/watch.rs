@@ -34,8 +34,8 @@ pub struct Event {
     pub key: Bytes,
     /// The new value. `None` if the key was deleted.
     pub value: Option<KeyValue>,
-    /// The value before this change, if [`WatchCreateRequest::with_prev_kv`] has requested it. `None` if the key did not
-    /// exist.
+    /// The value before this change, if [`WatchCreateRequest::with_prev_kv`] has requested it. `None` if the key did
+    /// not exist.
     pub previous: Option<KeyValue>,
     pub revision: i64,
 }
@@ -133,8 +133,8 @@ struct Connection {
 }
 
 impl Client {
-    /// Watches a key, or several with [`WatchCreateRequest::prefix`]. The watch has begun when this method returns, so it
-    /// reports all later changes.
+    /// Watches a key, or several with [`WatchCreateRequest::prefix`]. The watch has begun when this method returns, so
+    /// it reports all later changes.
     ///
     /// ```no_run
     /// # async fn example(client: actd_client::Client) -> Result<(), actd_client::Error> {

@@ -5,8 +5,8 @@
 //! * `validate` checks the settings.
 //! * `gates` contains the feature gates.
 //!
-//! [`load()`] depends only on its arguments: it does not open files or read the environment. Each setting takes effect in
-//! the module that uses it.
+//! [`load()`] depends only on its arguments: it does not open files or read the environment. Each setting takes effect
+//! in the module that uses it.
 
 mod file;
 pub mod flags;
@@ -74,7 +74,8 @@ with_empty! {
         pub snapshot_catchup_entries: u64,
         pub heartbeat_interval_ms: u64,
         pub election_timeout_ms: u64,
-        /// Whether the operator has set the heartbeat interval or the election timeout. A silent leader is then never replaced early.
+        /// Whether the operator has set the heartbeat interval or the election timeout. A silent leader is then never
+        /// replaced early.
         pub timing_is_set: bool,
         pub early_elections: bool,
         pub initial_election_tick_advance: bool,
@@ -278,17 +279,17 @@ impl Config {
 
     /// Returns the memory for clients with which one of them can write, read and watch the largest values.
     ///
-    /// A quarter of it is set aside for whole responses. The rest must hold three values: a put, and its event with the previous
-    /// value. Or it holds two chunks of a list and the room for the next, each of them a value or 1 MiB. With less, the member
-    /// closes the connection, and the client retries forever.
+    /// A quarter of it is set aside for whole responses. The rest must hold three values: a put, and its event with the
+    /// previous value. Or it holds two chunks of a list and the room for the next, each of them a value or 1 MiB. With
+    /// less, the member closes the connection, and the client retries forever.
     fn client_memory_min(&self) -> u64 {
         const MIB: u64 = 1 << 20;
         // The last MiB is for the calls themselves.
         self.max_request_bytes.max(MIB).saturating_mul(4).saturating_add(MIB)
     }
 
-    /// Returns the free disk space below which this member accepts no writes. `None` means the default, which depends on
-    /// the size of the disk.
+    /// Returns the free disk space below which this member accepts no writes. `None` means the default, which depends
+    /// on the size of the disk.
     pub fn disk_reserve(&self) -> Option<u64> {
         (self.disk_reserve_bytes != 0).then(|| u64::try_from(self.disk_reserve_bytes).unwrap_or(0))
     }

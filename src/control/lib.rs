@@ -1,5 +1,5 @@
-//! The actors that look after a member, beside the path of a request. Each folder has a core, its messages and its tests.
-//! The crate `actd-server` starts them, and carries out their effects.
+//! The actors that look after a member, beside the path of a request. Each folder has a core, its messages and its
+//! tests. The crate `actd-server` starts them, and carries out their effects.
 //!
 //! - [`membership`]: this member's state in its cluster, replacements of lost voters, versions. Begin here.
 //! - [`guard`]: whether this member can serve and lead; disk space and hand-overs.

@@ -1,10 +1,11 @@
 //! Sends requests to the admin API of any member that answers, or of all members.
 //!
-//! [`Admin::connect`] asks all endpoints at once for `/actors`, which each member answers without the others. So an endpoint
-//! that is frozen delays a command no longer than one that refuses the connection. The answer also lists the members.
+//! [`Admin::connect`] asks all endpoints at once for `/actors`, which each member answers without the others. So an
+//! endpoint that is frozen delays a command no longer than one that refuses the connection. The answer also lists the
+//! members.
 //!
-//! A client URL can lead to another process than its member, for example `localhost:2379`. So an answer counts for a member
-//! only if the process there has the member's ID.
+//! A client URL can lead to another process than its member, for example `localhost:2379`. So an answer counts for a
+//! member only if the process there has the member's ID.
 
 use std::{
     collections::BTreeMap,
@@ -90,7 +91,8 @@ impl Answers<Value> {
     }
 }
 
-/// Parses an answer of the admin API. Its names are safe to print, unless the command prints JSON, which needs the exact names.
+/// Parses an answer of the admin API. Its names are safe to print, unless the command prints JSON, which needs the
+/// exact names.
 pub(crate) fn parse_answer<T: DeserializeOwned>(call: &Call, body: &[u8]) -> Result<T, Exit> {
     if Format::of(call) == Ok(Format::Json) { parse_json(body) } else { parse_printable(body) }
 }

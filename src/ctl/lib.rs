@@ -3,8 +3,8 @@
 //!
 //! [`actd_cli`] parses command lines, [`connect`] creates a client from the global flags, and [`output`] prints
 //! responses in etcdctl's formats. The commands are in [`keys`], [`cluster`], [`inspect`], [`backup`], [`files`] and
-//! [`mod@bench`]. Begin with `keys/kv.rs`. [`admin`] calls the admin API, and `ACTDCTL` below lists the commands. This crate
-//! knows the files of a member, but not the server.
+//! [`mod@bench`]. Begin with `keys/kv.rs`. [`admin`] calls the admin API, and `ACTDCTL` below lists the commands. This
+//! crate knows the files of a member, but not the server.
 
 #![allow(clippy::disallowed_methods, reason = "a command line tool runs no actors, so it may use clocks and block")]
 

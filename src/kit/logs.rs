@@ -1,8 +1,8 @@
 //! Writes `tracing` events as log lines. Owns the log outputs. The formats are in `line`, rotated files in `rotation`.
 //!
-//! Each line is written under a lock, so lines of several threads do not mix. Neither a reader of the log that hangs (`stream`)
-//! nor a disk (`file_writer`) stops the server. An error in a hot path cannot fill the disk: if a message is repeated within a second, the first
-//! 100 are written, and then only every 100th.
+//! Each line is written under a lock, so lines of several threads do not mix. Neither a reader of the log that hangs
+//! (`stream`) nor a disk (`file_writer`) stops the server. An error in a hot path cannot fill the disk: if a message is
+//! repeated within a second, the first 100 are written, and then only every 100th.
 
 mod file_writer;
 mod line;

@@ -1,9 +1,11 @@
-//! The memory limit of this process, and all that follows from it. The limit is that of the cgroup, or else the machine's memory.
-//! It is read once, at the start.
+//! The memory limit of this process, and all that follows from it. The limit is that of the cgroup, or else the
+//! machine's memory. It is read once, at the start.
 //!
-//! - **Buffers and caches** have their usual sizes from 1 GiB on, and shrink in proportion below that ([`buffer_bytes`]).
-//! - **A large request** reserves its memory first ([`FreeMemory`]). The free memory is measured, because no sum of counters would
-//!   include everything. An eighth of the limit stays free for small requests, and for buffers that are not full yet.
+//! - **Buffers and caches** have their usual sizes from 1 GiB on, and shrink in proportion below that
+//!   ([`buffer_bytes`]).
+//! - **A large request** reserves its memory first ([`FreeMemory`]). The free memory is measured, because no sum of
+//!   counters would include everything. An eighth of the limit stays free for small requests, and for buffers that are
+//!   not full yet.
 //!
 //! No result of the applier depends on any of this. The memory of connections is counted in [`crate::web::clients`].
 
@@ -45,7 +47,8 @@ pub fn buffer_bytes(usual_bytes: usize) -> usize {
     LIMITS.buffer_bytes(usual_bytes as u64) as usize
 }
 
-/// Returns the limit for what is held for clients. `configured` is the value of `--max-client-memory-bytes`; 0 means the default.
+/// Returns the limit for what is held for clients. `configured` is the value of `--max-client-memory-bytes`; 0 means
+/// the default.
 pub fn client_memory_max(configured: u64) -> usize {
     let bytes = if configured > 0 { configured } else { (LIMITS.lowest() / 8).min(CLIENT_MEMORY_MAX) };
     usize::try_from(bytes).unwrap_or(usize::MAX)

@@ -107,7 +107,8 @@ pub enum Bug {
     EarlyEvents,
     /// H-16: after a member has installed a snapshot, readers still use the old store.
     InstallKeepsOldStore,
-    /// H-17: a read round that is retried also answers newer reads, and an outdated answer to the first try is accepted.
+    /// H-17: a read round that is retried also answers newer reads, and an outdated answer to the first try is
+    /// accepted.
     ReusedReadRoundId,
     /// H-24: applied entries are deleted from the log, although the store has not synced their effects yet.
     LogDroppedTooEarly,

@@ -2,8 +2,8 @@
 //!
 //! The module `peer` has the listener and the endpoints for raft (`/raft…`).
 //!
-//! Anybody may reach a peer port without certificates. While authentication is enabled, actd's own endpoints tell such a
-//! caller no more than `/cluster` does on the client port, and change nothing.
+//! Anybody may reach a peer port without certificates. While authentication is enabled, actd's own endpoints tell such
+//! a caller no more than `/cluster` does on the client port, and change nothing.
 
 use std::{sync::Arc, time::Duration};
 

@@ -2,10 +2,13 @@
 //!
 //! - [`apply`] executes committed entries and publishes a [view](apply::View) of all state. Begin here.
 //! - [`request`] lists what an entry can contain, and how it is encoded.
-//! - [`mvcc`] has the keys with their revisions, [`lease`] the leases, [`auth`] users and roles, [`v2`] the keys of the old API.
+//! - [`mvcc`] has the keys with their revisions, [`lease`] the leases, [`auth`] users and roles, [`v2`] the keys of the
+//!   old API.
 //! - [`lease_expirer`] renews leases on the leader, and decides when they expire.
-//! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`stored_limits`] has the limits that operators have set.
-//! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files are written.
+//! - [`cluster`] has the members, and the rules for creating and repairing a cluster. [`stored_limits`] has the limits
+//!   that operators have set.
+//! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files
+//!   are written.
 //! - [`watch_hub`] sends changes to watchers.
 
 pub mod apply;

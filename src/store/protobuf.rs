@@ -1,9 +1,9 @@
 //! Decodes protobuf messages that etcd has written, but that prost rejects.
 //!
-//! etcd keeps the parts of a client's request that it does not understand, and writes them into the log and into the rows
-//! of users and roles: unknown fields, groups of any depth, and since release 3.7 known fields with the wrong wire type.
-//! They have no effect there, so this module skips them. Older releases hardly check what they skip, so neither does this
-//! module. They also accept strings that are not UTF-8, see [`text`].
+//! etcd keeps the parts of a client's request that it does not understand, and writes them into the log and into the
+//! rows of users and roles: unknown fields, groups of any depth, and since release 3.7 known fields with the wrong wire
+//! type. They have no effect there, so this module skips them. Older releases hardly check what they skip, so neither
+//! does this module. They also accept strings that are not UTF-8, see [`text`].
 
 use bytes::{Buf, Bytes};
 use prost::{
@@ -116,7 +116,8 @@ pub(crate) fn repair(message: &MessageDescriptor, fields: impl IntoIterator<Item
     Ok(repaired.into())
 }
 
-/// Returns whether all fields of a message are known and have the right wire type, and whether it has at most `levels` levels.
+/// Returns whether all fields of a message are known and have the right wire type, and whether it has at most `levels`
+/// levels.
 pub(crate) fn has_only_known_fields(message: &MessageDescriptor, data: &Bytes, levels: usize) -> bool {
     let is_known = |field: &Field| match message.get_field(field.number).map(|known| known.kind()) {
         Some(kind) if kind.wire_type() != field.wire_type => false,

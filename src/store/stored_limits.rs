@@ -1,8 +1,10 @@
-//! The limits that operators have set for the whole cluster. They are one row of the bucket `meta`: no key, no revision, and in
-//! no hash. The applier only stores them; `accounts::limits_in_force` decides which are valid and in force.
+//! The limits that operators have set for the whole cluster. They are one row of the bucket `meta`: no key, no
+//! revision, and in no hash. The applier only stores them; `accounts::limits_in_force` decides which are valid and in
+//! force.
 //!
-//! etcd skips a [`Change`] (`request::log_format`), but keeps the row that it has got with a snapshot. So a store that comes from
-//! etcd can have an old row, or none. The [`Version`] shows this, and a member with the newest row then proposes it again.
+//! etcd skips a [`Change`] (`request::log_format`), but keeps the row that it has got with a snapshot. So a store that
+//! comes from etcd can have an old row, or none. The [`Version`] shows this, and a member with the newest row then
+//! proposes it again.
 
 use actd_kit::actor::tuning::Setting;
 use serde::{Deserialize, Serialize};

@@ -508,7 +508,8 @@ async fn trigger_errors_without_leader(errors: &mut TriggeredErrors) {
         request.metadata_mut().insert("hasleader", value.parse().expect("a value"));
         c.kv.range(request).await.expect("a read: only the value `true` requires a leader");
     }
-    // These calls fail at the deadline of the client. So both end before an earlier call that waits for the server's timeout.
+    // These calls fail at the deadline of the client. So both end before an earlier call that waits for the server's
+    // timeout.
     let mut writes = c.clone();
     let write = tokio::spawn(async move { writes.put(put("k", "v")).await });
     let headers = [("content-type", "application/grpc"), ("grpc-timeout", "300m")];

@@ -222,7 +222,8 @@ fn a_series_without_epochs_is_neither_thinned_nor_taken_for_the_own() {
     let second = next_second();
     place.wait_for_second(second);
     server.terminate();
-    // A member that does not know its epoch omits it in the names. Commands choose by names, so the content does not matter.
+    // A member that does not know its epoch omits it in the names. Commands choose by names, so the content does not
+    // matter.
     std::fs::remove_dir_all(place.path().join("ancestry")).expect("delete the links");
     for file in place.files("") {
         let name = file.to_string_lossy().rsplit_once('-').expect("an epoch").0.to_owned();

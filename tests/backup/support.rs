@@ -217,7 +217,8 @@ pub fn all_keys(server: &Server) -> (i64, BTreeMap<String, KeyValue>) {
     (response.header.expect("a header").revision, keys.collect())
 }
 
-/// Returns the position of the member with the best rank, once it ships. After a start, another one may ship for some seconds.
+/// Returns the position of the member with the best rank, once it ships. After a start, another one may ship for some
+/// seconds.
 pub fn shipping_member(servers: &[Server]) -> usize {
     let rank = |i: &usize| {
         let response: Value = serde_json::from_str(&run_on(&servers[*i], "endpoint status -w json")).expect("JSON");

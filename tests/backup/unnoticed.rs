@@ -106,7 +106,8 @@ fn a_new_base_follows_a_hole_in_the_changes() {
     assert_eq!(all_keys(&place.restore("")), all_keys(&server));
 }
 
-/// A member can be killed after any deletion. So this repeats its deletions in a copy, and checks the copy after each one.
+/// A member can be killed after any deletion. So this repeats its deletions in a copy, and checks the copy after each
+/// one.
 #[test]
 fn an_interrupted_deletion_of_old_objects_leaves_no_hole() {
     let (place, copy) = (Place::directory(), Place::directory());

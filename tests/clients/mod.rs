@@ -1,6 +1,7 @@
 //! Tests clients of other projects with a running server: etcdctl, the npm package `etcd3`, the PyPI package `etcd3gw`
-//! and the Rust crate `etcd-client`. The last three are tested without TLS, and with TLS and a password. One test uses `grpcio`. Another test
-//! uses etcd's Go client and ours at the same time, for the same locks and elections. Two tests run `actdctl bench`.
+//! and the Rust crate `etcd-client`. The last three are tested without TLS, and with TLS and a password. One test uses
+//! `grpcio`. Another test uses etcd's Go client and ours at the same time, for the same locks and elections. Two tests
+//! run `actdctl bench`.
 //!
 //! The scripts of the clients are in this directory. With `ACTD_UNDER_TEST=/usr/bin/etcd` all tests run against a real
 //! etcd and must pass, too. `UPDATE_EXPECTED=1` writes the actual output of etcdctl to `etcdctl.txt`.

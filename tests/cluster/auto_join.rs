@@ -64,8 +64,8 @@ fn leave(server: &Server) -> Result<(), String> {
     command.status.success().then_some(()).ok_or_else(|| String::from_utf8_lossy(&command.stderr).into_owned())
 }
 
-/// Removes a member. Retries while there is no leader, or while the cluster counts as unhealthy because a new member has
-/// just connected.
+/// Removes a member. Retries while there is no leader, or while the cluster counts as unhealthy because a new member
+/// has just connected.
 async fn remove(client: &Client, id: u64) {
     eventually_async(async || match client.member_remove(MemberRemoveRequest { id }).await {
         // An earlier attempt can have succeeded although it timed out.
@@ -121,8 +121,8 @@ fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
             server.restart_without_health_check();
         }
         wait_for_voters(&all, &["n0", "n1", "n2", "n3", "n4"]).await;
-        // All others leave at the same time, as the pods of a StatefulSet do. One of them leads, and the member that stays is
-        // the last choice for the next leader, because it has connected last.
+        // All others leave at the same time, as the pods of a StatefulSet do. One of them leads, and the member that
+        // stays is the last choice for the next leader, because it has connected last.
         let before = writes.load(Relaxed);
         let (leaving, staying) = servers.split_at(4);
         // The writers run on other threads meanwhile.

@@ -11,8 +11,8 @@ use crate::cluster::{relay::Link, run, site::Site};
 /// A learner ships if there is one.
 const STANDBY: usize = 3;
 
-/// Disturbs the links of a standby that ships the backup. Another member must take over, and the standby must not claim to
-/// know the seconds in which it lacks writes.
+/// Disturbs the links of a standby that ships the backup. Another member must take over, and the standby must not claim
+/// to know the seconds in which it lacks writes.
 async fn disturb_the_shipper(link: Link) {
     let dir = tempfile::tempdir().expect("create a directory");
     let url = format!("file://{}", dir.path().display());

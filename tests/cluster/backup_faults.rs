@@ -1,8 +1,8 @@
-//! The continuous backup under random faults, followed by the loss of all members. Each second must then be restored as a
-//! watcher has seen it, or be refused.
+//! The continuous backup under random faults, followed by the loss of all members. Each second must then be restored as
+//! a watcher has seen it, or be refused.
 //!
-//! `BACKUP_FAULT_MINUTES=20` makes this a long run. A busy machine is a fault of its own, so only a long run demands that all
-//! seconds without a fault are restored.
+//! `BACKUP_FAULT_MINUTES=20` makes this a long run. A busy machine is a fault of its own, so only a long run demands
+//! that all seconds without a fault are restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -34,8 +34,8 @@ async fn renew(client: &mut Client, id: i64) -> Result<i64, tonic::Status> {
     Ok(answers.into_inner().message().await?.expect("a response").ttl)
 }
 
-/// Runs `fault` with the index of the leader, while clients of the followers write, read and use a lease. No call may fail, and
-/// each write must take effect once.
+/// Runs `fault` with the index of the leader, while clients of the followers write, read and use a lease. No call may
+/// fail, and each write must take effect once.
 async fn expect_no_errors(flags: &[&str], fault: impl AsyncFnOnce(&mut Cluster, usize)) {
     let mut cluster = Cluster::start_program(common::server_under_test(), 3, flags).await;
     let (leader, _) = cluster.wait_for_agreement().await;

@@ -1,5 +1,5 @@
-//! Members without data never guess: they create no second cluster, take no id that may have voted, and do not mix with another
-//! cluster that has the same id.
+//! Members without data never guess: they create no second cluster, take no id that may have voted, and do not mix with
+//! another cluster that has the same id.
 
 use std::{
     io::Write,
@@ -353,7 +353,8 @@ fn a_backup_blocks_a_new_cluster_until_it_is_abandoned() {
             site.write(0, 1).await;
             let newest = wait_for_series(backup.path(), count).await.pop().expect("a series");
             wipe(&mut site, &[0]);
-            // In the second round, the flag of the first one is still set. The cluster id is another one, as after a restore.
+            // In the second round, the flag of the first one is still set. The cluster id is another one, as after a
+            // restore.
             if count == 2 {
                 site.members[0].add_flag("--initial-cluster-token=other");
             }

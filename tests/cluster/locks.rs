@@ -1,5 +1,5 @@
-//! Tests the Lock and Election services with clients that give up, and call again with the same lease on another member.
-//! `LOCK_TURNS` sets the length of the test with short timeouts.
+//! Tests the Lock and Election services with clients that give up, and call again with the same lease on another
+//! member. `LOCK_TURNS` sets the length of the test with short timeouts.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::SeqCst},

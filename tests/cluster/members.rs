@@ -258,7 +258,8 @@ impl Cluster {
 
     /// Like `start`, but with the data in this directory.
     pub async fn start_in(parent_dir: PathBuf, n: usize, flags: &[&str]) -> Self {
-        // If the test's process stalls, the relay silences the leader. With this flag, that takes a second instead of 400 ms.
+        // If the test's process stalls, the relay silences the leader. With this flag, that takes a second instead of
+        // 400 ms.
         let flags = &[&["--heartbeat-interval=100"], flags].concat();
         Self::start_programs_in(parent_dir, &vec![common::server_under_test(); n], flags).await
     }

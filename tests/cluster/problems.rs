@@ -1,4 +1,5 @@
-//! Brings a cluster into bad states, and checks that all tools report exactly the problems that exist, in the same words.
+//! Brings a cluster into bad states, and checks that all tools report exactly the problems that exist, in the same
+//! words.
 
 use std::{
     collections::BTreeSet,
@@ -175,7 +176,8 @@ pub fn set_state(port: u16, actor: &str, state: &str) -> bool {
 fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
-        // The member must miss no entry, or it would also be behind. So it is no leader, whose successor would append one.
+        // The member must miss no entry, or it would also be behind. So it is no leader, whose successor would append
+        // one.
         let (other, _) = cluster.wait_for_agreement().await;
         let full = (other + 2) % 3;
         eventually_async(async || get(&cluster.members[full], "/version").contains(r#""etcdcluster":"3.7.0""#)).await;

@@ -1,5 +1,5 @@
-//! Steps that cannot be undone, on thin evidence: members leave, are replaced or are added while others are down, have bad
-//! disks, or have other settings.
+//! Steps that cannot be undone, on thin evidence: members leave, are replaced or are added while others are down, have
+//! bad disks, or have other settings.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! Members with `--initial-cluster-state=auto` behind the relay, and what an operator does with them. A [`Site`] remembers
-//! each write that was acknowledged, so that every test can end with [`Site::check`].
+//! Members with `--initial-cluster-state=auto` behind the relay, and what an operator does with them. A [`Site`]
+//! remembers each write that was acknowledged, so that every test can end with [`Site::check`].
 
 use std::{
     collections::BTreeSet,
@@ -150,7 +150,8 @@ impl Site {
         command
     }
 
-    /// Runs `actdctl` for the member `i` with this input. Returns all that it has printed, as an error if it has failed.
+    /// Runs `actdctl` for the member `i` with this input. Returns all that it has printed, as an error if it has
+    /// failed.
     pub fn actdctl(&self, i: usize, args: &[&str], input: &str) -> Result<String, String> {
         common::run_with_input(&mut self.actdctl_command(i, args), input)
     }

@@ -1,5 +1,5 @@
-//! Tests that clients keep their leases when the process or the disk of the leader stands still for a while, and that they are
-//! served while the reader of the log or the disk of their member does.
+//! Tests that clients keep their leases when the process or the disk of the leader stands still for a while, and that
+//! they are served while the reader of the log or the disk of their member does.
 
 use std::time::{Duration, Instant};
 

@@ -352,7 +352,8 @@ struct Results {
     cut_off: AtomicUsize,
 }
 
-/// Writes a key and reads it again, until the test ends. The client library repeats only those calls for which this is safe.
+/// Writes a key and reads it again, until the test ends. The client library repeats only those calls for which this is
+/// safe.
 async fn write_and_read(client: Client, key: String, results: Arc<Results>) {
     let add_error = |error| results.errors.lock().expect("no panic while locked").push(error);
     let (mut acknowledged, mut cut_off) = (0, 0);

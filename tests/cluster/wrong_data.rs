@@ -1,4 +1,5 @@
-//! Members whose data directories do not fit together: restored on only some members, copied, or replaced by older copies.
+//! Members whose data directories do not fit together: restored on only some members, copied, or replaced by older
+//! copies.
 
 use std::{
     path::Path,

@@ -26,7 +26,8 @@ impl Browser {
         Self::start_with(width, None)
     }
 
-    /// The browser sends the client certificate in the PKCS #12 file `certificate`, which has no password. It trusts any server.
+    /// The browser sends the client certificate in the PKCS #12 file `certificate`, which has no password. It trusts
+    /// any server.
     pub fn start_with(width: u32, certificate: Option<&Path>) -> Self {
         let (chromium, driver) = (crate::tool("chromium"), crate::tool("chromedriver"));
         let [port] = crate::free_ports();

@@ -1,5 +1,5 @@
-//! Removes the settings of the shell before the first test begins, so that no program inherits them. In an operator's shell,
-//! they can name a real cluster, data directory or bucket.
+//! Removes the settings of the shell before the first test begins, so that no program inherits them. In an operator's
+//! shell, they can name a real cluster, data directory or bucket.
 
 use std::{env, path::PathBuf};
 
@@ -8,7 +8,8 @@ const REMOVED_PREFIXES: [&str; 8] =
 /// Settings for the build of aws-lc. Without them, cargo would build it again.
 const BUILD_PREFIX: &str = "AWS_LC_";
 
-// SAFETY: the loader calls the functions in this section before `main`. This one needs only the environment and the allocator.
+// SAFETY: the loader calls the functions in this section before `main`. This one needs only the environment and the
+// allocator.
 #[used]
 #[cfg_attr(target_vendor = "apple", unsafe(link_section = "__DATA,__mod_init_func"))]
 #[cfg_attr(not(target_vendor = "apple"), unsafe(link_section = ".init_array"))]

@@ -64,8 +64,9 @@ pub fn programs() -> &'static Path {
     &DIR
 }
 
-/// Brings the programs up to date, and returns their directory. The process tests do not depend on the server's crate, so
-/// that a change in it does not recompile them. Therefore `cargo test --test integration` does not build the programs.
+/// Brings the programs up to date, and returns their directory. The process tests do not depend on the server's crate,
+/// so that a change in it does not recompile them. Therefore `cargo test --test integration` does not build the
+/// programs.
 fn build_programs() -> PathBuf {
     // Cargo puts tests and benches into `TARGET/PROFILE/deps`.
     let this_program = env::current_exe().expect("this program has a path");
@@ -119,8 +120,8 @@ pub fn find_tool(name: &str) -> Option<PathBuf> {
     named_tool(name).or_else(on_path)
 }
 
-/// Like [`find_tool`], but panics if the program is missing. `cargo test` must pass with only a Rust toolchain, so a test
-/// that calls this needs an attribute such as `#[ignore = "needs etcd"]`.
+/// Like [`find_tool`], but panics if the program is missing. `cargo test` must pass with only a Rust toolchain, so a
+/// test that calls this needs an attribute such as `#[ignore = "needs etcd"]`.
 #[track_caller]
 pub fn tool(name: &str) -> PathBuf {
     find_tool(name).unwrap_or_else(|| panic!("install `{name}`, or set {}_BIN to its path", name.to_uppercase()))

@@ -14,8 +14,8 @@ use crate::differential::{
 /// The reference servers for which an entry applies.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum When {
-    /// The reference is etcd 3.4 or 3.5, and the server under test is newer. The reasons describe 3.4; only some of them
-    /// still apply to 3.5.
+    /// The reference is etcd 3.4 or 3.5, and the server under test is newer. The reasons describe 3.4; only some of
+    /// them still apply to 3.5.
     ReferenceIsOld,
     /// The reference is newer than etcd 3.5.
     ReferenceIsNewer,

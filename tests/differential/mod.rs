@@ -7,7 +7,8 @@
 //! rare.
 //!
 //! Environment variables: `ETCD_BIN` is the reference (default: `etcd` on `PATH`). `ACTD_UNDER_TEST` is another server
-//! to test. `DIFF_REQUESTS` is the number of requests (default: 5,000; a full run has 100,000). `DIFF_SEED` is the first seed.
+//! to test. `DIFF_REQUESTS` is the number of requests (default: 5,000; a full run has 100,000). `DIFF_SEED` is the
+//! first seed.
 
 mod answer;
 mod generate;

@@ -1,6 +1,6 @@
-//! Passes the frames of a client through the filters in front of the HTTP/2 library. These replace invalid authorities, join
-//! small frames, count pings, delay SETTINGS, and measure and limit the backlog. They must change nothing else, however the bytes
-//! are split into reads.
+//! Passes the frames of a client through the filters in front of the HTTP/2 library. These replace invalid authorities,
+//! join small frames, count pings, delay SETTINGS, and measure and limit the backlog. They must change nothing else,
+//! however the bytes are split into reads.
 
 use std::{
     future::poll_fn,
@@ -82,7 +82,8 @@ impl Frame {
     }
 }
 
-/// Returns the frames of a connection, and the remaining bytes. Plain DATA frames in a row are sorted by stream, and joined.
+/// Returns the frames of a connection, and the remaining bytes. Plain DATA frames in a row are sorted by stream, and
+/// joined.
 fn parse(bytes: &[u8]) -> (Vec<Frame>, &[u8]) {
     let Some(mut rest) = bytes.strip_prefix(PREFACE) else { return (Vec::new(), bytes) };
     let mut frames = Vec::from_iter(std::iter::from_fn(|| Frame::take(&mut rest)));

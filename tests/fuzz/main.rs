@@ -1,5 +1,5 @@
-//! Fuzz targets for the data that this server parses: the log and its entries, messages of members, HTTP/2 frames, JSON,
-//! database files and tokens.
+//! Fuzz targets for the data that this server parses: the log and its entries, messages of members, HTTP/2 frames,
+//! JSON, database files and tokens.
 //!
 //! Each target starts from valid input and changes a few things in it, so that most inputs pass the first checks. All
 //! its decisions come from a sequence of bytes. In `cargo test`, a random number generator creates these bytes from a

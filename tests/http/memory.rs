@@ -1,4 +1,5 @@
-//! Strangers who send requests that never end, and read no responses. No route may keep more than the memory for clients.
+//! Strangers who send requests that never end, and read no responses. No route may keep more than the memory for
+//! clients.
 
 use std::{
     fs,
@@ -234,8 +235,8 @@ fn the_memory_limit_holds_on_every_route() {
     leave_responses_unread();
 }
 
-/// Returns a connection whose announced messages take nine tenths of the memory for connections. That is three quarters of
-/// [`MEMORY_MAX`], because long answers have the rest.
+/// Returns a connection whose announced messages take nine tenths of the memory for connections. That is three quarters
+/// of [`MEMORY_MAX`], because long answers have the rest.
 fn fill_memory(port: u16) -> Stranger {
     // The server may not have released the memory of earlier connections yet.
     common::eventually("the memory is free", || {

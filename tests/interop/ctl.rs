@@ -243,7 +243,8 @@ fn repeated_json_output_contains_no_escape_codes() {
     assert!(line.starts_with('{'), "{line:?}");
 }
 
-/// Runs `actdctl get k`, and returns its error text. The tool must end before its timeout, which is longer than the test waits.
+/// Runs `actdctl get k`, and returns its error text. The tool must end before its timeout, which is longer than the
+/// test waits.
 fn error_of_get(flags: &[&str]) -> String {
     let mut tool = Command::new(common::actdctl());
     tool.args(["get", "k", "--command-timeout=5m"]).args(flags);

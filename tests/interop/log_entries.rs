@@ -1,6 +1,7 @@
 //! etcd writes the parts of a request that it does not understand into its log and its rows. actd must skip them, too.
 //!
-//! The program in `entries` has written the fixture, with the decoder of etcd 3.7. `UNUSUAL_ENTRIES` names a larger file.
+//! The program in `entries` has written the fixture, with the decoder of etcd 3.7. `UNUSUAL_ENTRIES` names a larger
+//! file.
 
 use std::{env, fs::File, io};
 

@@ -1,5 +1,5 @@
-//! Tests that the tools see the cluster as a whole, and name who causes its load: owners, prefixes, and the writer of a full
-//! store. Also tests the rate limits of prefixes.
+//! Tests that the tools see the cluster as a whole, and name who causes its load: owners, prefixes, and the writer of a
+//! full store. Also tests the rate limits of prefixes.
 
 use std::{net::Ipv4Addr, process::Command};
 
@@ -37,7 +37,8 @@ fn run_with(endpoints: &[String], args: &str) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-/// Runs `actdctl` with the endpoints of all members. Returns the output if it contains all `parts`, or else as the error.
+/// Runs `actdctl` with the endpoints of all members. Returns the output if it contains all `parts`, or else as the
+/// error.
 fn output_with(members: &[Server], args: &str, parts: &[&str]) -> Result<String, String> {
     let (_, output) = run_with(&members.iter().map(Server::endpoint).collect::<Vec<_>>(), args);
     if parts.iter().all(|part| output.contains(part)) { Ok(output) } else { Err(output) }

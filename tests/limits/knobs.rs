@@ -1,6 +1,7 @@
 //! Each knob of an actor at its lowest value: the work is held back, its wait is visible, and nothing is lost.
 //!
-//! A rate gives a lower bound for a time, which holds on any machine. `benches/scenarios/knobs` shows what the knobs gain.
+//! A rate gives a lower bound for a time, which holds on any machine. `benches/scenarios/knobs` shows what the knobs
+//! gain.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Load shedding and backpressure. Two limits let 200 writes a second pass, so that the capacity does not depend on the machine.
+//! Load shedding and backpressure. Two limits let 200 writes a second pass, so that the capacity does not depend on the
+//! machine.
 
 use std::{
     process::Command,
@@ -36,8 +37,8 @@ fn start_with_small_capacity() -> Server {
     server
 }
 
-/// Fills the socket of a connection with calls without deadlines, while the member has a fiftieth of a core. The limit of streams
-/// lasts for a few seconds after that.
+/// Fills the socket of a connection with calls without deadlines, while the member has a fiftieth of a core. The limit
+/// of streams lasts for a few seconds after that.
 async fn flood_until_limited(server: &Server, client: &Client) -> Flood {
     let (mut flood, quota) = (Flood::new(client, 2_000, None), throttle(server, 0.02));
     flood.for_seconds(3).await;
@@ -56,7 +57,8 @@ fn is_rejection<T>(result: &Result<T, Status>) -> bool {
     result.as_ref().is_err_and(|status| status.message() == REJECTION)
 }
 
-/// Puts the keys `/registry/events/0`, `/registry/events/1` and so on at a fixed rate, whether or not earlier puts are answered.
+/// Puts the keys `/registry/events/0`, `/registry/events/1` and so on at a fixed rate, whether or not earlier puts are
+/// answered.
 struct Flood {
     client: Client,
     per_second: u32,
@@ -179,7 +181,8 @@ fn doctor_and_the_metrics_name_the_owner_until_shedding_is_turned_off() {
     });
 }
 
-/// Lets each of `clients` put a key, and repeat this for `time`. All must succeed, although most wait for half of their deadline.
+/// Lets each of `clients` put a key, and repeat this for `time`. All must succeed, although most wait for half of their
+/// deadline.
 fn expect_to_fit(clients: u32, time: Duration) {
     let server = start_with_small_capacity();
     let deadline = (Duration::from_secs(1) * clients / CAPACITY).mul_f64(1.6);

@@ -1,5 +1,5 @@
-//! Tests who gets which part of the server, and who has done what: the owners of requests, their ranks, `actdctl blame` and
-//! `actdctl doctor`.
+//! Tests who gets which part of the server, and who has done what: the owners of requests, their ranks, `actdctl blame`
+//! and `actdctl doctor`.
 
 use std::{net::Ipv4Addr, process::Command, time::Instant};
 

@@ -29,7 +29,8 @@ fn store_again(key: String) -> PutRequest {
     PutRequest { ignore_value: true, ..put(key, "") }
 }
 
-/// Sends transactions while the applier is paused, so that all of them are in progress at once. Returns how many succeed.
+/// Sends transactions while the applier is paused, so that all of them are in progress at once. Returns how many
+/// succeed.
 async fn send_at_once(server: &Server, transactions: Vec<TxnRequest>) -> usize {
     let (client, mut calls) = (Client::connect(server).await, JoinSet::new());
     run_successfully(server, "limit actor apply state=paused");

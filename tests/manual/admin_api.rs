@@ -1,5 +1,5 @@
-//! Generates the reference of the admin API. A running server with authentication shows which port serves each path, and
-//! whether it needs a login. The fields come from the types in `actd_client::admin`.
+//! Generates the reference of the admin API. A running server with authentication shows which port serves each path,
+//! and whether it needs a login. The fields come from the types in `actd_client::admin`.
 
 use std::{
     fs,

@@ -1,5 +1,5 @@
-//! Generates the reference of `actdctl` from its help. Also checks that the commands and flags in the manual exist, which
-//! covers the commands that no test can run because they need other machines.
+//! Generates the reference of `actdctl` from its help. Also checks that the commands and flags in the manual exist,
+//! which covers the commands that no test can run because they need other machines.
 
 use std::{process::Command, sync::LazyLock};
 

@@ -1,11 +1,11 @@
 //! Runs the examples of the manual as they stand there, and compares what they print.
 //!
-//! A section of a page is an example if it has a block that is marked as `console`. Each example runs after the commands of
-//! `examples.md`, which start a cluster, in a shell and a directory of its own.
+//! A section of a page is an example if it has a block that is marked as `console`. Each example runs after the
+//! commands of `examples.md`, which start a cluster, in a shell and a directory of its own.
 //!
 //! * A block that is marked as `sh` must succeed. Its output is ignored.
-//! * In a block that is marked as `console`, a line that begins with `$ ` is a command, and the lines below it are its whole
-//!   output, including errors. A command without such lines must succeed and print nothing.
+//! * In a block that is marked as `console`, a line that begins with `$ ` is a command, and the lines below it are its
+//!   whole output, including errors. A command without such lines must succeed and print nothing.
 //! * A command with a comment is repeated until it prints these lines, as its comment tells the reader.
 //! * The output of the commands in [`VARYING`] may have other numbers, and its lines another order.
 //! * `<!-- test: COMMAND -->` waits for something that takes less time than a reader needs for typing.
@@ -89,8 +89,8 @@ fn output_matches(command: &str, expected: &[&str], lines: &[&str]) -> bool {
     expected == lines
 }
 
-/// Returns a command that runs its arguments with a network and process ids of their own, because the manual uses fixed ports.
-/// All their processes end with the first one.
+/// Returns a command that runs its arguments with a network and process ids of their own, because the manual uses fixed
+/// ports. All their processes end with the first one.
 pub(super) fn isolated() -> Command {
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", "240", "unshare", "--user", "--map-root-user", "--net", "--pid", "--fork"]);

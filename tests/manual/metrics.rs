@@ -1,5 +1,5 @@
-//! Generates the reference of metrics. Names, types and meanings come from the tables in the source, because a server shows
-//! some metrics only while they have a value. The labels come from a running server.
+//! Generates the reference of metrics. Names, types and meanings come from the tables in the source, because a server
+//! shows some metrics only while they have a value. The labels come from a running server.
 
 use std::collections::{BTreeMap, BTreeSet};
 

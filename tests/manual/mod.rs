@@ -1,4 +1,5 @@
-//! Keeps the manual in `config/manual` true: generates its references, runs its examples, and checks its links and names.
+//! Keeps the manual in `config/manual` true: generates its references, runs its examples, and checks its links and
+//! names.
 //!
 //! `UPDATE_EXPECTED=1 cargo test --test integration reference_is_current` writes all generated parts.
 

@@ -1,13 +1,14 @@
-//! Generates the alerts for problems from their texts in the source, and the runbook: one entry for each alert in `dashboards/rules.yml`. An entry begins with a quotation that is made
-//! from the alert. The text below the quotation is written by hand, and is kept.
+//! Generates the alerts for problems from their texts in the source, and the runbook: one entry for each alert in
+//! `dashboards/rules.yml`. An entry begins with a quotation that is made from the alert. The text below the quotation
+//! is written by hand, and is kept.
 
 use actd_client::admin::problems::{Course, PROBLEM_KINDS, ProblemKind, Severity};
 use serde_json::Value;
 
 use super::{cell, check_generated, check_generated_file, read, read_page, repository};
 
-/// The condition and the waiting time of the alerts that differ from the default. Most of them must also fire for members that
-/// run etcd, or that are down.
+/// The condition and the waiting time of the alerts that differ from the default. Most of them must also fire for
+/// members that run etcd, or that are down.
 #[rustfmt::skip]
 const CONDITIONS: [(&str, &str, &str); 11] = [
     ("etcdMembersDown", r#"count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0"#, "10m"),
@@ -23,7 +24,8 @@ const CONDITIONS: [(&str, &str, &str); 11] = [
     ("actdActorPaused", r#"actd_problem{problem=~"actor_paused|writes_paused", severity="warning"} == 1"#, "15m"),
 ];
 
-/// Returns the condition and the waiting time. Without pauses, an alert fires after one minute if it is critical, else after five.
+/// Returns the condition and the waiting time. Without pauses, an alert fires after one minute if it is critical, else
+/// after five.
 fn default_condition(kind: &ProblemKind) -> (String, &'static str) {
     let series = format!(r#"actd_problem{{problem="{}"}}"#, kind.id);
     // A new cause must not begin the count again.

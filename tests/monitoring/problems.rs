@@ -1,5 +1,5 @@
-//! Problems of a single member: a slow disk, a full store, refused clients, and certificates. `tests/cluster/problems.rs`
-//! has those of a cluster.
+//! Problems of a single member: a slow disk, a full store, refused clients, and certificates.
+//! `tests/cluster/problems.rs` has those of a cluster.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! Tests the boards and alert rules in `dashboards/` with a real Prometheus that scrapes two clusters under a known load.
+//! Tests the boards and alert rules in `dashboards/` with a real Prometheus that scrapes two clusters under a known
+//! load.
 
 use std::{
     collections::BTreeSet,
@@ -20,7 +21,8 @@ use crate::http::actors::patch;
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Nobody can read a panel with more lines.
 const LINES_MAX: usize = 40;
-/// Each member of the cluster under test gets this many puts, gets and new leases in a second. The other cluster gets more.
+/// Each member of the cluster under test gets this many puts, gets and new leases in a second. The other cluster gets
+/// more.
 const RATE: f64 = 10.0;
 
 /// The title of a panel, its legend, and the expected number of lines and the value of each, within a fifth.
@@ -227,8 +229,8 @@ fn each_panel_shows_the_known_load_of_its_cluster_and_no_alert_fires() {
     let is_for_trouble = |query: &&Query| TROUBLE_PANELS.contains(&&*query.title);
     wait_until_right(|| {
         let wrong = queries.iter().filter_map(|query| prometheus.check(query, is_for_trouble(&query)).err());
-        // Pending alerts count, too. With few samples, one stall of a busy machine makes an alert about delays pending, until more
-        // samples have arrived.
+        // Pending alerts count, too. With few samples, one stall of a busy machine makes an alert about delays pending,
+        // until more samples have arrived.
         let alerts = Some(prometheus.query("ALERTS")).filter(|alerts| !alerts.as_ref().is_ok_and(Vec::is_empty));
         wrong.chain(alerts.map(|alerts| format!("{alerts:?}"))).collect()
     });
@@ -310,7 +312,8 @@ fn check_series(clients: u16) {
     let series = page.lines().filter(|line| !line.starts_with('#')).count();
     println!("{series} series, {} of actd alone", count("actd_"));
     assert!(series < 3_000, "{series}");
-    // The series of a stage appear on its first use. All kinds together have 41 stages, and those without lists have 31.
+    // The series of a stage appear on its first use. All kinds together have 41 stages, and those without lists
+    // have 31.
     let unused = 41 - count("actd_request_stage_excess") + 3 * (31 - count("actd_request_stage_seconds_count"));
     assert!(series + unused < 3_000, "{series} series, and {unused} unused ones");
     assert!(page.contains(r#"actd_peer_link_up{actor="peer-n1",direction="outgoing"} 1"#));

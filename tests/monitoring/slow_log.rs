@@ -41,7 +41,8 @@ fn seconds_in(request: &SlowRequest, name: &str) -> f64 {
     request.stages.iter().filter(|stage| stage.stage == name).map(|stage| stage.seconds).sum()
 }
 
-/// The client's time also has the way through its own library, which a busy machine can delay. So one of several calls must fit.
+/// The client's time also has the way through its own library, which a busy machine can delay. So one of several calls
+/// must fit.
 #[test]
 fn the_stages_add_up_to_the_time_of_the_client() {
     let (server, sync_time) = start_with_syncs(&[]);

@@ -312,7 +312,8 @@ fn a_phone_tells_the_incidents_and_the_culprit_while_the_first_member_is_down() 
         browser.wait_for_text("#incident-table", text);
     }
     assert_nothing_is_cut_off(&browser);
-    // The band of the critical incidents is the only wide area in red. A line of the grid can cover one of the three rows.
+    // The band of the critical incidents is the only wide area in red. A line of the grid can cover one of the three
+    // rows.
     browser.wait_for(
         "(canvas => canvas.getContext('2d').getImageData(0, 50, canvas.width, 3).data)(document.querySelector('.chart canvas'))
             .filter((red, at, all) => at % 4 === 0 && red > 150 && all[at + 1] < 100 && all[at + 2] < 100).length > 3",

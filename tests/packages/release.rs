@@ -1,7 +1,7 @@
 //! The parts of `.ci/release` that take seconds, and the programs that the other tests use.
 //!
-//! The tests pack the programs that cargo has built. `.ci/check-release` lets them use a release instead: `ACTD_DIST` names
-//! the directory with its files, and `ACTD_PROGRAMS` that of its unpacked archive.
+//! The tests pack the programs that cargo has built. `.ci/check-release` lets them use a release instead: `ACTD_DIST`
+//! names the directory with its files, and `ACTD_PROGRAMS` that of its unpacked archive.
 
 use std::{
     env, fs,

@@ -58,7 +58,8 @@ fn requests_go_on_while_the_engine_is_locked() {
     server.restart();
     let keyspace = server.data_dir().join("member/store/0/rows/keyspaces/1");
     let _hang = SlowSyncs::of_file(&common::tool("strace"), &server, Some(&keyspace), 600_000_000);
-    // A checkpoint syncs the directory before and after it writes `current`. strace must be in time for the first of these syncs.
+    // A checkpoint syncs the directory before and after it writes `current`. strace must be in time for the first of
+    // these syncs.
     common::eventually("strace", || are_all_threads_traced(&server));
     runtime().block_on(async {
         let mut client = Client::connect(&server).await;

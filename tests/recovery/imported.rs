@@ -9,8 +9,8 @@ use crate::{
     support::start,
 };
 
-/// Returns a stopped member that has imported 10 keys, and then has written 10 more. The directory from before the import
-/// is beside its data directory, as `etcd`.
+/// Returns a stopped member that has imported 10 keys, and then has written 10 more. The directory from before the
+/// import is beside its data directory, as `etcd`.
 fn moved_member() -> Server {
     let mut server = start(&[]);
     runtime().block_on(put_keys(&server, 0, 10));

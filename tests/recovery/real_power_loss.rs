@@ -1,8 +1,9 @@
-//! Power losses on real file systems. Each of three members has a file system in a loop device. The kernel shuts it down
-//! without writing anything more, which loses what a power loss can lose. Afterwards, all members are compared with the
-//! acknowledged writes at several revisions.
+//! Power losses on real file systems. Each of three members has a file system in a loop device. The kernel shuts it
+//! down without writing anything more, which loses what a power loss can lose. Afterwards, all members are compared
+//! with the acknowledged writes at several revisions.
 //!
-//! Environment variables with their defaults: `POWER_LOSS_ROUNDS` (6), and `POWER_LOSS_FS` (ext4), the type of the file systems.
+//! Environment variables with their defaults: `POWER_LOSS_ROUNDS` (6), and `POWER_LOSS_FS` (ext4), the type of the file
+//! systems.
 
 use std::{
     collections::BTreeMap,

@@ -103,8 +103,8 @@ async fn a_key_whose_lease_has_ended_does_not_come_back() {
     assert_eq!(keys(&Client::connect(&server).await.range(get_all()).await.unwrap()), ["held"]);
 }
 
-/// Writes 50 keys that are only in the log. `damage` gets the log from the value of the 21st key on. The export must lose
-/// `lost_count` keys from there.
+/// Writes 50 keys that are only in the log. `damage` gets the log from the value of the 21st key on. The export must
+/// lose `lost_count` keys from there.
 async fn check_damaged_log(damage: fn(&mut [u8]), lost_count: usize) {
     let mut server = start(&[]);
     // Keeps the store from before the writes, because a checkpoint may follow at any time.

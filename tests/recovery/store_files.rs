@@ -146,8 +146,8 @@ fn a_damaged_row_is_reported_with_its_file() {
     expect_start_failure(&server.data_dir(), &[path.to_str().expect("the path is UTF-8"), REMEDY]);
 }
 
-/// Returns a stopped member whose saved index is from another cluster, where the same two keys have each other's revisions.
-/// The index keeps the first `own_bytes` of the member's own one.
+/// Returns a stopped member whose saved index is from another cluster, where the same two keys have each other's
+/// revisions. The index keeps the first `own_bytes` of the member's own one.
 fn member_with_foreign_index(own_bytes: usize) -> Server {
     let [own, other] = [["/secret/password", "/public/motd"], ["/public/motd", "/secret/password"]].map(|keys| {
         let mut server = Server::start(&common::server_under_test(), &[]);

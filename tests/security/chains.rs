@@ -1,5 +1,5 @@
-//! Compares which chains of certificates are accepted: by Go's `crypto/x509`, which etcd uses, and by our client port, peer port
-//! and command line tool. `chains.go` creates the chains.
+//! Compares which chains of certificates are accepted: by Go's `crypto/x509`, which etcd uses, and by our client port,
+//! peer port and command line tool. `chains.go` creates the chains.
 
 use std::process::{Command, Stdio};
 

@@ -1,4 +1,5 @@
-//! The metrics port is often open to everybody. It checks no passwords, and other callers cannot keep health checks out.
+//! The metrics port is often open to everybody. It checks no passwords, and other callers cannot keep health checks
+//! out.
 
 use std::{
     io::{self, Read, Write},

@@ -16,8 +16,8 @@ fn path(authority: &Authority, name: &str, extension: &str) -> String {
     authority.file(name, extension).display().to_string()
 }
 
-/// Prepares a member that requires certificates from others. Returns it with its peer URL that has TLS. Its `peer_port` has
-/// none.
+/// Prepares a member that requires certificates from others. Returns it with its peer URL that has TLS. Its `peer_port`
+/// has none.
 fn prepare_with_certificates(authority: &Authority) -> (Server, String) {
     authority.sign("member");
     let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);

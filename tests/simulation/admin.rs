@@ -100,7 +100,8 @@ pub async fn set_budget(machine: usize, number: usize, member: Option<String>, d
     }
 }
 
-/// Checks that each response about a v2 key comes after all earlier ones, and has the value that was written at its index.
+/// Checks that each response about a v2 key comes after all earlier ones, and has the value that was written at its
+/// index.
 pub async fn use_v2_keys() {
     let (mut values, mut last_index) = (BTreeMap::new(), 0);
     for number in (0..).take_while(|_| !is_ending()) {

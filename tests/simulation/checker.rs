@@ -1,4 +1,5 @@
-//! Checks that all members have the same log and the state of the model, and that the calls of all clients are linearizable.
+//! Checks that all members have the same log and the state of the model, and that the calls of all clients are
+//! linearizable.
 //!
 //! The log gives the order in which requests were executed. Each response must be the one that the model returns at the
 //! request's index. If a request began after another request had ended, it must have a higher index.
@@ -156,7 +157,8 @@ impl Checker {
         self.states[self.states.partition_point(|state| state.term < term) - 1].leases.contains_key(&lease)
     }
 
-    /// Checks an entry that a member applies. If it is new, the model executes it. Returns its request if that succeeds.
+    /// Checks an entry that a member applies. If it is new, the model executes it. Returns its request if that
+    /// succeeds.
     pub fn check_entry(
         &mut self,
         machine: usize,
@@ -195,7 +197,8 @@ impl Checker {
             executed = result.is_ok().then_some(logged);
             (id, user, result)
         };
-        // The first entries of a cluster and of a term have no id. After its clock was set back, a member can use an id again.
+        // The first entries of a cluster and of a term have no id. After its clock was set back, a member can use an id
+        // again.
         let earlier = self.outcomes.insert(id, Outcome { index, user, result });
         let is_twice = earlier.is_some_and(|earlier| id != 0 && self.states[earlier.index as usize].data == state.data);
         assert!(!is_twice, "request {id:x} is in the log twice");
@@ -355,9 +358,9 @@ impl Checker {
         );
     }
 
-    /// Checks that a client holds the lock `name`, or leads the election `name`: its key must be the oldest one under `name/`.
-    /// Such a key exists until its client deletes it or its lease ends. So there is only one holder at a time, and waiting
-    /// clients get the lock in order. Without a `revision`, any one since `completed_before` counts.
+    /// Checks that a client holds the lock `name`, or leads the election `name`: its key must be the oldest one under
+    /// `name/`. Such a key exists until its client deletes it or its lease ends. So there is only one holder at a time,
+    /// and waiting clients get the lock in order. Without a `revision`, any one since `completed_before` counts.
     pub fn check_holder(&self, name: &[u8], key: &Bytes, completed_before: u64, revision: Option<i64>) {
         // Reference: semantics.md LE-6, LE-8, LE-13, LE-16
         let first = self.states[completed_before as usize].revision;
@@ -369,7 +372,8 @@ impl Checker {
         assert!(is_first, "two clients hold a lock at {revisions:?}: {key:?} and {:?}", oldest(*revisions.end()));
     }
 
-    /// Checks that a client that has got a lock, and has not released it, still has the oldest key or has lost its lease.
+    /// Checks that a client that has got a lock, and has not released it, still has the oldest key or has lost its
+    /// lease.
     pub fn check_still_holder(&self, name: &[u8], key: &Bytes, lease: i64) {
         let is_first = self.oldest_key(name, self.model.revision).is_some_and(|oldest| oldest.key == key);
         let has_lease = self.model.leases.contains_key(&lease);

@@ -170,8 +170,8 @@ impl World {
         }
     }
 
-    /// The network changes no byte. So a wrong checksum means that a transfer has continued at a wrong position. Raft would
-    /// hide this by sending another snapshot.
+    /// The network changes no byte. So a wrong checksum means that a transfer has continued at a wrong position. Raft
+    /// would hide this by sending another snapshot.
     pub fn check_snapshots(&mut self) {
         let is_damaged = lock(&LINES).iter().any(|line| line.text.contains("changed during transmission"));
         assert!(!is_damaged, "a snapshot has arrived damaged");
@@ -195,8 +195,8 @@ impl World {
             false => Duration::MAX,
         };
         for Deletion { name, age, is_from_other_site } in deletions {
-            // A member that stops can upload changes that are old already. So can one that has waited for its clock to be
-            // set right. Its changes have a time before the start of the run if that clock was an hour behind.
+            // A member that stops can upload changes that are old already. So can one that has waited for its clock to
+            // be set right. Its changes have a time before the start of the run if that clock was an hour behind.
             let since_start =
                 |second: u64| second.checked_sub(START_SECOND).or((second + 3600).checked_sub(START_SECOND));
             let second = Object::parse(&name, 0).and_then(|object| since_start(object.to_second));

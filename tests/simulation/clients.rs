@@ -1,5 +1,5 @@
-//! Runs the clients. Each one is an `async` function that the world polls at every tick. Its calls run in the process of a
-//! member, and use the same operations as the handlers of gRPC.
+//! Runs the clients. Each one is an `async` function that the world polls at every tick. Its calls run in the process
+//! of a member, and use the same operations as the handlers of gRPC.
 
 use std::{
     cell::{RefCell, RefMut},

@@ -111,8 +111,8 @@ impl State {
         }
     }
 
-    /// Returns how long a call of a job takes. Only the files of a store are slow. A job may hold the engine's lock meanwhile, so
-    /// a read that takes this lock would hang the run.
+    /// Returns how long a call of a job takes. Only the files of a store are slow. A job may hold the engine's lock
+    /// meanwhile, so a read that takes this lock would hang the run.
     pub fn job_delay(&mut self, call: Call, path: impl Fn() -> Option<String>) -> Option<Duration> {
         let slow_percent = |path: String| match call {
             _ if path.ends_with("APPLIED") => 50,

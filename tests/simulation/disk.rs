@@ -1,8 +1,8 @@
-//! The disks of the machines. They are real directories, so the server uses its own code for all files, and fjall for the
-//! store. `system_calls.rs` reports each sync, and this file remembers what it has made durable.
+//! The disks of the machines. They are real directories, so the server uses its own code for all files, and fjall for
+//! the store. `system_calls.rs` reports each sync, and this file remembers what it has made durable.
 //!
-//! When a process ends, its directory is copied at once, and the copy becomes the disk. So its destructors change nothing.
-//! A power loss builds another copy: of what was synced, and a random part of the rest.
+//! When a process ends, its directory is copied at once, and the copy becomes the disk. So its destructors change
+//! nothing. A power loss builds another copy: of what was synced, and a random part of the rest.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,5 @@
-//! What users wait for after the last fault: calls end and succeed, leases end, watchers catch up, and disk and memory return.
+//! What users wait for after the last fault: calls end and succeed, leases end, watchers catch up, and disk and memory
+//! return.
 
 use std::{
     cell::Cell,
@@ -35,7 +36,8 @@ use crate::{
     world::{TICK, World, ms, secs},
 };
 
-/// The longest time to live, the extension by a new leader, the time after which a lost revocation is repeated, and a reserve.
+/// The longest time to live, the extension by a new leader, the time after which a lost revocation is repeated, and a
+/// reserve.
 const LEASE_EXPIRY_TIME: Duration = secs(TTL_MAX as u64 + 2 + 7 + 1);
 /// The longest time between two checkpoints, and the time for the rewrites.
 const SPACE_RETURN_TIME: Duration = secs(45);

@@ -1,4 +1,5 @@
-//! Faults that happen beside whatever clients and the operator do. None of them destroys synced data, and each ends by itself.
+//! Faults that happen beside whatever clients and the operator do. None of them destroys synced data, and each ends by
+//! itself.
 //!
 //! Each fault has a number, and random numbers of its own. So a run can leave out some faults and keep the others.
 
@@ -79,7 +80,8 @@ faults! {
     SlowActor,
     /// The log stores nothing, while the store's files can still be written. Mostly, the power fails at the end.
     StalledLog,
-    /// A leader is cut off until it has a successor. When it returns, its log stalls while the old end is being replaced.
+    /// A leader is cut off until it has a successor. When it returns, its log stalls while the old end is being
+    /// replaced.
     StalledLogOfOldLeader,
     /// An applier is slow. When entries wait for it, its member is cut off for long enough to need a snapshot.
     SlowAndCutOff,

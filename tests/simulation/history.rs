@@ -1,5 +1,5 @@
-//! The history of writes. Each write puts its own number into one key, so the value before it is its parent. The writes form a tree, which
-//! has several branches only if the data of a cluster has forked.
+//! The history of writes. Each write puts its own number into one key, so the value before it is its parent. The writes
+//! form a tree, which has several branches only if the data of a cluster has forked.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -100,8 +100,8 @@ impl History {
         head
     }
 
-    /// Returns the id that a write has as the successor of `head`. It can be in two branches: a leader that was cut off has it
-    /// in its log, and the others have repeated it. `actdctl recover` on that leader then commits the whole log.
+    /// Returns the id that a write has as the successor of `head`. It can be in two branches: a leader that was cut off
+    /// has it in its log, and the others have repeated it. `actdctl recover` on that leader then commits the whole log.
     pub fn id_after(&self, head: Option<WriteId>, write: WriteId) -> WriteId {
         let second = write + IN_OTHER_CLUSTER;
         if self.writes.get(&second).is_some_and(|known| known.parent == head) { second } else { write }

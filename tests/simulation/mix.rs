@@ -1,7 +1,7 @@
 //! What a seed draws before its run: the clients, the kinds of faults, and the limits of the server.
 //!
-//! Each seed uses only some kinds of requests and faults, with random frequencies. This finds more bugs than using all kinds
-//! in every run.
+//! Each seed uses only some kinds of requests and faults, with random frequencies. This finds more bugs than using all
+//! kinds in every run.
 
 use std::{collections::BTreeMap, time::Duration};
 

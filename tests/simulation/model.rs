@@ -98,7 +98,8 @@ impl Model {
         found.filter_map(|(key, _)| self.record_at(key, revision).cloned()).collect()
     }
 
-    /// Returns how many rows a store needs: the older ones that are visible at the compacted revision, and all newer ones.
+    /// Returns how many rows a store needs: the older ones that are visible at the compacted revision, and all newer
+    /// ones.
     pub fn rows_after_compaction(&self) -> usize {
         let older =
             self.records_at(b"\0", b"\0", self.compacted).into_iter().filter(|kv| kv.mod_revision < self.compacted);

@@ -48,7 +48,8 @@ pub struct Network {
     /// Pairs of machines, of which the second refuses connections of the first.
     pub refused: BTreeSet<(usize, usize)>,
     pub delay: Duration,
-    /// If set, chooses which connections with a snapshot break, and where. Other faults rarely hit such a short transfer.
+    /// If set, chooses which connections with a snapshot break, and where. Other faults rarely hit such a short
+    /// transfer.
     pub snapshot_resets: Option<StdRng>,
     /// If set, the last bytes of each snapshot arrive so much later, as with a large store.
     pub snapshot_time: Option<Duration>,
@@ -98,8 +99,8 @@ impl Network {
         backlogs
     }
 
-    /// Lets a machine refuse the connections of a caller, and resets those that are open. Their data in flight is lost. The
-    /// called machine notices this only if `do_both_notice` is true.
+    /// Lets a machine refuse the connections of a caller, and resets those that are open. Their data in flight is lost.
+    /// The called machine notices this only if `do_both_notice` is true.
     pub fn refuse(&mut self, (caller, called): (usize, usize), do_both_notice: bool) {
         self.refused.insert((caller, called));
         for index in 0..self.pipes.len() {

@@ -349,7 +349,8 @@ impl World {
         })
     }
 
-    /// After the loss of all disks, with `--initial-snapshot`. One member is late. The flag stays for the later actions.
+    /// After the loss of all disks, with `--initial-snapshot`. One member is late. The flag stays for the later
+    /// actions.
     fn begin_with_snapshot(&mut self) -> Outcome {
         struct File(Vec<u8>);
         impl download::Receiver for File {

@@ -1,6 +1,6 @@
-//! Random overloads, beside the usual faults. A crowd of clients overloads the gate `proposals`. From time to time, calls have also
-//! waited in their sockets, for which the simulation only tells the member a time. `requests.rs` checks that no call that was shed
-//! has an effect.
+//! Random overloads, beside the usual faults. A crowd of clients overloads the gate `proposals`. From time to time,
+//! calls have also waited in their sockets, for which the simulation only tells the member a time. `requests.rs` checks
+//! that no call that was shed has an effect.
 
 use std::time::Duration;
 

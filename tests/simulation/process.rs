@@ -1,4 +1,5 @@
-//! A simulated process: a whole server with a runtime of its own. Only one process, or one of its threads, runs at a time.
+//! A simulated process: a whole server with a runtime of its own. Only one process, or one of its threads, runs at a
+//! time.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},

@@ -407,7 +407,8 @@ enum ReadCall {
     Txn,
 }
 
-/// Takes the chunks of a response, with a pause after each. Meanwhile the keys and the users change, and compactions run.
+/// Takes the chunks of a response, with a pause after each. Meanwhile the keys and the users change, and compactions
+/// run.
 async fn receive_slowly(
     caller: &Caller,
     answer: node::Answer<RangeResponse>,

@@ -1,5 +1,5 @@
-//! One fault that passes, in a healthy cluster without an operator. The seeds sweep its length, because the worst fault is the
-//! one that ends while the reaction to it is under way.
+//! One fault that passes, in a healthy cluster without an operator. The seeds sweep its length, because the worst fault
+//! is the one that ends while the reaction to it is under way.
 
 use std::time::Duration;
 
@@ -92,7 +92,8 @@ impl World {
         assert!(is_at_leader && !is_harmless || self.leader_and_term().1 == term, "{case}: a needless election");
     }
 
-    /// Checks that faults at the leader, which etcd sits out, do not keep a lease alive. Each election restarts its time.
+    /// Checks that faults at the leader, which etcd sits out, do not keep a lease alive. Each election restarts its
+    /// time.
     pub fn run_lease_beside_faults(&mut self, seed: u64) {
         let (fault, length, interval, ttl, time_max) = match seed {
             LEASE_BESIDE_RESETS => (Fault::Firewall, ms(200), secs(8), 10, secs(11)),

@@ -1,5 +1,5 @@
-//! Replaces the clocks, random numbers and file operations of the C library for the whole process. The linker prefers these
-//! functions, so the server, tokio, actix and fjall use simulated time and disks without knowing it.
+//! Replaces the clocks, random numbers and file operations of the C library for the whole process. The linker prefers
+//! these functions, so the server, tokio, actix and fjall use simulated time and disks without knowing it.
 
 use std::{
     ffi::{CStr, OsStr},

@@ -134,7 +134,8 @@ fn api_server_flags(store: &[Server], port: u16, authority: &Authority, dir: &Pa
         format!("--etcd-servers={}", store.iter().map(Server::endpoint).collect::<Vec<_>>().join(",")),
         "--bind-address=127.0.0.1".to_owned(),
         format!("--secure-port={port}"),
-        // Kubernetes rejects a loopback address here. This one is reserved for documentation, and nothing connects to it.
+        // Kubernetes rejects a loopback address here. This one is reserved for documentation, and nothing connects to
+        // it.
         "--advertise-address=192.0.2.1".to_owned(),
         format!("--tls-cert-file={}", authority.file("server", "crt").display()),
         format!("--tls-private-key-file={}", authority.file("server", "key").display()),

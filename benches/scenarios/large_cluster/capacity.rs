@@ -120,7 +120,8 @@ impl Search<'_> {
         Load::connect(std::slice::from_ref(&self.server), self.sizes(rate, trial)).await
     }
 
-    /// Runs one trial, and prints its row. It needs a runtime of its own, whose end closes the connections and their watches.
+    /// Runs one trial, and prints its row. It needs a runtime of its own, whose end closes the connections and their
+    /// watches.
     async fn passes(&mut self, rate: usize, trial: Trial) -> bool {
         let (load, sizes) = (self.connect(rate, trial).await, self.sizes(rate, trial));
         let interval = trial.length.checked_div(trial.compactions).unwrap_or_default();

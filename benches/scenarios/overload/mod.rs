@@ -1,6 +1,7 @@
 //! Offers actd and etcd more calls than they can answer, and draws what they still answer in time.
 //!
-//! Each measurement has a new server with a small CPU quota. `load.go` sends the calls, and has a quiet client beside them.
+//! Each measurement has a new server with a small CPU quota. `load.go` sends the calls, and has a quiet client beside
+//! them.
 
 mod plot;
 

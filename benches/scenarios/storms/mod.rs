@@ -101,8 +101,8 @@ impl Outcome {
 }
 
 impl Bench<'_> {
-    /// Starts a cluster and measures the quiet clients before and during a storm. Returns `None` if the storm needs a disk
-    /// that this machine cannot provide.
+    /// Starts a cluster and measures the quiet clients before and during a storm. Returns `None` if the storm needs a
+    /// disk that this machine cannot provide.
     fn measure(&self, server: &str, storm: Storm) -> Option<Outcome> {
         let (options, sizes, program) = (self.options, self.sizes, self.options.program(server));
         let mut members = prepare_members(options, &program, MEMBERS, &[]);

@@ -1,5 +1,5 @@
-//! The response of `/incidents`: what has happened in the cluster. All times are milliseconds since 1970, by the clock of the
-//! member that has answered.
+//! The response of `/incidents`: what has happened in the cluster. All times are milliseconds since 1970, by the clock
+//! of the member that has answered.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,5 @@
-//! Which members reach each other. These types are part of the admin API, and of the reports that members send each other.
+//! Which members reach each other. These types are part of the admin API, and of the reports that members send each
+//! other.
 
 use std::fmt;
 
@@ -100,13 +101,14 @@ impl Link {
         self.outgoing.iter().chain(&self.incoming)
     }
 
-    /// Returns whether the peer is known to run: it is heard, or a fault needs a running process. Its own connections prove
-    /// nothing, because they stay open while it is frozen.
+    /// Returns whether the peer is known to run: it is heard, or a fault needs a running process. Its own connections
+    /// prove nothing, because they stay open while it is frozen.
     pub fn shows_running_peer(&self) -> bool {
         self.outgoing.as_ref().is_none_or(|fault| fault.cause.needs_running_peer())
     }
 
-    /// Returns the link with only those reasons that say more than their cause, as short texts that fit into an HTTP header.
+    /// Returns the link with only those reasons that say more than their cause, as short texts that fit into an HTTP
+    /// header.
     #[must_use]
     pub fn for_report(&self) -> Self {
         let shorten = |fault: &LinkFault| {

@@ -71,8 +71,8 @@ pub struct MemberConnection {
     pub connected: bool,
     /// Number of log entries that the member has not received yet. Only the leader knows it.
     pub lag_entries: Option<u64>,
-    /// The member's links to the others, from its last report. `None` if they are unknown: the member does not answer, or runs
-    /// etcd.
+    /// The member's links to the others, from its last report. `None` if they are unknown: the member does not answer,
+    /// or runs etcd.
     pub links: Option<Vec<super::links::Link>>,
 }
 

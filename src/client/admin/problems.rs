@@ -1,8 +1,8 @@
-//! The list of all problems that a member can find, with their texts. The dashboard, `top`, `doctor`, `/readyz?verbose`,
-//! the log and the alerts in `dashboards/rules.yml` all use these texts.
+//! The list of all problems that a member can find, with their texts. The dashboard, `top`, `doctor`,
+//! `/readyz?verbose`, the log and the alerts in `dashboards/rules.yml` all use these texts.
 //!
-//! `monitor::problems` decides which problems exist. All that depends on the kind of a problem is a column of the table below. So a
-//! new diagnosis needs its row, a function that returns [`Details`], and a call of that function.
+//! `monitor::problems` decides which problems exist. All that depends on the kind of a problem is a column of the table
+//! below. So a new diagnosis needs its row, a function that returns [`Details`], and a call of that function.
 //!
 //! Texts are only for people. Code decides by the id, the cause and [`About`].
 
@@ -38,8 +38,8 @@ pub struct ProblemKind {
     pub id: &'static str,
     /// The highest severity. A mild case of `slow_requests` or `writes_paused` has the next lower one.
     pub severity: Severity,
-    /// Name of the alert in `dashboards/rules.yml`. Where etcd has such an alert, it is etcd's name. Empty if there is no
-    /// alert.
+    /// Name of the alert in `dashboards/rules.yml`. Where etcd has such an alert, it is etcd's name. Empty if there is
+    /// no alert.
     pub alert: &'static str,
     /// What is wrong.
     pub title: &'static str,
@@ -265,8 +265,8 @@ impl Problem {
         self.also_about = all.collect();
     }
 
-    /// Repeats each command of the advice that has `--member=MEMBER` for each [`About`], with its member. `NAME` in such a
-    /// command stands for the subject.
+    /// Repeats each command of the advice that has `--member=MEMBER` for each [`About`], with its member. `NAME` in
+    /// such a command stands for the subject.
     pub fn fill_in_names(&mut self) {
         const MEMBER_FLAG: &str = "--member=MEMBER";
         let fill_word = |word: &str, about: &About| match (word, &about.member, &about.subject) {

@@ -24,8 +24,8 @@ pub struct SlowRequest {
     /// A gRPC method, `Event` for a watch event, or `Handshake` for a TLS handshake.
     pub method: String,
     pub owner: String,
-    /// Its first key, or the start of its range. A long key is truncated, and ends with `…`. `None` if the request has no key, or the
-    /// caller may not read it.
+    /// Its first key, or the start of its range. A long key is truncated, and ends with `…`. `None` if the request has
+    /// no key, or the caller may not read it.
     pub key: Option<String>,
     pub request_bytes: u64,
     pub response_bytes: u64,

@@ -75,8 +75,8 @@ pub fn outgoing(message: impl Message + 'static) -> Outgoing {
     })
 }
 
-/// A codec for all types of messages. It receives bytes, see [`decode`]. tonic's code is compiled once for each codec, so
-/// with this one, all methods share one copy.
+/// A codec for all types of messages. It receives bytes, see [`decode`]. tonic's code is compiled once for each codec,
+/// so with this one, all methods share one copy.
 #[derive(Clone, Copy, Debug)]
 pub struct UntypedCodec;
 

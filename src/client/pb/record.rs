@@ -14,8 +14,8 @@ use prost::{
     encoding::{self, DecodeContext, WireType, decode_varint, encode_key, encode_varint, skip_field},
 };
 
-/// `mvccpb.KeyValue` in decoded form: a key with its value. It derefs to the bytes of the value. In the store, its encoding
-/// is the value of a row in `Bucket::Key`.
+/// `mvccpb.KeyValue` in decoded form: a key with its value. It derefs to the bytes of the value. In the store, its
+/// encoding is the value of a row in `Bucket::Key`.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct KeyValue {
     #[prost(bytes = "bytes", tag = "1")]

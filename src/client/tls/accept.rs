@@ -36,9 +36,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the first byte on a port that accepts connections with and without TLS. It is as long as the limit
 /// for HTTP requests without TLS.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of handshakes that are ready for their first step, the signature. With an RSA key, it takes 1 to 9 ms of CPU time.
-/// Further handshakes wait in arrival order, so that the later steps of earlier ones overtake them. Otherwise all handshakes might time
-/// out if all clients reconnect at once.
+/// Maximum number of handshakes that are ready for their first step, the signature. With an RSA key, it takes 1 to 9 ms
+/// of CPU time. Further handshakes wait in arrival order, so that the later steps of earlier ones overtake them.
+/// Otherwise all handshakes might time out if all clients reconnect at once.
 const HANDSHAKES_MAX: usize = 8;
 /// The first byte of every TLS connection. No HTTP request begins with this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
@@ -118,7 +118,8 @@ impl Acceptor {
 
     /// Like [`Self::accept`], with other options than the defaults.
     ///
-    /// `on_queued` is called with true when the handshake begins to wait for its turn, and with false when that wait ends.
+    /// `on_queued` is called with true when the handshake begins to wait for its turn, and with false when that wait
+    /// ends.
     pub async fn accept_with<S>(
         &self,
         mut socket: S,

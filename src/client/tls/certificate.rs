@@ -86,7 +86,8 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    /// Returns whether this is a CA certificate that may sign other certificates. As in etcd, an empty key usage is like none.
+    /// Returns whether this is a CA certificate that may sign other certificates. As in etcd, an empty key usage is
+    /// like none.
     pub(crate) fn may_sign(&self) -> bool {
         let is_ca = self.parsed.version == X509Version::V1 || self.parsed.is_ca();
         let allows_signing = |usage: &KeyUsage| usage.flags == 0 || usage.key_cert_sign();

@@ -1,5 +1,5 @@
-//! The rules for a whole chain of certificates that etcd checks, but `rustls-webpki` does not. That library knows only the name,
-//! the key and the name constraints of a trusted CA, and it ignores policies.
+//! The rules for a whole chain of certificates that etcd checks, but `rustls-webpki` does not. That library knows only
+//! the name, the key and the name constraints of a trusted CA, and it ignores policies.
 //!
 //! `tests/security/chains.rs` compares the results with those of Go.
 
@@ -13,7 +13,8 @@ use super::certificate::Certificate;
 /// The policy 2.5.29.32.0, which stands for all others.
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
-/// Checks a chain with valid signatures. It begins with the certificate of a client or server, and ends with a trusted CA.
+/// Checks a chain with valid signatures. It begins with the certificate of a client or server, and ends with a trusted
+/// CA.
 pub(super) fn check(chain: &[Certificate<'_>]) -> Result<(), Error> {
     for (position, certificate) in chain.iter().enumerate() {
         if certificate.has_unknown_critical_extension() {
@@ -40,7 +41,8 @@ pub(super) fn check(chain: &[Certificate<'_>]) -> Result<(), Error> {
     if requires_policy(signed) && !has_common_policy(signed) { Err(Error::ExtensionValueInvalid) } else { Ok(()) }
 }
 
-/// Returns whether all names could be compared with a constraint. etcd demands this even if the CA limits only other kinds of names.
+/// Returns whether all names could be compared with a constraint. etcd demands this even if the CA limits only other
+/// kinds of names.
 fn has_comparable_names(certificate: &Certificate<'_>) -> bool {
     let is_domain = |name: &str| {
         name.split('.').all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic()))
@@ -67,7 +69,8 @@ fn host_name(uri: &str) -> Option<&str> {
     (!host.starts_with('[') && host.parse::<Ipv4Addr>().is_err()).then_some(host)
 }
 
-/// A certificate can require a policy for chains that have at least a certain number of certificates below it (RFC 5280, 4.2.1.11).
+/// A certificate can require a policy for chains that have at least a certain number of certificates below it (RFC
+/// 5280, 4.2.1.11).
 fn requires_policy(chain: &[Certificate<'_>]) -> bool {
     chain.iter().enumerate().any(|(count_below, certificate)| {
         certificate.extensions().any(|extension| match extension {
@@ -79,8 +82,8 @@ fn requires_policy(chain: &[Certificate<'_>]) -> bool {
     })
 }
 
-/// Returns whether all certificates allow one policy. This is stricter than etcd: a policy that is mapped to another one does not
-/// count, and neither does [`ANY_POLICY`] if a certificate limits its use.
+/// Returns whether all certificates allow one policy. This is stricter than etcd: a policy that is mapped to another
+/// one does not count, and neither does [`ANY_POLICY`] if a certificate limits its use.
 fn has_common_policy(chain: &[Certificate<'_>]) -> bool {
     let mut unusable = BTreeSet::new();
     for extension in chain.iter().flat_map(Certificate::extensions) {

@@ -1,7 +1,7 @@
 //! Loads certificates, keys, trusted authorities and revocation lists, and reloads them when their files change.
 //!
-//! Each handshake begins with [`Reloader::reload`], so it uses the files as they were when it began. Reading them is cheap
-//! compared with a handshake. While a file is invalid, or a read hangs, the last valid value stays in use.
+//! Each handshake begins with [`Reloader::reload`], so it uses the files as they were when it began. Reading them is
+//! cheap compared with a handshake. While a file is invalid, or a read hangs, the last valid value stays in use.
 
 use std::{
     fmt, fs, io,

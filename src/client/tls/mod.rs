@@ -32,7 +32,8 @@ pub fn common_name(cert_file: &str) -> Result<String, Error> {
     Ok(parsed.and_then(|certificate| certificate.identity()).unwrap_or_default().common_name)
 }
 
-/// Returns when each certificate in a file expires, as the time since 1970. Returns no times if the file cannot be read.
+/// Returns when each certificate in a file expires, as the time since 1970. Returns no times if the file cannot be
+/// read.
 pub fn certificate_ends(file: &str) -> Vec<std::time::Duration> {
     let certificates = files::DescribedPath::new("certificate", file).certificates().unwrap_or_default();
     let parsed = certificates.iter().filter_map(|certificate| certificate::Certificate::parse(certificate));
@@ -66,7 +67,8 @@ pub fn share_authority(ca_file: &str, other_ca_file: &str) -> bool {
     ca_file == other_ca_file || keys(ca_file).iter().any(|key| other_keys.contains(key))
 }
 
-/// Returns the public key in a certificate as a DER `SubjectPublicKeyInfo`. Returns `None` if `der` is not a certificate.
+/// Returns the public key in a certificate as a DER `SubjectPublicKeyInfo`. Returns `None` if `der` is not a
+/// certificate.
 pub fn public_key(der: &[u8]) -> Option<&[u8]> {
     certificate::Certificate::parse(der).map(|certificate| certificate.public_key)
 }

@@ -147,7 +147,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
     }
 }
 
-/// Gives a TLS error its [`ConnectionFault`], and replaces the messages of common ones. Most get etcd's message, which monitoring tools may search for.
+/// Gives a TLS error its [`ConnectionFault`], and replaces the messages of common ones. Most get etcd's message, which
+/// monitoring tools may search for.
 pub(crate) fn with_etcd_text(error: io::Error) -> io::Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) else { return error };
     let text = match tls {

@@ -60,8 +60,8 @@ impl TrustedCertificates {
         Ok(Self { certificates, cas, anchors, purpose, algorithms: provider.signature_verification_algorithms })
     }
 
-    /// Verifies the certificate `der`, which was sent together with `others`. Certificates in the trusted CA file need no
-    /// signature of a CA.
+    /// Verifies the certificate `der`, which was sent together with `others`. Certificates in the trusted CA file need
+    /// no signature of a CA.
     fn verify(&self, der: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), TlsError> {
         let certificate = parse(der)?;
         // IMPORTANT: `rustls-webpki` does not check the key usage of intermediates. Many certificates of clients have
@@ -124,8 +124,8 @@ impl TrustedCertificates {
         Ok(())
     }
 
-    /// Checks the certificates `signed` together with the whole certificate of their trusted CA. There can be several with
-    /// the same name and key, for example after a renewal.
+    /// Checks the certificates `signed` together with the whole certificate of their trusted CA. There can be several
+    /// with the same name and key, for example after a renewal.
     fn check_path(
         &self,
         signed: &[CertificateDer<'_>],

@@ -1,5 +1,5 @@
-//! The audit log: logins, refusals, writes and administration, as JSON lines in a file of its own. It never contains values
-//! or passwords.
+//! The audit log: logins, refusals, writes and administration, as JSON lines in a file of its own. It never contains
+//! values or passwords.
 //!
 //! Requests only queue their lines. If the disk is too slow, events are dropped and counted, so no request waits.
 

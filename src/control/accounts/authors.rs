@@ -2,7 +2,8 @@
 //!
 //! Authors are not in the raft log, because its format must stay that of etcd. The member that receives a write
 //! records its revision, its time and its client in the file `member/authors`. When this file is full, it replaces
-//! `member/authors.old`. Nothing depends on these files: they are not synced, and after a crash up to a second is missing.
+//! `member/authors.old`. Nothing depends on these files: they are not synced, and after a crash up to a second is
+//! missing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

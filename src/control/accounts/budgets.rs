@@ -60,8 +60,8 @@ impl OwnerBudgets {
 struct WritesInProgress {
     keys: Reservations,
     bytes: Reservations,
-    /// Limits the puts with `ignore_value`. Their value can grow before they are applied, so their reservation can be too low.
-    /// Each of them counts as the largest possible value here, and the gate has half of the budget.
+    /// Limits the puts with `ignore_value`. Their value can grow before they are applied, so their reservation can be
+    /// too low. Each of them counts as the largest possible value here, and the gate has half of the budget.
     copies: Gate,
     /// See [`Shortage::Reserved`].
     queue: Gate,
@@ -72,8 +72,8 @@ pub enum Shortage<'a> {
     Full {
         prefix: &'a str,
     },
-    /// Writes in progress have reserved the rest. They may not need it, for example if they create the same key. So the write
-    /// tries again. `queue` lets only one write at a time do this.
+    /// Writes in progress have reserved the rest. They may not need it, for example if they create the same key. So the
+    /// write tries again. `queue` lets only one write at a time do this.
     Reserved {
         queue: &'a Gate,
     },

@@ -32,8 +32,8 @@ use super::{
 const TICK: Duration = Duration::from_secs(1);
 /// The number of ticks between two checks whether other members have old limits.
 const REPEAT_TICKS: u32 = 2;
-/// The number of ticks between two saves of the remaining times of trials. If the clock is set back while the member is down,
-/// a trial can last this much longer.
+/// The number of ticks between two saves of the remaining times of trials. If the clock is set back while the member is
+/// down, a trial can last this much longer.
 const TRIAL_TICKS: u32 = 10;
 /// The number of ticks between two copies of the owners' counters.
 const SAMPLE_TICKS: u32 = 5;
@@ -132,8 +132,8 @@ pub enum Effect {
     TidyMetrics,
     /// Calls [`Prefixes::update`](crate::accounts::prefixes::Prefixes::update).
     UpdatePrefixes,
-    /// Applies the limits of `peer-NAME` again if the members have changed. A new member gets its name only at its first start.
-    /// Also exempts new users with the role root from the budget for all owners.
+    /// Applies the limits of `peer-NAME` again if the members have changed. A new member gets its name only at its
+    /// first start. Also exempts new users with the role root from the budget for all owners.
     LimitNewPeersAndUsers,
     RemoveExpiredTokens,
 }
@@ -252,8 +252,8 @@ impl AccountsCore {
         }
     }
 
-    /// Ends the trials whose time is over. This waits neither for the disk nor for the log, because a trial may be what slows
-    /// them down.
+    /// Ends the trials whose time is over. This waits neither for the disk nor for the log, because a trial may be what
+    /// slows them down.
     fn count_down_trials(&mut self, turn: &mut Turn<Self>) {
         if self.limits.local.running_trials() > 0 {
             self.update_limits(END_OF_TRIAL, None, turn, |_| {});
@@ -269,8 +269,8 @@ impl AccountsCore {
         }
     }
 
-    /// Proposes the limits again if the store of this member has lost them, or if another member has applied the same entries
-    /// with an older result.
+    /// Proposes the limits again if the store of this member has lost them, or if another member has applied the same
+    /// entries with an older result.
     fn repeat_limits(&mut self, turn: &mut Turn<Self>) {
         let view = self.view.load();
         let current = RowCheck { applied_index: view.applied_index, version: view.limits.version };

@@ -1,7 +1,8 @@
 //! The actor `accounts`: who sends requests, what they may send, and what they have done.
 //!
-//! It owns the [limits](limits_in_force) and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`] of changes, and the [`audit`] log.
-//! It also finds expired tokens, which the applier then removes. No request for keys waits for it. Requests share the handle [`Accounts`] with it:
+//! It owns the [limits](limits_in_force) and [`budgets`], the samples by which [`owners`] are ranked, the [`authors`]
+//! of changes, and the [`audit`] log. It also finds expired tokens, which the applier then removes. No request for keys
+//! waits for it. Requests share the handle [`Accounts`] with it:
 //!
 //! | a request | how |
 //! |---|---|
@@ -13,16 +14,18 @@
 //!
 //! The monitor uses the handle, too: it reads the load of owners and prefixes.
 //!
-//! The mailbox gets changes of limits and searches for authors. The limits of the cluster come from the view. The effects are the files,
-//! setting the limits, and proposals that end trials or repair old rows. Each file has at most one effect in flight.
+//! The mailbox gets changes of limits and searches for authors. The limits of the cluster come from the view. The
+//! effects are the files, setting the limits, and proposals that end trials or repair old rows. Each file has at most
+//! one effect in flight.
 //!
 //! Invariants:
 //! 1. A change of this member's limits takes effect at once, even if the disk hangs. It is answered when it is saved.
 //! 2. A search for authors finds every write that this member has answered before.
 //! 3. At a clean stop, all records are written.
 //!
-//! If a disk hangs, only the work for its files waits. When too many records wait, further ones are dropped, and those of the
-//! audit log are counted. A panic ends the process. The actor cannot be paused, because it must be able to lift a budget.
+//! If a disk hangs, only the work for its files waits. When too many records wait, further ones are dropped, and those
+//! of the audit log are counted. A panic ends the process. The actor cannot be paused, because it must be able to lift
+//! a budget.
 
 pub mod audit;
 pub mod authors;
@@ -75,7 +78,8 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// Also returns what the actor reads. `audit` selects the events of the audit log, and counts those that are dropped.
+    /// Also returns what the actor reads. `audit` selects the events of the audit log, and counts those that are
+    /// dropped.
     pub fn new(owners: Owners, audit: Option<(Filter, Counter)>) -> (Self, Mailbox<Message, Control>, Queues) {
         let (actor, mailbox) = Mailbox::new("accounts", UPDATES_MAX, usize::MAX);
         let (changes, changes_rx) = records::queue(UNSAVED_CHANGES_MAX, |_| 1);

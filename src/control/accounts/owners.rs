@@ -1,7 +1,8 @@
 //! Finds the owner of each request, and compares what the requests of all owners cost.
 //!
 //! The owner is the user, or else the name in the client's certificate, or else the client's address. A user and a
-//! certificate with the same name are the same owner. If the client is a trusted proxy, the address that it names counts.
+//! certificate with the same name are the same owner. If the client is a trusted proxy, the address that it names
+//! counts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +37,8 @@ const HEAVY_APPLY_SHARE: f64 = 0.4;
 const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
 /// From this rate on, writes can slow down the disks, the links and the CPUs.
 const HEAVY_WRITTEN_BYTES_PER_SECOND: f64 = (5 << 20) as f64;
-/// A write is large if the applier needs so many seconds for it. Such writes count from this part of the applier's time on.
+/// A write is large if the applier needs so many seconds for it. Such writes count from this part of the applier's time
+/// on.
 const LARGE_WRITE_SECONDS: f64 = 500e-6;
 const LARGE_WRITES_APPLY_SHARE: f64 = 0.01;
 /// An owner with more than this share of a load is its main cause.
@@ -45,8 +47,8 @@ const MAIN_SHARE: f64 = 0.6;
 const LIST_BYTES_MIN: f64 = 32e3;
 /// The cost of reading one row, in bytes. A sorted or counting list reads many rows but sends little.
 const ROW_BYTES: f64 = 128.0;
-/// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member logs
-/// it, stores it, and copies it again when files are merged.
+/// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member
+/// logs it, stores it, and copies it again when files are merged.
 pub(super) const REQUEST_COST: f64 = 25e-6;
 pub(super) const WRITTEN_BYTE_COST: f64 = 10e-9;
 pub(super) const SENT_BYTE_COST: f64 = 1e-9;
@@ -372,7 +374,8 @@ pub fn highest(reports: &[Report], rank: impl Fn(&Report) -> f64, count: usize) 
     ranked.into_iter().take(count).map(|(_, report)| report)
 }
 
-/// Returns the cost of all owners, and the owners with the highest rates of each kind, those with the highest cost first.
+/// Returns the cost of all owners, and the owners with the highest rates of each kind, those with the highest cost
+/// first.
 pub fn load(reports: &[Report]) -> (f64, Vec<OwnerLoad>) {
     let mut found: Vec<&Report> = Vec::new();
     for rank in RANKS {
@@ -416,8 +419,8 @@ pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = Details> {
     })
 }
 
-/// Returns the owner whose writes take most of the applier's time. This member knows only the owners of its own requests, and
-/// a client may spread its writes over all `voters`.
+/// Returns the owner whose writes take most of the applier's time. This member knows only the owners of its own
+/// requests, and a client may spread its writes over all `voters`.
 pub fn greedy_writer(reports: &[Report], voters: usize) -> Option<Greedy> {
     let share_min = HEAVY_APPLY_SHARE.min(MAIN_SHARE / voters.max(1) as f64);
     let owner = main_cause(reports, |report| report.per_second.apply_seconds, share_min)?;

@@ -1,11 +1,12 @@
-//! Counts the load by prefix, and holds the rate limits of prefixes. Under Kubernetes all requests have the same owner, so
-//! only the prefix tells what causes the load.
+//! Counts the load by prefix, and holds the rate limits of prefixes. Under Kubernetes all requests have the same owner,
+//! so only the prefix tells what causes the load.
 //!
 //! A request counts for the prefixes of its first key. There are two kinds of them:
 //!
-//! - **Groups** need no configuration: see [`group_of`]. They do not overlap. Up to [`GROUPS_MAX`] of them have counters, and
-//!   all other keys share one set of counters. A request for an unknown group proposes it as a candidate. Once a second, the
-//!   actor calls [`Prefixes::update`], which admits candidates. If the table is full, a busy one replaces a quiet group.
+//! - **Groups** need no configuration: see [`group_of`]. They do not overlap. Up to [`GROUPS_MAX`] of them have
+//!   counters, and all other keys share one set of counters. A request for an unknown group proposes it as a candidate.
+//!   Once a second, the actor calls [`Prefixes::update`], which admits candidates. If the table is full, a busy one
+//!   replaces a quiet group.
 //! - **Listed prefixes** are those with a budget. They can overlap each other and the groups.
 //!
 //! Both tables are immutable and have one writer, the actor `accounts`.
@@ -45,7 +46,8 @@ const GROUP_BYTES_MAX: usize = 128;
 const KUBERNETES_ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 /// A candidate replaces a group if it has at least this many requests in a second, and twice as many as the group.
 const BUSY_REQUESTS: u64 = 10;
-/// Any candidate replaces a group that was idle for this time. Each new group is a new series in Prometheus, so this is long.
+/// Any candidate replaces a group that was idle for this time. Each new group is a new series in Prometheus, so this is
+/// long.
 const IDLE_TIME: Duration = Duration::from_secs(3600);
 /// Rates are computed from the older one of the last two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -162,8 +164,8 @@ impl Report {
     }
 }
 
-/// Returns the group of a key: its beginning up to the first slash, such as `/jobs/` or `jobs/`. For Kubernetes, the group
-/// is the resource: `/registry/pods/`, or `/registry/cert-manager.io/issuers/`.
+/// Returns the group of a key: its beginning up to the first slash, such as `/jobs/` or `jobs/`. For Kubernetes, the
+/// group is the resource: `/registry/pods/`, or `/registry/cert-manager.io/issuers/`.
 fn group_of(key: &[u8]) -> Option<&[u8]> {
     let key = &key[..key.len().min(GROUP_BYTES_MAX)];
     let after_slash = |start: usize| Some(start + key.get(start..)?.iter().position(|byte| *byte == b'/')? + 1);
@@ -212,10 +214,12 @@ impl Prefixes {
         });
     }
 
-    /// Returns the id by which requests for `key` take turns with other requests of their owner. Each listed prefix has one, and
-    /// each resource of Kubernetes. All other keys have 0: short queues cost throughput, so they are not the default.
+    /// Returns the id by which requests for `key` take turns with other requests of their owner. Each listed prefix has
+    /// one, and each resource of Kubernetes. All other keys have 0: short queues cost throughput, so they are not the
+    /// default.
     pub fn queue_id(&self, key: &[u8]) -> u64 {
-        // A listed prefix that contains a whole root of Kubernetes is skipped, so that the resources keep their own ids.
+        // A listed prefix that contains a whole root of Kubernetes is skipped, so that the resources keep their own
+        // ids.
         if self.has_listed.load(Relaxed)
             && let Some(prefix) = listed_of(&self.listed.load(), key).next()
             && !KUBERNETES_ROOTS.iter().any(|root| root.starts_with(prefix.name.as_bytes()) && key.starts_with(root))
@@ -265,8 +269,8 @@ impl Prefixes {
         self.listed.store(Arc::new(listed));
     }
 
-    /// Counts the watchers, samples the counters, and admits candidates. Must run once a second. `watchers` has the first
-    /// keys of watchers, each with the number of watchers that it stands for.
+    /// Counts the watchers, samples the counters, and admits candidates. Must run once a second. `watchers` has the
+    /// first keys of watchers, each with the number of watchers that it stands for.
     pub fn update<'a>(&self, now: Instant, watchers: impl Iterator<Item = (&'a [u8], f64)>) {
         let mut counts = BTreeMap::<*const Prefix, f64>::new();
         for (key, count) in watchers {
@@ -324,7 +328,8 @@ impl Prefixes {
         self.listed.load().iter().any(|listed| listed.is_public && listed.prefix.name == name)
     }
 
-    /// Returns the longest listed prefix of a key, or else its group. Unless `shows_keys` is true, returns only a public one.
+    /// Returns the longest listed prefix of a key, or else its group. Unless `shows_keys` is true, returns only a
+    /// public one.
     pub fn name_of(&self, key: &[u8], shows_keys: bool) -> String {
         let listed = self.listed.load();
         let shown = listed.iter().filter(|listed| shows_keys || listed.is_public);

@@ -1,7 +1,7 @@
 //! A bounded queue for authors, refusals and audit lines. Adding a record takes no lock and wakes nobody.
 //!
-//! Records bypass the actor's mailbox, for two reasons. They wait until the actor collects a batch, which would look like
-//! load there. And an operator can lower the limit of a mailbox, which must not drop audit lines.
+//! Records bypass the actor's mailbox, for two reasons. They wait until the actor collects a batch, which would look
+//! like load there. And an operator can lower the limit of a mailbox, which must not drop audit lines.
 
 use std::sync::{
     Arc,

@@ -35,8 +35,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// After this number of seconds, the target is checked again for the newest base and the changes since. If something is
 /// missing, a new base is written.
 pub(super) const BASE_CHECK_SECONDS: u64 = 60;
-/// A lookup that has failed is repeated after this time, and this many failures in a row are a problem. By then, a shipper
-/// that cannot reach the target itself has said so.
+/// A lookup that has failed is repeated after this time, and this many failures in a row are a problem. By then, a
+/// shipper that cannot reach the target itself has said so.
 const LOOKUP_RETRY_PAUSE: Duration = Duration::from_secs(4);
 const LOOKUP_FAILURES_MAX: u32 = 4;
 
@@ -383,7 +383,8 @@ impl Actor for Backup {
                 self.upload_next(turn);
             }
             Message::Finish(_) if self.wiring.host.lacks_key() => {}
-            // Every member does this, because it may have acknowledged writes that the shipping member has not received.
+            // Every member does this, because it may have acknowledged writes that the shipping member has not
+            // received.
             Message::Finish(signal) => {
                 self.finish = Some(signal);
                 self.flush(true);

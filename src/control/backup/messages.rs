@@ -14,8 +14,8 @@ use super::{
     uploader::{BaseCheck, StoreState, Uploaded},
 };
 
-/// From the actor `timeline`, after each read round. It is a control message, so that a paused actor still notices that it is
-/// late, and lets another member ship.
+/// From the actor `timeline`, after each read round. It is a control message, so that a paused actor still notices that
+/// it is late, and lets another member ship.
 pub struct Tick {
     pub is_current: bool,
     /// The time since the beginning of the last round that has succeeded.
@@ -29,7 +29,8 @@ pub enum Message {
         to: Position,
         records: Vec<u8>,
     },
-    /// From the actor itself, through its mailbox. So all batches up to `position` come before it, unless they were dropped.
+    /// From the actor itself, through its mailbox. So all batches up to `position` come before it, unless they were
+    /// dropped.
     Flush {
         position: Position,
         second: u64,

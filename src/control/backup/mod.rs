@@ -5,21 +5,24 @@
 //! actor `timeline` ────▶ (tick)
 //! ```
 //!
-//! * **Times.** Log entries have none, so each member notes the revision at the beginning of each second ([`timeline`]). It knows
-//!   a second only after a read round has confirmed that it has all writes, and while its clock agrees with a quorum. The actor
-//!   `timeline` ([`rounds`]) runs these rounds. After each, it sends a tick to the actor `backup` ([`core`]).
-//! * **Who ships.** A learner, else a follower, else the leader ([`shipper`]). Members decide this from each other's reports.
-//!   Each writes under its own name, so two at once do no harm. Every member that stops uploads what is still missing.
-//! * **Changes.** The actor compresses the batches of the [`recorder`], and keeps them in a [`queue`]. One upload runs at a
-//!   time, as an [effect](messages::Effect) in the [`uploader`], and is repeated until it succeeds.
-//! * **Gaps.** The applier never waits for the backup. If the mailbox or the queue is full, changes are dropped. After that, a
-//!   restart or a change of the shipper, the uploader reads the missing rows from the store. If they are compacted, or if the
-//!   end of the series is no ancestor of this member's state, it begins a new series with a base.
-//! * **Holes.** Each minute, the shipper checks that all changes since the last base exist, and otherwise writes a base.
-//! * **The same place.** Each minute, the other members look for the newest object of the shipper. If they do not find it, the
-//!   URL leads elsewhere on their machine.
-//! * **Thinning.** A cluster deletes only objects that no other history needs, only while its clock agrees with a quorum, and only
-//!   after it has read back the base that replaces them ([`thinning`]).
+//! * **Times.** Log entries have none, so each member notes the revision at the beginning of each second
+//!   ([`timeline`]). It knows a second only after a read round has confirmed that it has all writes, and while its
+//!   clock agrees with a quorum. The actor `timeline` ([`rounds`]) runs these rounds. After each, it sends a tick to
+//!   the actor `backup` ([`core`]).
+//! * **Who ships.** A learner, else a follower, else the leader ([`shipper`]). Members decide this from each other's
+//!   reports. Each writes under its own name, so two at once do no harm. Every member that stops uploads what is still
+//!   missing.
+//! * **Changes.** The actor compresses the batches of the [`recorder`], and keeps them in a [`queue`]. One upload runs
+//!   at a time, as an [effect](messages::Effect) in the [`uploader`], and is repeated until it succeeds.
+//! * **Gaps.** The applier never waits for the backup. If the mailbox or the queue is full, changes are dropped. After
+//!   that, a restart or a change of the shipper, the uploader reads the missing rows from the store. If they are
+//!   compacted, or if the end of the series is no ancestor of this member's state, it begins a new series with a base.
+//! * **Holes.** Each minute, the shipper checks that all changes since the last base exist, and otherwise writes a
+//!   base.
+//! * **The same place.** Each minute, the other members look for the newest object of the shipper. If they do not find
+//!   it, the URL leads elsewhere on their machine.
+//! * **Thinning.** A cluster deletes only objects that no other history needs, only while its clock agrees with a
+//!   quorum, and only after it has read back the base that replaces them ([`thinning`]).
 
 pub mod core;
 pub mod messages;

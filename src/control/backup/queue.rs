@@ -11,7 +11,8 @@ use super::spill::SpilledBlock;
 
 /// From this size on, the blocks in memory are moved to the file.
 const SPILL_BYTES: usize = if cfg!(test) { 1 << 10 } else { 16 << 20 };
-/// From this size on, new changes are dropped. It has room for a whole mailbox, which can arrive while the file is written.
+/// From this size on, new changes are dropped. It has room for a whole mailbox, which can arrive while the file is
+/// written.
 const MEMORY_BYTES_MAX: usize = 6 * SPILL_BYTES;
 /// Number of bytes that are taken at once, for one object.
 const TAKE_BYTES: usize = 8 << 20;

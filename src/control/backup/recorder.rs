@@ -1,8 +1,9 @@
-//! Collects the changes for the backup: the [`Recorder`] runs in the applier, and the [`Compressor`] in the actor `backup`.
+//! Collects the changes for the backup: the [`Recorder`] runs in the applier, and the [`Compressor`] in the actor
+//! `backup`.
 //!
 //! The applier fills the actor's mailbox without waking it, because a wake-up would cost more than all other work for a
-//! backup. A tick wakes the actor twice a second. If the mailbox is full, batches are dropped, and the uploader reads them
-//! from the store.
+//! backup. A tick wakes the actor twice a second. If the mailbox is full, batches are dropped, and the uploader reads
+//! them from the store.
 
 use std::{
     ops::Range,

@@ -1,5 +1,5 @@
-//! The actor `timeline`. It lets a quorum confirm regularly that the member's notes about the times of changes are right
-//! ([`super::timeline`]), and tells the actor `backup` the result. It also runs without a backup.
+//! The actor `timeline`. It lets a quorum confirm regularly that the member's notes about the times of changes are
+//! right ([`super::timeline`]), and tells the actor `backup` the result. It also runs without a backup.
 
 use std::{
     sync::Arc,

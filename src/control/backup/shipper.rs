@@ -1,12 +1,13 @@
 //! Decides whether this member ships the backup, and notices when it is late.
 //!
-//! There is no election: each member decides from the reports of the others. While they disagree, two members ship, which
-//! does no harm.
+//! There is no election: each member decides from the reports of the others. While they disagree, two members ship,
+//! which does no harm.
 //!
-//! A member is current if its last read round has succeeded (see [`super::timeline`]). A shipper that is not current offers
-//! no new seconds, and reports that it is unable. It still uploads what it applies until another member ships, because
-//! without a quorum no other would. Reports travel only every few seconds, and not at all from a member that is cut off. So
-//! while the cluster writes, each member asks those with a better rank at each tick. No answer counts as "unable".
+//! A member is current if its last read round has succeeded (see [`super::timeline`]). A shipper that is not current
+//! offers no new seconds, and reports that it is unable. It still uploads what it applies until another member ships,
+//! because without a quorum no other would. Reports travel only every few seconds, and not at all from a member that is
+//! cut off. So while the cluster writes, each member asks those with a better rank at each tick. No answer counts as
+//! "unable".
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Decides which old objects of a backup are deleted.
 //!
-//! A cluster deletes only objects of its own history. They must be too old by two measures: by the clock, and by the number
-//! of later intervals that have a base. So a jump of the clock, or a long time in which the cluster did not run, ages the
-//! backup by one interval at most.
+//! A cluster deletes only objects of its own history. They must be too old by two measures: by the clock, and by the
+//! number of later intervals that have a base. So a jump of the clock, or a long time in which the cluster did not run,
+//! ages the backup by one interval at most.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,8 @@ pub(crate) struct Obsolete {
     pub replacement: Option<Object>,
 }
 
-/// Returns the obsolete objects of each series. `all` must belong to one history. The end of a series is never obsolete,
-/// however old it is, unless a later series has reached its revision.
+/// Returns the obsolete objects of each series. `all` must belong to one history. The end of a series is never
+/// obsolete, however old it is, unless a later series has reached its revision.
 pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) -> Vec<Obsolete> {
     let mut bases: Vec<&Object> = all.iter().flat_map(|series| &series.bases).collect();
     bases.sort_by_key(|base| base.order());
@@ -81,8 +81,8 @@ pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) ->
     all.iter().map(obsolete_of).collect()
 }
 
-/// Returns a function that tells whether an object belongs to no other history than `own`. The other histories are those
-/// in `objects`. After a disk was copied, the objects from before the copy belong to both.
+/// Returns a function that tells whether an object belongs to no other history than `own`. The other histories are
+/// those in `objects`. After a disk was copied, the objects from before the copy belong to both.
 pub(crate) fn only_own<'a>(
     objects: impl Iterator<Item = &'a Object>,
     own: &Lineage,

@@ -1,17 +1,18 @@
-//! Remembers which state the store had at each second. Log entries contain no times, so each member notes when it applies
-//! them. The timeline is only in memory.
+//! Remembers which state the store had at each second. Log entries contain no times, so each member notes when it
+//! applies them. The timeline is only in memory.
 //!
-//! These notes are right only while the member applies entries on time, and while its clock is right. It cannot see either
-//! by itself: a member behind a slow link has applied all that it knows of. So it asks the others ([`TimelineCheck`]):
+//! These notes are right only while the member applies entries on time, and while its clock is right. It cannot see
+//! either by itself: a member behind a slow link has applied all that it knows of. So it asks the others
+//! ([`TimelineCheck`]):
 //!
-//! 1. A second is known only after a read round that began in it or later. The round ends when a quorum has confirmed the
-//!    leader, and this member has applied all that was committed. A member starts a round each second, and twice a second
-//!    while it applies changes and has a backup. The only member of a cluster needs no message for this.
-//! 2. The seconds between two rounds are known if the rounds took at most [`ROUND_GAP_MAX`] together with the time between
-//!    them. This is the most that a note can be late. They are also known if nothing was written in between. Otherwise they
-//!    stay unknown, and a new [`Period`] begins.
-//! 3. A step of the clock also begins a new period. No second is known unless a quorum has the same time. So none is known
-//!    after a start or a step, until the clocks were compared.
+//! 1. A second is known only after a read round that began in it or later. The round ends when a quorum has confirmed
+//!    the leader, and this member has applied all that was committed. A member starts a round each second, and twice a
+//!    second while it applies changes and has a backup. The only member of a cluster needs no message for this.
+//! 2. The seconds between two rounds are known if the rounds took at most [`ROUND_GAP_MAX`] together with the time
+//!    between them. This is the most that a note can be late. They are also known if nothing was written in between.
+//!    Otherwise they stay unknown, and a new [`Period`] begins.
+//! 3. A step of the clock also begins a new period. No second is known unless a quorum has the same time. So none is
+//!    known after a start or a step, until the clocks were compared.
 //!
 //! The backup and `/revision` offer only known seconds. Both refuse a second that occurred twice after a step back, but
 //! `/revision` knows nothing of the time before the start of the process.
@@ -171,8 +172,8 @@ impl Timeline {
         }
     }
 
-    /// Returns the marks that are needed for the seconds after `from`, up to `to`. The state at a second is in the first mark
-    /// that is not earlier. If there is no such mark, nothing has changed since.
+    /// Returns the marks that are needed for the seconds after `from`, up to `to`. The state at a second is in the
+    /// first mark that is not earlier. If there is no such mark, nothing has changed since.
     pub(crate) fn marks_for(&self, from: u64, to: u64) -> Vec<Mark> {
         let marks = &self.0.load().marks;
         let [first, last] = [from + 1, to].map(|second| {
@@ -204,7 +205,8 @@ pub enum ClockState {
 }
 
 impl ClockState {
-    /// `differences` has an entry for each voter: how much its clock differs from that of this member, if that is known.
+    /// `differences` has an entry for each voter: how much its clock differs from that of this member, if that is
+    /// known.
     pub fn of(differences: &[Option<Duration>]) -> Self {
         let agreeing = differences.iter().flatten().filter(|difference| **difference <= CLOCK_DIFFERENCE_MAX).count();
         let unknown = differences.iter().filter(|difference| difference.is_none()).count();
@@ -256,8 +258,8 @@ impl TimelineCheck {
         Self { confirmed: now, has_had_round: false, was_clock_wrong: false, last_reading: now, jumped_at: None }
     }
 
-    /// Must be called before each read round. Returns true if the round must be left out, because the clock has jumped and
-    /// was not compared with the others since. A single member has only its own clock.
+    /// Must be called before each read round. Returns true if the round must be left out, because the clock has jumped
+    /// and was not compared with the others since. A single member has only its own clock.
     pub(crate) fn has_clock_jumped(&mut self, now: Reading) -> bool {
         let previous = std::mem::replace(&mut self.last_reading, now);
         if now.has_jumped_since(previous) && !now.is_alone {

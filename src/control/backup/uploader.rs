@@ -244,7 +244,8 @@ impl Uploader {
         }
         let now = current_second();
         if now < object.to_second || member.timeline.may_have_early_marks(now, (member.clock_state)()) {
-            // A clock that is behind notes changes too early. This mark tells the next member that they may be from any time.
+            // A clock that is behind notes changes too early. This mark tells the next member that they may be from any
+            // time.
             marks.push(Mark { second: u64::MAX, position: object.to });
         }
         let mut writer = Writer::new(&member.target, &object)?;
@@ -281,8 +282,8 @@ impl Wiring {
         })
     }
 
-    /// Counts failures. Turns a panic into an error, so that operators see it: the libraries for buckets panic on some invalid
-    /// settings.
+    /// Counts failures. Turns a panic into an error, so that operators see it: the libraries for buckets panic on some
+    /// invalid settings.
     fn attempt<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         let panicked = |_| Err(Error::Failed("internal error; the log has the reason".to_owned()));
         catch_unwind(AssertUnwindSafe(work))

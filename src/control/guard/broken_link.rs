@@ -1,14 +1,15 @@
 //! Finds a voter that would be a better leader, because it reaches, and is reached by, more voters.
 //!
-//! A follower without a link to its leader serves no client, although the cluster has a quorum. It can serve again under a leader
-//! that it reaches.
+//! A follower without a link to its leader serves no client, although the cluster has a quorum. It can serve again
+//! under a leader that it reaches.
 //!
-//! When a follower crashes, the leader notices it before the reports of the others say so. So a voter counts only if it is still
-//! better in a report from [`CONFIRMATION_TIME`] later. A cut link is noticed after 5 s and reports come every 4 s, so the
-//! hand-over begins after 7 to 13 s. A member that reports no links is never chosen.
+//! When a follower crashes, the leader notices it before the reports of the others say so. So a voter counts only if it
+//! is still better in a report from [`CONFIRMATION_TIME`] later. A cut link is noticed after 5 s and reports come every
+//! 4 s, so the hand-over begins after 7 to 13 s. A member that reports no links is never chosen.
 //!
-//! The pause after a hand-over is for links that flap. If the leadership comes back while the same link is still broken, for
-//! example because the successor restarts, the leader hands over again. That cannot go in circles, because each step gains a link.
+//! The pause after a hand-over is for links that flap. If the leadership comes back while the same link is still
+//! broken, for example because the successor restarts, the leader hands over again. That cannot go in circles, because
+//! each step gains a link.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -41,7 +42,8 @@ impl BrokenLink {
         self.unreached_since = unreached_voters(now).map(|member| (member.id, since(member.id))).collect();
     }
 
-    /// Returns whether `candidate` reaches a voter that this member has not reached at any moment since the uptime `since`.
+    /// Returns whether `candidate` reaches a voter that this member has not reached at any moment since the uptime
+    /// `since`.
     pub(super) fn mends_lasting_fault(&self, candidate: &MemberObservation, since: Duration) -> bool {
         let has_lasted = |id| self.unreached_since.get(id).is_some_and(|began| *began <= since);
         candidate.reaches.iter().flatten().any(has_lasted)

@@ -216,8 +216,8 @@ impl Guard {
         }
     }
 
-    /// While a disk is almost full, this member accepts no writes of its clients. It accepts log entries only if the quorum
-    /// needs it, and only as many as fit. It still votes.
+    /// While a disk is almost full, this member accepts no writes of its clients. It accepts log entries only if the
+    /// quorum needs it, and only as many as fit. It still votes.
     fn protect_disks(&mut self, disks: Vec<DiskObservation>) {
         let was_full = self.state.is_disk_full;
         let is_full = self.observed.is_store_overflowing || disks.iter().any(|disk| disk.is_full(was_full));

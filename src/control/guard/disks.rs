@@ -1,11 +1,11 @@
 //! Says when a disk is full or slow, and when it hangs.
 //!
-//! A member whose disk is almost full (`--disk-reserve-bytes`) refuses new data of its clients before it is proposed. While a quorum
-//! of others has space, it also drops log entries of the leader, hands over the leadership, and steps aside. It still votes, and
-//! continues by itself when there is space again. If no quorum has space, all members refuse new data, but accept as many log
-//! entries as fit, so that clients can delete and compact keys. The store then frees their space, for which it may use the reserve.
-//! A disk also counts as full if it lacks inodes, or room for the store's full memory. A write or sync that has failed ends the
-//! process.
+//! A member whose disk is almost full (`--disk-reserve-bytes`) refuses new data of its clients before it is proposed.
+//! While a quorum of others has space, it also drops log entries of the leader, hands over the leadership, and steps
+//! aside. It still votes, and continues by itself when there is space again. If no quorum has space, all members refuse
+//! new data, but accept as many log entries as fit, so that clients can delete and compact keys. The store then frees
+//! their space, for which it may use the reserve. A disk also counts as full if it lacks inodes, or room for the
+//! store's full memory. A write or sync that has failed ends the process.
 
 use std::time::Duration;
 
@@ -39,8 +39,8 @@ impl DiskObservation {
         Self { path, space, reserve_bytes: reserve_bytes.unwrap_or(default) }
     }
 
-    /// Returns whether the member must accept no writes. `was_full` is the previous result: the member continues only if
-    /// there is some more space, so that it does not stop again at once.
+    /// Returns whether the member must accept no writes. `was_full` is the previous result: the member continues only
+    /// if there is some more space, so that it does not stop again at once.
     pub fn is_full(&self, was_full: bool) -> bool {
         self.space.usable_bytes() < self.reserve_bytes + if was_full { self.reserve_bytes / 4 } else { 0 }
     }

@@ -1,8 +1,8 @@
-//! The actor `guard`: decides whether this member can serve and lead, and acts on it. It explains nothing: that is the job of
-//! `monitor`, which it does not need.
+//! The actor `guard`: decides whether this member can serve and lead, and acts on it. It explains nothing: that is the
+//! job of `monitor`, which it does not need.
 //!
-//! It publishes one immutable [`State`], which others read through the [`Handle`]. Its only message from others is that the quota
-//! is exceeded. It then raises the NOSPACE alarm.
+//! It publishes one immutable [`State`], which others read through the [`Handle`]. Its only message from others is that
+//! the quota is exceeded. It then raises the NOSPACE alarm.
 //!
 //! | timer | interval | it decides |
 //! |---|---|---|

@@ -1,13 +1,16 @@
-//! Decides when a leader hands over because it is slow, or has a [broken link](super::broken_link). Both share one pause.
+//! Decides when a leader hands over because it is slow, or has a [broken link](super::broken_link). Both share one
+//! pause.
 //!
-//! Each member measures its [`Speed`] once a second, and the others get it with its report every 4 s. A leader hands over if
-//! one of its delays has been several times that of a quorum of other voters for some seconds. This time is longer than the age
-//! of their reports, so nobody moves if all become slow at once. A member that runs etcd reports nothing, and never counts as fast.
+//! Each member measures its [`Speed`] once a second, and the others get it with its report every 4 s. A leader hands
+//! over if one of its delays has been several times that of a quorum of other voters for some seconds. This time is
+//! longer than the age of their reports, so nobody moves if all become slow at once. A member that runs etcd reports
+//! nothing, and never counts as fast.
 //!
 //! While nobody waits for a slow disk of the leader, it keeps leading: the change would stop its own clients.
 //!
-//! A leader may be slow because it leads. So the whole cluster hands over at most once in ten minutes, unless the former leader
-//! restarts and forgets it. An applier that hangs is the exception: no lease ends under such a leader, so any healthy voter is better.
+//! A leader may be slow because it leads. So the whole cluster hands over at most once in ten minutes, unless the
+//! former leader restarts and forgets it. An applier that hangs is the exception: no lease ends under such a leader, so
+//! any healthy voter is better.
 
 use std::time::Duration;
 
@@ -204,8 +207,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Observes member 1, which leads two fast ones, once a second. `change` also gets the second. Returns the second and the
-    /// target of each hand-over, and the problem at the end.
+    /// Observes member 1, which leads two fast ones, once a second. `change` also gets the second. Returns the second
+    /// and the target of each hand-over, and the problem at the end.
     fn run(seconds: u32, change: impl Fn(&mut Observation, u32)) -> (Vec<(u32, u64)>, Option<String>) {
         let member = |id| MemberObservation {
             id,

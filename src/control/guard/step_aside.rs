@@ -1,11 +1,12 @@
-//! Decides when a member sends its clients away: its own disk has kept it from serving for 3.5 election timeouts, and a quorum of
-//! other voters serves. It still votes. `actd_server::http::step_aside` says how clients are moved.
+//! Decides when a member sends its clients away: its own disk has kept it from serving for 3.5 election timeouts, and a
+//! quorum of other voters serves. It still votes. `actd_server::http::step_aside` says how clients are moved.
 //!
-//! - **Does it serve?** Not with a full disk, because it refuses writes. With a stalled disk it may apply ahead, so it tries a
-//!   linearizable read. Without one of these faults it tries nothing, so load, links and the quota send nobody away.
-//! - **Do the others serve?** It asks them twice per election timeout, and only the last answers count. It first asks after one
-//!   election timeout: by then, members with the same trouble know of theirs. A member that does not serve gives no evidence, so
-//!   at most a minority is aside. Without evidence, it accepts clients again at once.
+//! - **Does it serve?** Not with a full disk, because it refuses writes. With a stalled disk it may apply ahead, so it
+//!   tries a linearizable read. Without one of these faults it tries nothing, so load, links and the quota send nobody
+//!   away.
+//! - **Do the others serve?** It asks them twice per election timeout, and only the last answers count. It first asks
+//!   after one election timeout: by then, members with the same trouble know of theirs. A member that does not serve
+//!   gives no evidence, so at most a minority is aside. Without evidence, it accepts clients again at once.
 //! - **It comes back** when its disk has space and a read succeeds, because it has then caught up.
 
 use std::time::{Duration, Instant};
@@ -44,7 +45,8 @@ impl Service {
 }
 
 impl DiskFault {
-    /// The text for clients and operators. It must not contain "no leader", which ends the watches of Go clients for good.
+    /// The text for clients and operators. It must not contain "no leader", which ends the watches of Go clients for
+    /// good.
     pub fn refusal(self) -> &'static str {
         match self {
             Self::Full => "this member has stepped aside because of a full disk; use another member",

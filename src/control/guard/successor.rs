@@ -1,5 +1,5 @@
-//! The one ranking of the voters that could take over from a leader. Each reason for a hand-over takes the first voter that meets
-//! its conditions.
+//! The one ranking of the voters that could take over from a leader. Each reason for a hand-over takes the first voter
+//! that meets its conditions.
 //!
 //! | the leader | the voter | pause | decided in |
 //! |---|---|---|---|
@@ -38,8 +38,8 @@ struct Rank {
     connected_for: Reverse<Duration>,
 }
 
-/// Returns the other voters that are connected, the best one first. A voter is behind if it lacks the entry `commit`. While clients
-/// write, no follower has the newest entries, so that index is from an earlier observation.
+/// Returns the other voters that are connected, the best one first. A voter is behind if it lacks the entry `commit`.
+/// While clients write, no follower has the newest entries, so that index is from an earlier observation.
 pub fn ranking(now: &Observation, commit: u64) -> Vec<&MemberObservation> {
     let mut voters = Vec::from_iter(now.voters().filter(|member| member.id != now.own_id && member.is_connected));
     voters.sort_by_key(|member| Rank {
@@ -68,7 +68,8 @@ pub(super) fn other_voters(now: &Observation) -> impl Iterator<Item = &MemberObs
     others.filter(|member| member.is_connected && member.round_trip.is_some())
 }
 
-/// Returns by how many the voters that `member` reaches outnumber those that this member reaches. `None` if that is unknown.
+/// Returns by how many the voters that `member` reaches outnumber those that this member reaches. `None` if that is
+/// unknown.
 pub(super) fn more_links(now: &Observation, member: &MemberObservation) -> Option<isize> {
     let reached_voters = |member: &MemberObservation| {
         let reached = member.reaches.as_ref()?;

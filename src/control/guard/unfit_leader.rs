@@ -1,11 +1,11 @@
-//! Decides when a leader with a full disk or a damaged store hands over. The first accepts no writes. The second cannot send
-//! snapshots, so no member that needs one catches up.
+//! Decides when a leader with a full disk or a damaged store hands over. The first accepts no writes. The second cannot
+//! send snapshots, so no member that needs one catches up.
 //!
-//! A leader with a stalled disk is unfit if it has also lost a link, and so commits nothing. Raft cannot decide this: it does not know
-//! whether the voter that it misses is down, in which case no other leader could be elected.
+//! A leader with a stalled disk is unfit if it has also lost a link, and so commits nothing. Raft cannot decide this:
+//! it does not know whether the voter that it misses is down, in which case no other leader could be elected.
 //!
-//! The same holds if a voter needs a snapshot, and this leader's reads hang, too. The leader stays if the snapshot is only slow,
-//! because a new leader would have to send it again from the start.
+//! The same holds if a voter needs a snapshot, and this leader's reads hang, too. The leader stays if the snapshot is
+//! only slow, because a new leader would have to send it again from the start.
 
 use std::time::Duration;
 
@@ -46,7 +46,8 @@ impl UnfitLeader {
         let is_damaged = now.is_store_damaged && now.uptime >= self.paused_until;
         let (worst, cause, reason) = match now.leader == now.own_id {
             true if now.is_disk_full => (Obstacle::DamagedStore, ChangeCause::DiskFull, "the disk is almost full"),
-            // The causes are part of the format of incidents, so this one has no name. The damage is an incident itself.
+            // The causes are part of the format of incidents, so this one has no name. The damage is an incident
+            // itself.
             true if is_damaged => (Obstacle::SlowDisk, ChangeCause::Transfer, "this member's store is damaged"),
             _ => return None,
         };
@@ -79,7 +80,8 @@ fn find_quorum_elsewhere(
     if now.leader != now.own_id || !now.is_disk_stalled || has_quorum {
         return None;
     }
-    // The disk of such a voter works: it has synced an entry that still waits for its commit, and all that are not brand new.
+    // The disk of such a voter works: it has synced an entry that still waits for its commit, and all that are not
+    // brand new.
     candidates(now, earlier_last_index.max(now.commit + 1), Obstacle::DamagedStore).find(|candidate| {
         let reached = storing()
             .filter(|voter| voter.id == candidate.id || candidate.reaches.iter().flatten().any(|id| *id == voter.id));

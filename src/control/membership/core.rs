@@ -48,8 +48,8 @@ pub enum State {
     },
     /// Final: the member has accepted the request of `actdctl recover`, and must start again.
     Recovering,
-    /// Final: the member has stopped raft for a recovery that it cannot follow, or belongs to another cluster. It keeps its
-    /// data, and must start again.
+    /// Final: the member has stopped raft for a recovery that it cannot follow, or belongs to another cluster. It keeps
+    /// its data, and must start again.
     Restarting,
 }
 
@@ -84,7 +84,8 @@ pub struct Wiring {
     pub removed: Arc<SetOnce<()>>,
     /// Only this actor sets it.
     pub final_state: Arc<SetOnce<State>>,
-    /// Becomes true when this actor first asks an unknown caller for its member list. Startup then waits for the result.
+    /// Becomes true when this actor first asks an unknown caller for its member list. Startup then waits for the
+    /// result.
     pub has_asked_stranger: Arc<AtomicBool>,
     /// Publishes the problems that this actor has found. Never blocks.
     pub report_problems: Box<dyn Fn(Found) + Send>,

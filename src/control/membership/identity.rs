@@ -1,5 +1,5 @@
-//! Finds the identity of the cluster, and deals with other clusters that have the same cluster id. `cluster::identity` has
-//! the rules.
+//! Finds the identity of the cluster, and deals with other clusters that have the same cluster id. `cluster::identity`
+//! has the rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,8 +91,8 @@ impl MembershipCore {
         turn.at_next_tick(QUIET_INTERVAL, Message::CallFormerMembers);
     }
 
-    /// Calls the addresses of replaced members, and of initial members that were removed. Otherwise they could return without
-    /// data and create a second cluster, or run on as one without anybody noticing.
+    /// Calls the addresses of replaced members, and of initial members that were removed. Otherwise they could return
+    /// without data and create a second cluster, or run on as one without anybody noticing.
     pub(super) fn call_former_members(&self, turn: &mut Turn<Self>) {
         let members = self.wiring.view.load().members.clone();
         let replaced = members.replacements().flat_map(|replaced| &replaced.peer_urls);
@@ -129,8 +129,8 @@ impl MembershipCore {
         }
     }
 
-    /// Adopts the leader's identity. If this member leads and has none, it adopts another member's identity, or begins a
-    /// survey.
+    /// Adopts the leader's identity. If this member leads and has none, it adopts another member's identity, or begins
+    /// a survey.
     pub(super) fn find_identity(&mut self, turn: &mut Turn<Self>) {
         let own = self.wiring.identity.load_full();
         let (raft, members) = (self.wiring.raft_status.read(), self.wiring.view.load().members.clone());

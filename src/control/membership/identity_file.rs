@@ -1,6 +1,7 @@
 //! Keeps the identity of the cluster in `member/identity.json`.
 //!
-//! The start of a member writes the file before there are actors (`lifecycle::start::data`). Afterwards only `membership` writes it.
+//! The start of a member writes the file before there are actors (`lifecycle::start::data`). Afterwards only
+//! `membership` writes it.
 
 use std::path::{Path, PathBuf};
 

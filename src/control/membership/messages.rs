@@ -17,7 +17,8 @@ pub enum Control {
     Stop,
 }
 
-/// Only `Contact` and `TrustedStranger` come from outside the actor. The rest are grouped by job: its timer and the results of its effects.
+/// Only `Contact` and `TrustedStranger` come from outside the actor. The rest are grouped by job: its timer and the
+/// results of its effects.
 #[derive(Debug)]
 pub enum Message {
     Contact(Contact),

@@ -1,10 +1,11 @@
 //! Receives the request of `actdctl recover` to continue the cluster with this member only.
 //!
-//! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The running
-//! member accepts the request by renaming the file, and starts again. `lifecycle::start::data` then changes the log.
+//! The request is a file, so whoever may change the data directory may make it. A login would need a quorum. The
+//! running member accepts the request by renaming the file, and starts again. `lifecycle::start::data` then changes the
+//! log.
 //!
-//! An interrupted command leaves its request behind, and the other members may have returned since. So a start deletes a
-//! request that was not accepted, and a running member ignores an old one.
+//! An interrupted command leaves its request behind, and the other members may have returned since. So a start deletes
+//! a request that was not accepted, and a running member ignores an old one.
 
 use std::{fs, io, path::Path};
 

@@ -8,8 +8,8 @@ use actd_store::{
 
 use super::{Effect, MembershipCore, Message, core::EFFECT_TIMEOUT};
 
-/// If v2 keys were ever written, a new member is connected only after it has shown that it supports them. A new member that
-/// runs etcd instead of actd would exit as soon as it read a log entry for v2 keys.
+/// If v2 keys were ever written, a new member is connected only after it has shown that it supports them. A new member
+/// that runs etcd instead of actd would exit as soon as it read a log entry for v2 keys.
 pub fn must_show_v2_support(view: &View, member: &Member) -> bool {
     view.v2.index() > 0 && !member.is_started()
 }

@@ -104,7 +104,8 @@ impl MembershipCore {
     }
 }
 
-/// Returns the error, unless this member is no longer the leader. That is no problem: the new leader does the same work.
+/// Returns the error, unless this member is no longer the leader. That is no problem: the new leader does the same
+/// work.
 fn failure(result: Result<(), Failure>) -> Option<Failure> {
     result.err().filter(|e| *e != NotLeader.into())
 }

@@ -1,5 +1,6 @@
-//! Changes who votes: the leader replaces voters by standbys, a learner asks for its own promotion, and pods remove the dead
-//! ones beyond the size of their StatefulSet. `cluster::repair` decides about replacements, and `node::pods` about pods.
+//! Changes who votes: the leader replaces voters by standbys, a learner asks for its own promotion, and pods remove the
+//! dead ones beyond the size of their StatefulSet. `cluster::repair` decides about replacements, and `node::pods` about
+//! pods.
 
 use std::time::Duration;
 
@@ -97,7 +98,8 @@ impl MembershipCore {
         turn.after(STEP_PAUSE, Message::Repair);
     }
 
-    /// Asks the leader to make this member a voter, until it is one. The leader refuses while this member lacks log entries.
+    /// Asks the leader to make this member a voter, until it is one. The leader refuses while this member lacks log
+    /// entries.
     pub(super) fn become_voter(&self, turn: &mut Turn<Self>) {
         if !self.settings.joins_by_itself || matches!(self.state, State::Voter | State::Standby) {
             return;

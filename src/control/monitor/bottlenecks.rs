@@ -1,8 +1,9 @@
 //! Finds the bottlenecks of this member. Being busy does not make a bottleneck; being waited for too long does.
 //!
-//! For each period between two observations, [`measure`] finds the share of the time in which work has waited more than 25 ms for
-//! each part, unless an earlier part explains this. `actd_bottleneck_seconds_total` is the sum of these times. A part whose
-//! share of the last five seconds is above a half is a bottleneck, and [`advice`] says why, and what helps.
+//! For each period between two observations, [`measure`] finds the share of the time in which work has waited more than
+//! 25 ms for each part, unless an earlier part explains this. `actd_bottleneck_seconds_total` is the sum of these
+//! times. A part whose share of the last five seconds is above a half is a bottleneck, and [`advice`] says why, and
+//! what helps.
 //!
 //! `doctor`, the dashboard and `actdctl actors` all show this result. It steers nothing.
 

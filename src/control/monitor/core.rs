@@ -37,8 +37,8 @@ const COUNTERS_INTERVAL: Duration = Duration::from_secs(5);
 const MINUTE: Duration = Duration::from_secs(3600 / growth::SAMPLES_PER_HOUR as u64);
 /// If raft is overloaded, it does not respond within this time.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(50);
-/// Timeouts of effects that read memory, and of those that need a disk or much time. Neither is longer than the interval of
-/// its effects, so hanging ones do not pile up, and never use all of [`Actor::EFFECTS_MAX`].
+/// Timeouts of effects that read memory, and of those that need a disk or much time. Neither is longer than the
+/// interval of its effects, so hanging ones do not pile up, and never use all of [`Actor::EFFECTS_MAX`].
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const LONG_TIMEOUT: Duration = Duration::from_secs(50);
 
@@ -155,8 +155,8 @@ impl Actor for Monitor {
     }
 }
 
-/// Starts the effects of a timer. The timer for the load is set again when the result has arrived, because its interval depends
-/// on it.
+/// Starts the effects of a timer. The timer for the load is set again when the result has arrived, because its interval
+/// depends on it.
 fn on_timer(timer: Timer, recorder: &Recorder, turn: &mut Turn<Monitor>) {
     match timer {
         Timer::Load => turn.run(Effect::InspectRaft, INSPECT_TIMEOUT, Message::RaftInspected(None)),
@@ -229,7 +229,8 @@ impl Monitor {
         result
     }
 
-    /// The load is sampled ten times a second while the member is busy, otherwise once. Problems are searched once a second.
+    /// The load is sampled ten times a second while the member is busy, otherwise once. Problems are searched once a
+    /// second.
     fn on_sample(&mut self, sample: Option<Sample>, turn: &mut Turn<Self>) {
         let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
         let is_busy =
@@ -366,8 +367,8 @@ impl Monitor {
         [largest, growing.filter(|prefix| !prefix.is_empty())]
     }
 
-    /// Adds a point to the history. The next point does not wait for the file: while the disk hangs, the history is most
-    /// interesting.
+    /// Adds a point to the history. The next point does not wait for the file: while the disk hangs, the history is
+    /// most interesting.
     fn add_period(&mut self, period: Period, turn: &mut Turn<Self>) {
         let (status, store_bytes) = (&self.wiring.raft_status, self.wiring.view.load().store_bytes());
         let point = self.recorder.end_period(period, status, store_bytes, turn.now);

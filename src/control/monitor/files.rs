@@ -35,8 +35,8 @@ impl WatchedFiles {
     }
 }
 
-/// The file `member/history`. It is not synced, and nothing depends on it: if it is lost or damaged, or cannot be written,
-/// only the history is lost.
+/// The file `member/history`. It is not synced, and nothing depends on it: if it is lost or damaged, or cannot be
+/// written, only the history is lost.
 pub struct HistoryFile {
     /// `None` if the file cannot be opened.
     file: Option<File>,

@@ -1,7 +1,7 @@
 //! The history of a member's load: the last hour in periods of 10 seconds, and the last day in periods of 2 minutes.
 //!
-//! This module knows neither the time nor the disk. The actor `monitor` adds the points, and saves them in a file of fixed
-//! size: a header, then one record for each period.
+//! This module knows neither the time nor the disk. The actor `monitor` adds the points, and saves them in a file of
+//! fixed size: a header, then one record for each period.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,8 @@ pub type Record = (usize, Vec<u8>);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Point {
     pub requests_per_second: f64,
-    /// `None` for the time before the start: the file has no room for it, and release 0.1.0 must be able to read the file.
+    /// `None` for the time before the start: the file has no room for it, and release 0.1.0 must be able to read the
+    /// file.
     pub failed_per_second: Option<f64>,
     /// 99 % of the writes took at most this time. `None` if there were no writes.
     pub write_p99_seconds: Option<f64>,
@@ -106,7 +107,8 @@ pub struct Series {
     pub interval: i64,
     /// Start of the newest period.
     newest: i64,
-    /// A ring: each period has a fixed place, where it replaces an older one. The numbers are the starts of the periods.
+    /// A ring: each period has a fixed place, where it replaces an older one. The numbers are the starts of the
+    /// periods.
     ring: Vec<Option<(i64, Point)>>,
 }
 

@@ -1,8 +1,8 @@
 //! Knows who has written most of the data of a store that is almost full.
 //!
 //! Current rates do not tell this: the writer may have stopped long ago, or may use another member. So a search takes a
-//! sample of the stored bytes, and asks all members for the authors of these revisions. Each member reads up to 64 MiB for it,
-//! so the result is kept while it is certain enough. Otherwise nobody is named.
+//! sample of the stored bytes, and asks all members for the authors of these revisions. Each member reads up to 64 MiB
+//! for it, so the result is kept while it is certain enough. Otherwise nobody is named.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +12,8 @@ use actd_client::admin::keys::Writer;
 const QUOTA_PERCENT_MIN: u64 = 75;
 /// A writer is named from this share on. It is more than a half, because the share is an estimate.
 const SHARE_MIN: f64 = 0.6;
-/// The time between two searches while the store changes. Otherwise it doubles up to the maximum, because a member that did
-/// not answer may be back.
+/// The time between two searches while the store changes. Otherwise it doubles up to the maximum, because a member that
+/// did not answer may be back.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// The store counts as changed if its size differs by this part.

@@ -1,9 +1,10 @@
-//! The actor `monitor`: measures the load, finds [`bottlenecks`] and problems, keeps the history of load and key sizes and the [`slow_log`], and remembers [`incidents`].
-//! It only reads, and the member serves without it. Acting on faults is the job of the [guard](crate::guard).
+//! The actor `monitor`: measures the load, finds [`bottlenecks`] and problems, keeps the history of load and key sizes
+//! and the [`slow_log`], and remembers [`incidents`]. It only reads, and the member serves without it. Acting on faults
+//! is the job of the [guard](crate::guard).
 //!
-//! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the actor.
-//! Requests and `accounts` send it events for the incidents, and `membership` sends the problems that it has found. If the mailbox
-//! is full, they are dropped. The other messages are its timers and effects.
+//! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the
+//! actor. Requests and `accounts` send it events for the incidents, and `membership` sends the problems that it has
+//! found. If the mailbox is full, they are dropped. The other messages are its timers and effects.
 //!
 //! | timer | interval | effects |
 //! |---|---|---|
@@ -12,10 +13,11 @@
 //! | history | 10 s | measure the period, check the files for the next start, note the time in the file of incidents; once a minute, write the file |
 //! | minute | 60 s | read the certificates, measure the largest prefixes |
 //!
-//! The effects read from all parts of a member, so the environment that carries them out is in `actd_server::lifecycle::actors::monitor`.
+//! The effects read from all parts of a member, so the environment that carries them out is in
+//! `actd_server::lifecycle::actors::monitor`.
 //!
-//! - **An effect hangs.** No timer waits for the effects of another one, and certificates, incidents and the history each have a
-//!   worker of their own. So the search for problems goes on, with the last known values.
+//! - **An effect hangs.** No timer waits for the effects of another one, and certificates, incidents and the history
+//!   each have a worker of their own. So the search for problems goes on, with the last known values.
 //! - **During a pause**, that pause is the only problem that it reports.
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
 //! - **After a panic**, a new core continues the published history and incidents, and searches for problems anew.
@@ -132,7 +134,8 @@ impl Handle {
         self.health.load()
     }
 
-    /// Publishes what the files contain, for the first core of the actor. Also records how the previous process has ended.
+    /// Publishes what the files contain, for the first core of the actor. Also records how the previous process has
+    /// ended.
     pub fn restore(&self, history: History, mut log: incidents::Log, own_id: u64, own_name: &str, unix_time: Duration) {
         log.record_start(own_id, own_name, unix_time.as_millis() as u64);
         self.health.store(Arc::new(Health { history: history.into(), incidents: log.into(), ..Health::default() }));

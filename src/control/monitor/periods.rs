@@ -70,8 +70,8 @@ impl Recorder {
     }
 }
 
-/// Returns the time until the current period ends. If it ends within a second, returns the end of the next one, because a
-/// timer may fire slightly before the wall clock reaches the end of a period.
+/// Returns the time until the current period ends. If it ends within a second, returns the end of the next one, because
+/// a timer may fire slightly before the wall clock reaches the end of a period.
 pub(super) fn time_until_period_end(now_ms: u64) -> Duration {
     let remaining = PERIOD_MS - now_ms % PERIOD_MS;
     Duration::from_millis(if remaining < 1000 { remaining + PERIOD_MS } else { remaining })

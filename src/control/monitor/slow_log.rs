@@ -1,10 +1,11 @@
 //! The slow log: the slowest calls of the last ten minutes, with their stages. It is only in memory.
 //!
-//! A call that has taken more than 25 ms is added to a queue beside the monitor's mailbox, which the monitor reads once a second. So a
-//! flood of them neither wakes the monitor nor displaces its messages. Of one owner, only some calls of each second are queued
-//! (`Usage::is_among_slowest`). If the queue is full, the call is dropped.
+//! A call that has taken more than 25 ms is added to a queue beside the monitor's mailbox, which the monitor reads once
+//! a second. So a flood of them neither wakes the monitor nor displaces its messages. Of one owner, only some calls of
+//! each second are queued (`Usage::is_among_slowest`). If the queue is full, the call is dropped.
 //!
-//! If the log is full, the owner with the most entries loses its fastest one. So a flood of one owner does not push out the others.
+//! If the log is full, the owner with the most entries loses its fastest one. So a flood of one owner does not push out
+//! the others.
 //!
 //! The log has the beginning of each call's first key. Whoever shows it must check the permission for that key.
 
@@ -40,7 +41,8 @@ impl SlowCall {
     }
 }
 
-/// The slowest call comes first. Its wait for the client does not count for that, because the client can make it as long as it likes.
+/// The slowest call comes first. Its wait for the client does not count for that, because the client can make it as
+/// long as it likes.
 #[derive(Clone, Default)]
 pub struct SlowLog(pub Vec<Arc<SlowCall>>);
 
@@ -54,7 +56,8 @@ impl SlowLog {
     }
 }
 
-/// Keeps `count` items of a sorted list: the first one of each owner, then the second one of each, and so on. Keeps their order.
+/// Keeps `count` items of a sorted list: the first one of each owner, then the second one of each, and so on. Keeps
+/// their order.
 pub fn truncate_fairly<T>(items: &mut Vec<T>, count: usize, owner_of: impl Fn(&T) -> &str) {
     let mut counts = BTreeMap::<&str, usize>::new();
     let mut ranks = Vec::new();

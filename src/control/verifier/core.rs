@@ -106,8 +106,8 @@ impl actor::Message for Message {
     }
 }
 
-/// For each other member: its id, and its revision minus that of this member, after the same log entry. A member is left out while
-/// this difference cannot be measured.
+/// For each other member: its id, and its revision minus that of this member, after the same log entry. A member is
+/// left out while this difference cannot be measured.
 pub type RevisionDifferences = Vec<(u64, i32)>;
 
 /// The hash of this member's data, with facts about the view from which it was computed.
@@ -193,8 +193,8 @@ impl Verifier {
         members.iter().filter(|member| member.id != self.settings.member_id).cloned().collect()
     }
 
-    /// Revisions can be compared only while the other member is connected and at a recent entry. So this is tried far more often than
-    /// hashes are compared.
+    /// Revisions can be compared only while the other member is connected and at a recent entry. So this is tried far
+    /// more often than hashes are compared.
     fn compare_revisions(&self, turn: &mut Turn<Self>) {
         turn.at_next_tick(QUIET_INTERVAL, Message::RevisionsDue);
         if self.view.load().members.len() > 1 {

@@ -10,13 +10,13 @@
 //!
 //! All but the third also exist in etcd, and are disabled by default.
 //!
-//! The actor owns the schedule of the checks, their earlier findings, and the list of members whose revisions differ. It has no
-//! senders: each [`Message`] is a timer or the result of an [`Effect`]. A check sets its next timer when it ends, so it never
-//! overlaps with itself.
+//! The actor owns the schedule of the checks, their earlier findings, and the list of members whose revisions differ.
+//! It has no senders: each [`Message`] is a timer or the result of an [`Effect`]. A check sets its next timer when it
+//! ends, so it never overlaps with itself.
 //!
-//! **Failures.** A member that sends no hash counts neither as equal nor as different. If an effect fails or times out, the
-//! check ends without a finding. A panic ends the process: a new core would have forgotten that revisions have differed, and
-//! could end the only member that has all data.
+//! **Failures.** A member that sends no hash counts neither as equal nor as different. If an effect fails or times out,
+//! the check ends without a finding. A panic ends the process: a new core would have forgotten that revisions have
+//! differed, and could end the only member that has all data.
 
 pub mod consistency;
 mod core;

@@ -182,7 +182,8 @@ fn only_the_leader_compares_members_and_raises_the_alarm() {
 #[test]
 fn compactions_are_compared_from_the_newest_down_to_an_equal_one() {
     let (mut leader, _) = new_verifier(Some(INTERVAL), true);
-    // `hashes` are the answers of member 3, one for each compaction. Returns the compared revisions, and the last request.
+    // `hashes` are the answers of member 3, one for each compaction. Returns the compared revisions, and the last
+    // request.
     let mut check = |hashes: &[Option<u32>]| {
         let (mut message, mut revisions) = (Message::Due(Check::Compactions), Vec::new());
         for hash in hashes {

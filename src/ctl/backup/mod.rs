@@ -102,7 +102,8 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    /// Opens the backup at `url`, the value of the flag `url_flag`. If `url` is empty, opens the running cluster's backup.
+    /// Opens the backup at `url`, the value of the flag `url_flag`. If `url` is empty, opens the running cluster's
+    /// backup.
     async fn open(call: &Call, url_flag: &str, url: &str, flags: &ReadFlags) -> Result<Self, Exit> {
         let url = match url {
             "" => url_of_cluster(call)
@@ -169,8 +170,8 @@ impl Backup {
         }
     }
 
-    /// Calls `read` with the plan for `goal`, and with a function that shows the progress. If an object is damaged, tries
-    /// again without it: an older base or the changes of another member can replace it.
+    /// Calls `read` with the plan for `goal`, and with a function that shows the progress. If an object is damaged,
+    /// tries again without it: an older base or the changes of another member can replace it.
     pub(crate) fn read<T>(
         &mut self,
         goal: Goal,
@@ -257,7 +258,8 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
     Err(error)
 }
 
-/// Returns a warning if the backup that `answer` names may have newer data than `member`. Otherwise returns an empty text.
+/// Returns a warning if the backup that `answer` names may have newer data than `member`. Otherwise returns an empty
+/// text.
 pub(crate) async fn describe_newer_data(answer: RevisionAt, member: &MemberStatus) -> String {
     let url = answer.backup_url.clone();
     if url.is_empty() {
@@ -279,7 +281,8 @@ pub(crate) async fn describe_newer_data(answer: RevisionAt, member: &MemberStatu
         Ok(Ok(Ok(ends))) => {
             let newest = ends.iter().map(|end| end.to).max_by_key(|end| end.revision);
             let Some(newest) = newest.filter(|newest| newest.revision > member.revision) else { return String::new() };
-            // The end of the member's log may have these writes, but it may as well have others that were never committed.
+            // The end of the member's log may have these writes, but it may as well have others that were never
+            // committed.
             let has = if newest.index <= member.last_index { "MAY HAVE" } else { "HAS" };
             return format!(
                 "THE BACKUP {has} NEWER DATA: revision {}. To keep these writes, do not recover, but run `actdctl restore \

@@ -135,7 +135,8 @@ struct History<'a> {
     target: Target,
     /// Opened when it is needed.
     backup: Option<Backup>,
-    /// Whether the result is written to the cluster. Then it must be known to come from this cluster, and from exactly the given time.
+    /// Whether the result is written to the cluster. Then it must be known to come from this cluster, and from exactly
+    /// the given time.
     is_for_undo: bool,
 }
 
@@ -177,7 +178,8 @@ impl<'a> History<'a> {
         Ok(given)
     }
 
-    /// Reads with `from_store` at the revision of `moment`. If the store does not have it, reads `request` from the backup.
+    /// Reads with `from_store` at the revision of `moment`. If the store does not have it, reads `request` from the
+    /// backup.
     async fn read(
         &mut self,
         moment: Moment,

@@ -298,8 +298,8 @@ struct WatchLatencyFlags {
     bench: BenchFlags,
 }
 
-/// Returns a key of `bytes` bytes: `bench`, and `number` with leading zeros. The digits are also letters, so that a short
-/// key has room for many numbers.
+/// Returns a key of `bytes` bytes: `bench`, and `number` with leading zeros. The digits are also letters, so that a
+/// short key has room for many numbers.
 fn key(bytes: u64, number: u64) -> Bytes {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let mut key = b"bench".to_vec();

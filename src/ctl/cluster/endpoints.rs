@@ -193,8 +193,8 @@ const STATUS_HEADINGS: [&str; 16] = [
     "downgrade enabled",
 ];
 
-/// Returns the table of `actdctl`, which is at most 120 characters wide with usual endpoints. It has a column for errors
-/// only if there are any.
+/// Returns the table of `actdctl`, which is at most 120 characters wide with usual endpoints. It has a column for
+/// errors only if there are any.
 fn short_status_table(found: &[(String, StatusResponse)]) -> String {
     let mut headings = vec!["endpoint", "id", "version", "db size", "in use", "quota", "role", "term", "applied index"];
     let has_errors = found.iter().any(|(_, status)| !status.errors.is_empty());

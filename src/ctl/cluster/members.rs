@@ -210,8 +210,8 @@ async fn add(call: Call, flags: AddFlags) -> Result<(), Exit> {
     show(&output, "MemberAddResponse", &added, text)
 }
 
-/// Asks Kubernetes whether the StatefulSet of this pod no longer has a place for it. Retries for a minute, because a member
-/// that stays although its pod ends for good would still count towards the quorum.
+/// Asks Kubernetes whether the StatefulSet of this pod no longer has a place for it. Retries for a minute, because a
+/// member that stays although its pod ends for good would still count towards the quorum.
 async fn is_scaled_down() -> Result<bool, Exit> {
     let name = std::env::var("HOSTNAME").map_err(|_| Exit::failed("cannot find this pod: HOSTNAME is not set"))?;
     let deadline = Instant::now() + Duration::from_secs(60);

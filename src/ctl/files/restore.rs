@@ -211,8 +211,8 @@ fn print_log_lines(plan: &RestorePlan) {
     line("restored snapshot", json!({ "path": plan.snapshot, "data-dir": plan.data_dir }));
 }
 
-/// Removes the trials from the row with the limits, because a restored cluster does not continue them. Returns a text with the
-/// other limits.
+/// Removes the trials from the row with the limits, because a restored cluster does not continue them. Returns a text
+/// with the other limits.
 pub(crate) fn keep_lasting_limits(row: &mut Bytes) -> anyhow::Result<String> {
     let mut table = Table::decode(row)?;
     table.end_trials(|_| true);
@@ -250,8 +250,8 @@ pub(super) fn end_trials(snapshot: &str, changes: &mut Changes) -> anyhow::Resul
     Ok(limits)
 }
 
-/// Raises the current revision by adding an empty row with the higher one. Marks all older revisions as compacted, so that
-/// clients must discard their cached data.
+/// Raises the current revision by adding an empty row with the higher one. Marks all older revisions as compacted, so
+/// that clients must discard their cached data.
 pub(super) fn raise_revision(revision: i64, changes: &mut Changes) {
     let newest = Bytes::from(Revision::new(revision, 0).to_row_key(false));
     let meta = changes.entry(Bucket::Meta.name()).or_default();

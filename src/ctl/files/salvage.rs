@@ -132,8 +132,8 @@ struct Replay {
     revision_max: i64,
 }
 
-/// Applies all entries after the last checkpoint, because the log may not say of an acknowledged write that it is committed.
-/// Keeps only the newest row of each key.
+/// Applies all entries after the last checkpoint, because the log may not say of an acknowledged write that it is
+/// committed. Keeps only the newest row of each key.
 fn apply_log(store: &Arc<FjallStorage>, log: &SalvagedLog, last_applied: u64) -> anyhow::Result<Replay> {
     let mut core = open_applier(store.clone())?;
     let last_index = log.entries.last().map_or(0, Entry::index).max(log.commit).max(last_applied);
@@ -183,8 +183,8 @@ fn names_unknown_member(entry: &Entry, members: &Members) -> bool {
     })
 }
 
-/// Drops the keys that are back although their lease has ended, and returns their number. They would never expire, and a put
-/// that keeps their lease would end the member.
+/// Drops the keys that are back although their lease has ended, and returns their number. They would never expire, and
+/// a put that keeps their lease would end the member.
 fn drop_keys_of_ended_leases(store: &FjallStorage) -> anyhow::Result<usize> {
     let leases = Leases::load(store, 0)?;
     let mut keys = BTreeSet::new();

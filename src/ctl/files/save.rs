@@ -29,8 +29,8 @@ static SAVE: Command = Command::new(
 )
 .remote(|| Task::new(save));
 
-/// The size of a database file is a multiple of `SECTOR_BYTES`. In a snapshot, a SHA-256 digest follows the database. So
-/// the size of a file shows whether the digest is missing.
+/// The size of a database file is a multiple of `SECTOR_BYTES`. In a snapshot, a SHA-256 digest follows the database.
+/// So the size of a file shows whether the digest is missing.
 const SECTOR_BYTES: u64 = 512;
 const DIGEST_BYTES: u64 = 32;
 

@@ -74,7 +74,8 @@ fn has_row(part: &Part) -> bool {
     part.waited >= SHOWN_SHARE || part.is_paused
 }
 
-/// Returns a sentence for each member with slow requests and for each bottleneck, and a row for each part that work waits for.
+/// Returns a sentence for each member with slow requests and for each bottleneck, and a row for each part that work
+/// waits for.
 fn ranking(members: &[(String, LoadReport)]) -> String {
     let parts = members.iter().flat_map(|(member, report)| report.parts.iter().map(move |part| (member, part)));
     let mut parts = Vec::from_iter(parts.filter(|(_, part)| has_row(part)));
@@ -162,7 +163,8 @@ fn table_unless_empty(headings: &[&str], rows: &[Vec<String>]) -> String {
 fn tables(answers: &Answers<LoadReport>, name: Option<&str>) -> Result<String, Exit> {
     let (mut actors, mut knobs, mut help) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (member, report) in &answers.members {
-        // The name of a kind, such as `peer`, stands for all its actors. Names like `peer-ID` and `rpc-0` are accepted, too.
+        // The name of a kind, such as `peer`, stands for all its actors. Names like `peer-ID` and `rpc-0` are accepted,
+        // too.
         let is_meant = |own: &str| {
             name.is_none_or(|name| {
                 report.actor_title(own) == report.actor_title(name) || kind_of(own) == name || own == kind_of(name)

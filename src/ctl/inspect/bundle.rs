@@ -1,7 +1,7 @@
 //! The command `bundle`: writes one archive for a bug report, with the state of all members that answer.
 //!
-//! It asks only for statistics, never for keys. But statistics name prefixes and users. So all numbers are kept, and a text only
-//! if its field is known to be harmless. A field that a later release adds is hidden until it is listed here.
+//! It asks only for statistics, never for keys. But statistics name prefixes and users. So all numbers are kept, and a
+//! text only if its field is known to be harmless. A field that a later release adds is hidden until it is listed here.
 
 use std::{
     collections::BTreeMap,

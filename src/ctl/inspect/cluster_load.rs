@@ -1,5 +1,5 @@
-//! Adds up the load of owners and prefixes over all members, and formats it for `top` and `doctor`. Each member counts only
-//! the requests of its own clients.
+//! Adds up the load of owners and prefixes over all members, and formats it for `top` and `doctor`. Each member counts
+//! only the requests of its own clients.
 
 use actd_client::admin::limits::format_bytes;
 use actd_client::admin::load_report::{OTHER_KEYS, OwnerLoad, PrefixLoad};
@@ -127,8 +127,8 @@ impl ClusterLoad {
     }
 }
 
-/// Returns the cost of all keys, unless the member has hidden some prefixes. The cost of all owners is only a substitute for
-/// it, because that includes time in the applier.
+/// Returns the cost of all keys, unless the member has hidden some prefixes. The cost of all owners is only a
+/// substitute for it, because that includes time in the applier.
 fn cost_of_all_keys(prefixes: &[PrefixLoad]) -> Option<f64> {
     let contains = |outer: &str, inner: &str| inner != outer && inner.starts_with(outer);
     let outermost =

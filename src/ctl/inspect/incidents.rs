@@ -30,8 +30,8 @@ pub(crate) fn parse_period(text: &str) -> Result<Option<Duration>, Exit> {
     }
 }
 
-/// Asks all `endpoints`, because some of them may be cut off from the other members. Returns the story with most members.
-/// Logs in only if there is a `period`, and goes on without a login if that fails.
+/// Asks all `endpoints`, because some of them may be cut off from the other members. Returns the story with most
+/// members. Logs in only if there is a `period`, and goes on without a login if that fails.
 pub(crate) async fn fetch(
     call: &Call,
     target: &Target,

@@ -1,4 +1,5 @@
-//! The kinds of errors with which the calls of clients end. Counters, the audit log and problems go by the kind, never by the text.
+//! The kinds of errors with which the calls of clients end. Counters, the audit log and problems go by the kind, never
+//! by the text.
 
 /// Defines the enum, with the words by which a problem names each kind.
 macro_rules! call_errors {

@@ -1,7 +1,7 @@
 //! The channel that carries one lane of a mailbox. The mailbox, not the channel, enforces limits and wakes the actor.
 //!
-//! flume could wake the receiver, too, but would hold the lock of its queue meanwhile. The receiver, which runs on another
-//! thread, would then often wait for this lock.
+//! flume could wake the receiver, too, but would hold the lock of its queue meanwhile. The receiver, which runs on
+//! another thread, would then often wait for this lock.
 
 use std::sync::{
     Arc,

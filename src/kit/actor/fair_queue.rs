@@ -1,15 +1,17 @@
 //! The queue of a [`super::Gate`]: decides whose request is admitted next.
 //!
-//! Each request has an owner. Owners get equal shares of the work, or shares in proportion to their weights, however many
-//! requests they send: the owner that has used the smallest share is next. An owner that had no requests for a while
-//! does not save up its share. Within an owner, the prefixes take turns, and so do the connections of each prefix. Requests with
-//! the same prefix and connection keep their order. Prefixes matter for Kubernetes, all of whose requests have one owner.
-//! The member's own requests get up to every second admission, so that it can, for example, revoke leases.
+//! Each request has an owner. Owners get equal shares of the work, or shares in proportion to their weights, however
+//! many requests they send: the owner that has used the smallest share is next. An owner that had no requests for a
+//! while does not save up its share. Within an owner, the prefixes take turns, and so do the connections of each
+//! prefix. Requests with the same prefix and connection keep their order. Prefixes matter for Kubernetes, all of whose
+//! requests have one owner. The member's own requests get up to every second admission, so that it can, for example,
+//! revoke leases.
 //!
-//! Work that enters a gate again for each of its steps says how many are left ([`Source::steps_left`]). Within a prefix, the work with
-//! the fewest steps then goes first. So what has begun is finished before equal work begins, and short work passes long work. Otherwise
-//! all would advance together, and time out together. Among equal work, a connection with few requests goes first. Every eighth admission
-//! is a plain turn of the connections, so that long work never starves.
+//! Work that enters a gate again for each of its steps says how many are left ([`Source::steps_left`]). Within a
+//! prefix, the work with the fewest steps then goes first. So what has begun is finished before equal work begins, and
+//! short work passes long work. Otherwise all would advance together, and time out together. Among equal work, a
+//! connection with few requests goes first. Every eighth admission is a plain turn of the connections, so that long
+//! work never starves.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -47,9 +49,9 @@ impl Source {
     /// The member itself.
     pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, prefix: 0, connection: 0, steps_left: 0 };
 
-    /// Returns the source of a request that must not wait behind those of greedy clients, such as the renewal of a lease.
-    /// Each owner has a second queue for them, with ten times the usual weight. An owner that abuses this queue gets no
-    /// more than that share, and fills no queue of others.
+    /// Returns the source of a request that must not wait behind those of greedy clients, such as the renewal of a
+    /// lease. Each owner has a second queue for them, with ten times the usual weight. An owner that abuses this queue
+    /// gets no more than that share, and fills no queue of others.
     pub fn ahead_of_clients(self) -> Self {
         Self { owner: self.owner | 1 << 63, weight: 10 * DEFAULT_WEIGHT, ..self }
     }
@@ -328,8 +330,8 @@ impl<T> FairQueue<T> {
         before - self.len
     }
 
-    /// Forgets how much owners without waiting requests have used, if there are many of them. Does so only now and then,
-    /// because it visits all owners.
+    /// Forgets how much owners without waiting requests have used, if there are many of them. Does so only now and
+    /// then, because it visits all owners.
     fn forget_idle_owners(&mut self) {
         const IDLE_OWNERS_MAX: usize = 64;
         if self.owners.len() > 2 * self.order.len() + IDLE_OWNERS_MAX {
@@ -364,7 +366,8 @@ mod tests {
         assert_eq!((queue.len(), queue.next()), (0, None));
     }
 
-    /// Admits one step at a time. Each work is a name, its owner and its steps. Returns the number of admissions until each has ended.
+    /// Admits one step at a time. Each work is a name, its owner and its steps. Returns the number of admissions until
+    /// each has ended.
     fn run_steps(works: &[(char, u64, u32)]) -> BTreeMap<char, usize> {
         let mut queue = FairQueue::default();
         let mut ends = BTreeMap::new();

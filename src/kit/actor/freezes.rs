@@ -1,8 +1,8 @@
 //! Measures the time in which this process did not run: it was stopped, swapped out or throttled, or got no core.
 //!
-//! A thread that does nothing else sleeps for [`TICK`] again and again. If it wakes up more than [`LONG_WAIT`] late, that delay is a
-//! freeze. So up to a tick at the beginning of each freeze is missed. The thread ticks only while there is work, so that an idle
-//! server sleeps.
+//! A thread that does nothing else sleeps for [`TICK`] again and again. If it wakes up more than [`LONG_WAIT`] late,
+//! that delay is a freeze. So up to a tick at the beginning of each freeze is missed. The thread ticks only while there
+//! is work, so that an idle server sleeps.
 //!
 //! After a freeze, other threads may run before this one. So a tick that is overdue counts as a freeze, too.
 
@@ -120,8 +120,9 @@ pub fn total(now: Instant) -> Duration {
     freezes.total + freezes.overdue(now).map_or(Duration::ZERO, |freeze| freeze.end - freeze.start)
 }
 
-/// Estimates for how long data has waited in its socket because of a freeze. If the first read after a freeze finds data at once, that
-/// data arrived during the freeze. The kernel does not say when, and on average it has waited for half of it.
+/// Estimates for how long data has waited in its socket because of a freeze. If the first read after a freeze finds
+/// data at once, that data arrived during the freeze. The kernel does not say when, and on average it has waited for
+/// half of it.
 pub fn before_read(previous_read: Option<Instant>, read: Instant) -> Duration {
     FREEZES.load().before_read(previous_read, read)
 }

@@ -4,8 +4,8 @@
 //! is done or the message is lost. While the gate is full, callers wait in a [`FairQueue`]. Code that releases permits
 //! must never wait for one: that could deadlock.
 //!
-//! While callers wait, releasing a permit locks the queue and admits the next caller. The applier must not do this work,
-//! so it passes permits on with its answers. [`forbid_locks`] checks this.
+//! While callers wait, releasing a permit locks the queue and admits the next caller. The applier must not do this
+//! work, so it passes permits on with its answers. [`forbid_locks`] checks this.
 
 use std::{
     cell::Cell,
@@ -32,8 +32,8 @@ use super::{
 };
 use crate::metrics::{AtomicHistogram, SHORT_TIME_BUCKETS};
 
-/// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of the
-/// queue.
+/// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of
+/// the queue.
 pub(super) const WAITING_MAX: usize = 10_000;
 /// The fixed cost that a request's owner is charged, in addition to its size in bytes.
 const REQUEST_COST: u64 = 4 << 10;
@@ -152,8 +152,8 @@ impl Default for Reservations {
 }
 
 impl Reservations {
-    /// Reserves `amount` until the permit is dropped. Also returns how much others have reserved. Read the current use of the
-    /// resource after this call. Otherwise a request that ends in between is missing in both numbers.
+    /// Reserves `amount` until the permit is dropped. Also returns how much others have reserved. Read the current use
+    /// of the resource after this call. Otherwise a request that ends in between is missing in both numbers.
     pub fn reserve(&self, amount: u64) -> (Permit, u64) {
         let Self(gate) = self;
         gate.0.slots.used.fetch_add(1, SeqCst);
@@ -176,7 +176,8 @@ impl Drop for LockRule {
     }
 }
 
-/// Until the result is dropped, a debug assertion fails if this thread releases a permit or locks a gate in another way.
+/// Until the result is dropped, a debug assertion fails if this thread releases a permit or locks a gate in another
+/// way.
 pub fn forbid_locks() -> LockRule {
     LockRule(MAY_LOCK.replace(false))
 }
@@ -403,8 +404,8 @@ impl Gate {
         self.admit_waiting();
     }
 
-    /// Admits at most so many requests at a time, even if the gate has more slots. So the others wait at the gate, where
-    /// owners take turns, and not in the mailboxes behind it, which are served in arrival order.
+    /// Admits at most so many requests at a time, even if the gate has more slots. So the others wait at the gate,
+    /// where owners take turns, and not in the mailboxes behind it, which are served in arrival order.
     pub fn set_window(&self, slots: usize) {
         self.0.window.store(slots, SeqCst);
         self.admit_waiting();

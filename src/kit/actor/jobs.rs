@@ -1,5 +1,5 @@
-//! Blocking work, which must not run on the thread of an actor. All threads for such work start here, so that the simulation
-//! can run them one at a time.
+//! Blocking work, which must not run on the thread of an actor. All threads for such work start here, so that the
+//! simulation can run them one at a time.
 
 use std::{
     io,
@@ -52,7 +52,8 @@ pub async fn run_in_pool<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'st
 
 /// Starts a runtime with worker threads.
 ///
-/// A worker draws random numbers when it starts. So in the simulation there is only one, and this function waits until it runs.
+/// A worker draws random numbers when it starts. So in the simulation there is only one, and this function waits until
+/// it runs.
 pub fn start_runtime(builder: &mut tokio::runtime::Builder) -> io::Result<tokio::runtime::Runtime> {
     if sim::machine().is_none() {
         return builder.build();
@@ -101,8 +102,8 @@ pub fn sleep(duration: Duration) {
     sim::machine().map_or_else(|| thread::sleep(duration), |machine| machine.sleep(duration));
 }
 
-/// Runs jobs one at a time and in order. A job cannot be cancelled once it has begun. So if a disk hangs, later jobs time out
-/// while they wait, and neither overtake the first one nor use more threads.
+/// Runs jobs one at a time and in order. A job cannot be cancelled once it has begun. So if a disk hangs, later jobs
+/// time out while they wait, and neither overtake the first one nor use more threads.
 #[derive(Clone)]
 pub struct Worker {
     turn: Arc<Semaphore>,

@@ -1,11 +1,11 @@
-//! Knobs: the limits of actors and gates that operators can change. A limit is a knob only if some ordinary load is better with
-//! another value. `benches/scenarios/knobs` shows this load for each knob of an actor.
+//! Knobs: the limits of actors and gates that operators can change. A limit is a knob only if some ordinary load is
+//! better with another value. `benches/scenarios/knobs` shows this load for each knob of an actor.
 //!
-//! [`KNOBS`] describes them. A [`Knob`] is the state of one: the registry sets its value, and the actor reports its use and
-//! asks how long it must wait. A share of time is a rate, too: 10 % are 100 ms of work per second.
+//! [`KNOBS`] describes them. A [`Knob`] is the state of one: the registry sets its value, and the actor reports its use
+//! and asks how long it must wait. A share of time is a rate, too: 10 % are 100 ms of work per second.
 //!
-//! Each rate has a minimum at which a wait is much shorter than any timeout. Work that must not wait at all, such as a vote,
-//! does not ask.
+//! Each rate has a minimum at which a wait is much shorter than any timeout. Work that must not wait at all, such as a
+//! vote, does not ask.
 
 use std::{
     sync::{
@@ -177,7 +177,8 @@ pub struct Reading {
 /// Timers fire a little late. Without this credit, a rate would never be reached.
 const CREDIT: Duration = Duration::from_millis(2);
 
-/// The longest pause for a share. A step can seem long because its thread had no core, or because the process stood still.
+/// The longest pause for a share. A step can seem long because its thread had no core, or because the process stood
+/// still.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// One knob of one actor. Clones share it.
@@ -246,7 +247,8 @@ impl Knob {
         self.spend_part(amount, 1.0, began);
     }
 
-    /// Like [`Self::spend`], for work that may have started early, such as a vote. Later work does not wait longer because of it.
+    /// Like [`Self::spend`], for work that may have started early, such as a vote. Later work does not wait longer
+    /// because of it.
     pub fn spend_without_debt(&self, amount: f64, began: Instant) {
         self.0.paid_at.fetch_min(self.nanos(began), Relaxed);
         self.spend(amount, began);
@@ -265,8 +267,8 @@ impl Knob {
         let _ = self.0.paid_at.fetch_update(Relaxed, Relaxed, |paid_at| Some(paid_at.max(earliest) + cost));
     }
 
-    /// Returns the time until which the next work must wait for the rate, if it must. Call this only if there is such work,
-    /// because the time counts as a wait.
+    /// Returns the time until which the next work must wait for the rate, if it must. Call this only if there is such
+    /// work, because the time counts as a wait.
     pub fn wait(&self, now: Instant) -> Option<Instant> {
         let until = self.0.start + Duration::from_nanos(self.0.paid_at.load(Relaxed));
         (until > now && self.value() != UNLIMITED).then(|| {

@@ -7,8 +7,8 @@
 //! A mailbox can be created before its actor starts. So actors can be connected in any order, and tests can read a
 //! mailbox without an actor.
 //!
-//! Most actors leave their mailbox to the [`shell`](super::shell). An RPC runtime reads its answers and the mailbox of its
-//! watch hub with [`Mailbox::recv`], in a single task, so that both need only one wake-up.
+//! Most actors leave their mailbox to the [`shell`](super::shell). An RPC runtime reads its answers and the mailbox of
+//! its watch hub with [`Mailbox::recv`], in a single task, so that both need only one wake-up.
 
 use std::{
     future::poll_fn,
@@ -153,8 +153,8 @@ impl<M: Message, C: Send + 'static> Mailbox<M, C> {
         Some(queued)
     }
 
-    /// Waits for a message of the data lane, which stays unread while the actor is paused. Returns `None` after any other
-    /// wake-up, for example a change of the settings. In both cases, the caller must then read the control lane.
+    /// Waits for a message of the data lane, which stays unread while the actor is paused. Returns `None` after any
+    /// other wake-up, for example a change of the settings. In both cases, the caller must then read the control lane.
     ///
     /// A message sent without a wake-up is returned when the task next runs. Cancelling this call loses no message.
     pub async fn recv(&mut self) -> Option<M> {
@@ -210,8 +210,8 @@ impl<M: Message, C: Send + 'static> Sender<M, C> {
         self.queue(message, true)
     }
 
-    /// Like [`Self::try_send_later`], for a message that may wait for a long time. It counts neither as waiting work nor
-    /// towards the capacity. Returns the message if many others are queued, or if the actor has stopped.
+    /// Like [`Self::try_send_later`], for a message that may wait for a long time. It counts neither as waiting work
+    /// nor towards the capacity. Returns the message if many others are queued, or if the actor has stopped.
     pub fn try_send_uncounted(&self, message: M) -> Result<(), M> {
         debug_assert!(self.data.queued_count().is_some(), "{}: only flume can limit such messages", self.stats.name);
         if self.queued_count() >= UNCOUNTED_MESSAGES_MAX {

@@ -14,7 +14,8 @@
 //! * a [`watchdog`] that logs actors that hang.
 //!
 //! This module does not know what messages mean. Only [`mailbox`] may call `do_send` of actix, because this method
-//! ignores the capacity of actix's own queue. Our mailbox sends at most one wake-up at a time, so that queue cannot grow.
+//! ignores the capacity of actix's own queue. Our mailbox sends at most one wake-up at a time, so that queue cannot
+//! grow.
 
 mod call_error;
 mod channel;

@@ -1,5 +1,5 @@
-//! The owners of requests. All requests of a user, of a certificate's name or of an address have the same owner, however
-//! many connections and processes they come from.
+//! The owners of requests. All requests of a user, of a certificate's name or of an address have the same owner,
+//! however many connections and processes they come from.
 
 use std::{
     collections::BTreeMap,
@@ -50,7 +50,8 @@ pub struct Usage {
     pub watchers: AtomicU64,
     /// Number of connections now.
     pub connections: AtomicU64,
-    /// Grants minus revocations through this member. Leases that have expired still count, because a lease has no owner.
+    /// Grants minus revocations through this member. Leases that have expired still count, because a lease has no
+    /// owner.
     pub unrevoked_leases: AtomicI64,
     slowest: SlowestCalls,
     pub listed_prefix: MainPrefix,
@@ -139,8 +140,8 @@ impl Usage {
         self.written_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Returns whether a slow call is worth an entry in the slow log: it is one of the first of this second, or clearly the slowest.
-    /// Concurrent calls can both pass, which does no harm.
+    /// Returns whether a slow call is worth an entry in the slow log: it is one of the first of this second, or clearly
+    /// the slowest. Concurrent calls can both pass, which does no harm.
     pub fn is_among_slowest(&self, time: Duration, unix_time: Duration) -> bool {
         let SlowestCalls { second, count, longest_micros } = &self.slowest;
         if second.swap(unix_time.as_secs(), Relaxed) != unix_time.as_secs() {

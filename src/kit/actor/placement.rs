@@ -224,8 +224,8 @@ impl ActorThreads {
         Self { registry, running: Vec::new() }
     }
 
-    /// Starts an actor on the thread that [`ACTORS`] lists for it. `environment` carries out its effects, and is `()` if it
-    /// has none. A panic of the actor ends the process.
+    /// Starts an actor on the thread that [`ACTORS`] lists for it. `environment` carries out its effects, and is `()`
+    /// if it has none. A panic of the actor ends the process.
     pub fn start<A: Actor>(
         &mut self,
         mailbox: Mailbox<A::Message, A::Control>,

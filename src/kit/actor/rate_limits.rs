@@ -1,7 +1,8 @@
 //! Limits on the requests and bytes per second of an owner or a prefix.
 //!
-//! One large response can use hours of budget. So small requests only wait for small ones, and large requests and responses wait
-//! for all. The average rate stays within the limit, because no large one is admitted until the rate has covered all usage.
+//! One large response can use hours of budget. So small requests only wait for small ones, and large requests and
+//! responses wait for all. The average rate stays within the limit, because no large one is admitted until the rate has
+//! covered all usage.
 
 use std::{
     fmt,

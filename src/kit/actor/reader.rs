@@ -1,11 +1,13 @@
-//! The actor `reader`: reads all rows that the thread of a connection must not read, because they are on the disk, or too many. So a
-//! slow or hanging device stops no connection.
+//! The actor `reader`: reads all rows that the thread of a connection must not read, because they are on the disk, or
+//! too many. So a slow or hanging device stops no connection.
 //!
-//! It is a pool of threads, and has no core. **Its mailbox** consists of the reads that wait at their gates, where owners take turns.
-//! Each [`ReadKind`] has a gate of its own, and each admitted read gets a thread at once. So no kind waits behind another one.
+//! It is a pool of threads, and has no core. **Its mailbox** consists of the reads that wait at their gates, where
+//! owners take turns. Each [`ReadKind`] has a gate of its own, and each admitted read gets a thread at once. So no kind
+//! waits behind another one.
 //!
 //! - **When a gate is full**, reads wait. If too many wait, those of the greediest owner are refused.
-//! - **A caller that gives up** leaves the mailbox. A read that has begun keeps its permit to its end, because a thread cannot be stopped.
+//! - **A caller that gives up** leaves the mailbox. A read that has begun keeps its permit to its end, because a thread
+//!   cannot be stopped.
 //! - **A panic** fails only that read, and counts as a restart.
 
 use std::{
@@ -248,7 +250,8 @@ impl Reads {
         took
     }
 
-    /// Looks only at short reads. Lists and searches can be slow on a healthy disk, because they are large and have a low priority.
+    /// Looks only at short reads. Lists and searches can be slow on a healthy disk, because they are large and have a
+    /// low priority.
     fn oldest_disk_read(&self, now: Instant) -> Duration {
         let oldest = self.running.values().find(|(kind, _)| *kind == ReadKind::Short);
         oldest.map_or(Duration::ZERO, |(_, began)| now - *began)

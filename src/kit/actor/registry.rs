@@ -62,8 +62,8 @@ impl Registry {
         entries.gates.push(gate.clone());
     }
 
-    /// Sets the limits of all actors and gates. Those that `limits` lacks go back to their defaults. Requests in progress
-    /// and queued messages are not affected.
+    /// Sets the limits of all actors and gates. Those that `limits` lacks go back to their defaults. Requests in
+    /// progress and queued messages are not affected.
     pub fn set_limits(&self, limits: Values) {
         let mut entries = self.entries();
         entries.limits = limits;
@@ -99,7 +99,8 @@ impl Registry {
         self.entries().actors.iter().find(|(actor, _)| actor.name == name).cloned()
     }
 
-    /// Returns the total time for which an actor was busy. An actor `rpc` is all that its thread does, apart from the watch hub.
+    /// Returns the total time for which an actor was busy. An actor `rpc` is all that its thread does, apart from the
+    /// watch hub.
     pub fn busy_time(&self, actor: &Stats, now: Instant) -> Duration {
         let Some(number) = actor.name.strip_prefix("rpc-") else { return actor.busy_time(now) };
         let hub = self.actor(&format!("watch_hub-{number}"));

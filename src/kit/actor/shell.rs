@@ -59,8 +59,9 @@ pub trait Actor: Sized + Unpin + 'static {
         false
     }
 
-    /// Requests a turn at this time, even if the actor is paused. Read after each turn. [`Self::on_turn_end`] must handle
-    /// all times that have passed. Unlike [`Turn::after`], this needs no message and no allocation, so it suits the hot path.
+    /// Requests a turn at this time, even if the actor is paused. Read after each turn. [`Self::on_turn_end`] must
+    /// handle all times that have passed. Unlike [`Turn::after`], this needs no message and no allocation, so it suits
+    /// the hot path.
     fn next_wake(&self) -> Option<Instant> {
         None
     }
@@ -74,7 +75,8 @@ pub enum Flow {
     Stop,
 }
 
-/// Starts an actor on the thread `arbiter`. A panic of the actor ends the process, so that nothing is acknowledged afterwards.
+/// Starts an actor on the thread `arbiter`. A panic of the actor ends the process, so that nothing is acknowledged
+/// afterwards.
 pub fn spawn<A: Actor>(
     arbiter: &actix_rt::ArbiterHandle,
     mailbox: Mailbox<A::Message, A::Control>,
@@ -86,7 +88,8 @@ pub fn spawn<A: Actor>(
 
 pub(super) type MakeCore<A> = Box<dyn Fn() -> A + Send>;
 
-/// `make` returns the first core. If a panic must not end the process, it also returns a function that creates a new one.
+/// `make` returns the first core. If a panic must not end the process, it also returns a function that creates a new
+/// one.
 pub(super) fn spawn_shell<A: Actor>(
     arbiter: &actix_rt::ArbiterHandle,
     mailbox: Mailbox<A::Message, A::Control>,
@@ -422,8 +425,8 @@ pub fn exit() -> ! {
     panic::resume_unwind(Box::new("the simulated process has ended"))
 }
 
-/// Writes the last log lines, and exits. It skips the exit handlers of libraries, because they free state that the other
-/// threads still use.
+/// Writes the last log lines, and exits. It skips the exit handlers of libraries, because they free state that the
+/// other threads still use.
 fn exit_process(code: i32) {
     crate::logs::finish_at_exit();
     // SAFETY: The call accesses no memory, and does not return.

@@ -340,7 +340,8 @@ impl Stats {
         self.set_busy(Reason::Turn, true, || now);
     }
 
-    /// Total time for which the actor has worked, or was held by a limit or a pause. For `rpc`, see [`super::Registry::busy_time`].
+    /// Total time for which the actor has worked, or was held by a limit or a pause. For `rpc`, see
+    /// [`super::Registry::busy_time`].
     pub fn busy_time(&self, now: Instant) -> Duration {
         self.busy.total(now)
     }
@@ -371,7 +372,8 @@ impl Stats {
         self.set_busy(Reason::Turn, false, || now);
     }
 
-    /// For an actor that handles several messages at a time. Its oldest running one, given by kind and start, counts as its turn.
+    /// For an actor that handles several messages at a time. Its oldest running one, given by kind and start, counts as
+    /// its turn.
     pub(super) fn record_pool(
         &self,
         oldest_queued: Option<Instant>,

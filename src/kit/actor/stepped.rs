@@ -15,7 +15,8 @@ use super::{
     turn::{Event, Request},
 };
 
-/// The caller starts each turn and passes the current time. The futures of effects and notices must work without a runtime.
+/// The caller starts each turn and passes the current time. The futures of effects and notices must work without a
+/// runtime.
 pub struct SteppedActor<A: Actor> {
     shell: Shell<A>,
     pending: Vec<Pending<A>>,
@@ -57,7 +58,8 @@ impl<A: Actor> SteppedActor<A> {
         &self.shell.core
     }
 
-    /// Whether [`Self::turn`] should be called now. It must also be called once at the start, and at [`Self::next_deadline`].
+    /// Whether [`Self::turn`] should be called now. It must also be called once at the start, and at
+    /// [`Self::next_deadline`].
     pub fn is_due(&self) -> bool {
         self.shell.mailbox.waker.scheduled.load(Ordering::Acquire) || self.shell.core.has_work()
     }

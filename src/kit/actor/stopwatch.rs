@@ -1,7 +1,7 @@
 //! Measures the time in which something is busy. Any thread can read it at any moment, without a lock.
 //!
-//! Times that overlap count once, and a time counts while it passes. So the total never falls, and grows by at most one second
-//! per second: its `rate` in Prometheus is between 0 and 1.
+//! Times that overlap count once, and a time counts while it passes. So the total never falls, and grows by at most one
+//! second per second: its `rate` in Prometheus is between 0 and 1.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::SeqCst},
@@ -97,7 +97,8 @@ impl Stopwatch {
 
     pub fn total(&self, now: Instant) -> Duration {
         let now = self.nanos(now);
-        // Writers change these fields in the opposite order. So a concurrent change can be missed, but not counted twice.
+        // Writers change these fields in the opposite order. So a concurrent change can be missed, but not counted
+        // twice.
         let counted = self.counted.load(SeqCst);
         let until = self.counted_until.load(SeqCst);
         let uncounted = self.running_since().map_or(0, |since| now.saturating_sub(since.max(until)));
@@ -106,7 +107,8 @@ impl Stopwatch {
     }
 }
 
-/// The highest reading of a time so far. If a counter falls even slightly, Prometheus assumes a restart, and shows a huge rate.
+/// The highest reading of a time so far. If a counter falls even slightly, Prometheus assumes a restart, and shows a
+/// huge rate.
 #[derive(Debug, Default)]
 pub(super) struct NeverFalling(AtomicU64);
 

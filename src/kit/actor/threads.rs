@@ -58,8 +58,8 @@ impl Pacer {
     /// A shorter pause is not worth a system call.
     const PAUSE_MIN: Duration = Duration::from_micros(100);
 
-    /// `pause` is the duration of each pause, and `total_max` limits the sum of all pauses. When half of that is used, the
-    /// pauses get shorter and shorter, so that the work does not suddenly take a whole core.
+    /// `pause` is the duration of each pause, and `total_max` limits the sum of all pauses. When half of that is used,
+    /// the pauses get shorter and shorter, so that the work does not suddenly take a whole core.
     pub fn new(pause: Duration, total_max: Duration) -> Self {
         let share_max = (2.0 * pause.div_duration_f64(total_max)).min(1.0);
         Self { pause, pause_left: total_max, share_max, writes: 0, work_began: Instant::now() }
@@ -97,7 +97,8 @@ pub struct ThreadStats {
 
 impl ThreadStats {
     /// Total time in which the thread was busy and did not wait for work, since the process started.
-    /// The runtime counts work only when it has ended, so `current_turn` returns the time of an actor's turn in progress.
+    /// The runtime counts work only when it has ended, so `current_turn` returns the time of an actor's turn in
+    /// progress.
     pub(super) fn busy_time(&self, current_turn: impl FnOnce() -> Duration) -> Duration {
         let ended = self.runtime.metrics().worker_total_busy_duration(0);
         self.busy_time.raise_to(ended + current_turn())
@@ -151,7 +152,8 @@ impl ThreadStats {
 pub struct CpuWaits {
     /// Its cgroup had used up its CPU limit.
     pub throttled: f64,
-    /// The length of the cgroup's periods in which that has happened. Unlike `throttled`, this does not grow with the cores.
+    /// The length of the cgroup's periods in which that has happened. Unlike `throttled`, this does not grow with the
+    /// cores.
     pub throttled_periods: f64,
     /// All cores were busy. This is the longest wait of one of the threads that handle requests.
     pub for_core: f64,
@@ -219,7 +221,8 @@ pub fn cpu_times() -> BTreeMap<String, Duration> {
     let mut times = BTreeMap::<_, Duration>::new();
     for task in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         let Ok(stat) = fs::read_to_string(task.path().join("stat")) else { continue };
-        // The name is in parentheses, and may contain any character. The times in user and kernel mode are fields 14 and 15.
+        // The name is in parentheses, and may contain any character. The times in user and kernel mode are fields 14
+        // and 15.
         let Some((name, fields)) = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')) else { continue };
         let ticks: u64 = fields.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
         *times.entry(name.to_owned()).or_default() += Duration::from_millis(ticks * MILLIS_PER_TICK);

@@ -27,8 +27,8 @@ pub const QUIET_INTERVAL: Duration = Duration::from_secs(1);
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-/// Waits for at most `period`: until the next multiple of it on a clock that all tasks share. So a thread wakes only once
-/// for all its tasks that are due.
+/// Waits for at most `period`: until the next multiple of it on a clock that all tasks share. So a thread wakes only
+/// once for all its tasks that are due.
 pub async fn next_tick(period: Duration) {
     let start = *START;
     tokio::time::sleep_until((start + next_multiple(start.elapsed(), period)).into()).await;

@@ -1,11 +1,11 @@
-//! The settings that operators can change while the server runs: limits of actors and gates, and budgets. A gate limits the
-//! requests in progress; it is not a feature gate.
+//! The settings that operators can change while the server runs: limits of actors and gates, and budgets. A gate limits
+//! the requests in progress; it is not a feature gate.
 //!
-//! [`Setting`] knows which settings exist, and which values they accept. This depends only on the release, so a member can
-//! check a value for another one. `accounts::limits_in_force` decides which values are in force.
+//! [`Setting`] knows which settings exist, and which values they accept. This depends only on the release, so a member
+//! can check a value for another one. `accounts::limits_in_force` decides which values are in force.
 //!
-//! Besides the [`knobs`], tests can lower the bounds of all mailboxes and gates. The keys of these settings begin with `test_`,
-//! and no list or help text shows them.
+//! Besides the [`knobs`], tests can lower the bounds of all mailboxes and gates. The keys of these settings begin with
+//! `test_`, and no list or help text shows them.
 
 use std::{fmt, time::Duration};
 

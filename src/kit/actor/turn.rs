@@ -1,4 +1,5 @@
-//! The requests of a core to its shell: timers, notices and effects. A core never waits. Each request ends in a message.
+//! The requests of a core to its shell: timers, notices and effects. A core never waits. Each request ends in a
+//! message.
 //!
 //! | request | on a server | in a unit test |
 //! |---|---|---|
@@ -8,9 +9,9 @@
 //! An effect is a plain value, such as "ask member 3 for its hash". The server and its tests each have their own
 //! [`Environment`] that carries it out.
 //!
-//! These messages are handled before those of the mailbox, appear in the same statistics, and wait while the actor is paused.
-//! They need no room in the mailbox, because the actor has asked for each of them. When a core is restarted after a panic,
-//! the requests of the old core no longer lead to messages.
+//! These messages are handled before those of the mailbox, appear in the same statistics, and wait while the actor is
+//! paused. They need no room in the mailbox, because the actor has asked for each of them. When a core is restarted
+//! after a panic, the requests of the old core no longer lead to messages.
 
 use std::time::{Duration, Instant};
 
@@ -61,8 +62,8 @@ impl<A: Actor> Turn<A> {
         self.clock_start + next_multiple(self.now.saturating_duration_since(self.clock_start), period)
     }
 
-    /// Asks for `message` after `delay`. An actor has one timer or notice for each kind of message, so this replaces the
-    /// previous one, unless it has already fired.
+    /// Asks for `message` after `delay`. An actor has one timer or notice for each kind of message, so this replaces
+    /// the previous one, unless it has already fired.
     pub fn after(&mut self, delay: Duration, message: A::Message) {
         self.requests.push(Request::Wait(Event::Delay(delay), message));
     }
@@ -73,14 +74,14 @@ impl<A: Actor> Turn<A> {
         self.requests.push(Request::Wait(Event::Tick(period), message));
     }
 
-    /// Like [`Self::after`], but waits for a published value to change, for example the leader or the view. `change` must
-    /// do nothing but wait, as `raft::Status::until` does.
+    /// Like [`Self::after`], but waits for a published value to change, for example the leader or the view. `change`
+    /// must do nothing but wait, as `raft::Status::until` does.
     pub fn when(&mut self, change: impl Future + 'static, message: A::Message) {
         self.requests.push(Request::Wait(Event::Notice(change.map(drop).boxed_local()), message));
     }
 
-    /// Starts an effect. The core later gets exactly one message for it: its result, or `on_timeout`. After a timeout, the
-    /// effect is cancelled, but may have been carried out.
+    /// Starts an effect. The core later gets exactly one message for it: its result, or `on_timeout`. After a timeout,
+    /// the effect is cancelled, but may have been carried out.
     pub fn run(&mut self, effect: A::Effect, timeout: Duration, on_timeout: A::Message) {
         self.requests.push(Request::Effect { effect, timeout, on_timeout });
     }

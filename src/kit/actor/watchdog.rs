@@ -1,4 +1,5 @@
-//! Logs actors that hang, and writes log lines that had to wait for their reader. Runs on the main thread, which has no actors.
+//! Logs actors that hang, and writes log lines that had to wait for their reader. Runs on the main thread, which has no
+//! actors.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,8 @@
 //! Frees the space of deleted files in small steps.
 //!
-//! A file system frees a deleted file when its last descriptor is closed. If it is mounted with `discard`, this can block
-//! the disk for a millisecond per MB, and each sync of the log waits meanwhile. So large files stay open while they are
-//! deleted, and are then truncated step by step.
+//! A file system frees a deleted file when its last descriptor is closed. If it is mounted with `discard`, this can
+//! block the disk for a millisecond per MB, and each sync of the log waits meanwhile. So large files stay open while
+//! they are deleted, and are then truncated step by step.
 //!
 //! Two rules keep this safe:
 //!
@@ -27,8 +27,8 @@ pub fn shrink_if_deleted(file: &mut dyn File, bytes: u64) -> bool {
     file.is_deleted() && file.set_size(size).is_ok() && size > 0
 }
 
-/// Lets `delete` remove or replace the file at `path`, and then frees its space 1 MiB at a time. Syncs of the log can run
-/// between two steps. IMPORTANT: nobody may read the file after its deletion.
+/// Lets `delete` remove or replace the file at `path`, and then frees its space 1 MiB at a time. Syncs of the log can
+/// run between two steps. IMPORTANT: nobody may read the file after its deletion.
 pub fn delete_slowly(path: &Path, delete: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let file = fs::File::options().write(true).open(path);
     delete()?;

@@ -1,7 +1,7 @@
 //! Replaces a file atomically: writes a temporary file, syncs it, renames it, and syncs the directory.
 //!
-//! After an error or a power loss, the file has either its old or its new content. An error does not tell which, because
-//! the last sync can fail after the rename. Only one caller at a time may replace the same file.
+//! After an error or a power loss, the file has either its old or its new content. An error does not tell which,
+//! because the last sync can fail after the rename. Only one caller at a time may replace the same file.
 
 use std::{
     io::{self, Write},
@@ -10,8 +10,8 @@ use std::{
 
 use super::{Disk, File, OpenMode};
 
-/// Creates or replaces a file. The change is durable when this function succeeds, and so are earlier renames in the same
-/// directory. The temporary file has the extension `new`.
+/// Creates or replaces a file. The change is durable when this function succeeds, and so are earlier renames in the
+/// same directory. The temporary file has the extension `new`.
 pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut replacement = Replacement::begin(disk, path, &temporary)?;
@@ -35,7 +35,8 @@ pub struct Replacement<'a> {
 }
 
 impl<'a> Replacement<'a> {
-    /// Creates the file `temporary`, or truncates one that a crash has left. It must be in the same directory as `path`.
+    /// Creates the file `temporary`, or truncates one that a crash has left. It must be in the same directory as
+    /// `path`.
     pub fn begin(disk: &'a dyn Disk, path: &'a Path, temporary: &'a Path) -> io::Result<Self> {
         assert_ne!(path, temporary, "the temporary file needs a name of its own");
         let file = disk.open(temporary, OpenMode::Create)?;

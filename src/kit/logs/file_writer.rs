@@ -1,8 +1,8 @@
 //! Writes the log to a file without hanging when its disk does.
 //!
-//! A thread of its own writes the lines. The thread that logs waits for it, so a line is not lost if the process is killed
-//! right afterwards. If a write takes [`WRITE_TIMEOUT`], no thread waits again until the queue is empty. If the queue is full,
-//! too, lines are dropped and counted.
+//! A thread of its own writes the lines. The thread that logs waits for it, so a line is not lost if the process is
+//! killed right afterwards. If a write takes [`WRITE_TIMEOUT`], no thread waits again until the queue is empty. If the
+//! queue is full, too, lines are dropped and counted.
 
 use std::{io, time::Duration};
 

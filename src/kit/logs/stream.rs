@@ -1,8 +1,8 @@
 //! Writes the log to a pipe, socket or terminal without hanging when its reader does.
 //!
 //! Lines are written by the thread that logs them, so a line is not lost if the process is killed right afterwards. If
-//! the reader takes nothing for [`WRITE_TIMEOUT`], lines go to a backlog, and no thread waits again until that is empty.
-//! If the backlog is full, too, lines are dropped and counted.
+//! the reader takes nothing for [`WRITE_TIMEOUT`], lines go to a backlog, and no thread waits again until that is
+//! empty. If the backlog is full, too, lines are dropped and counted.
 
 use std::{
     collections::VecDeque,

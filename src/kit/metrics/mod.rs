@@ -21,8 +21,8 @@ pub const fn doubling<const N: usize>(first: f64) -> [f64; N] {
     bounds
 }
 
-/// Histogram buckets from 10 µs to 10 s. From 0.2 ms to 1 s, a bound is at most 1.67 times the one before, so that a quantile
-/// shows the effect of a changed limit. Each bucket is a series in Prometheus, so the other ranges have fewer.
+/// Histogram buckets from 10 µs to 10 s. From 0.2 ms to 1 s, a bound is at most 1.67 times the one before, so that a
+/// quantile shows the effect of a changed limit. Each bucket is a series in Prometheus, so the other ranges have fewer.
 #[rustfmt::skip]
 pub const SHORT_TIME_BUCKETS: &[f64] = &[
     0.00001, 0.00003, 0.0001, 0.0002, 0.0003, 0.0005, 0.0007,
@@ -38,8 +38,8 @@ pub const DISK_TIME_BUCKETS: &[f64] = &doubling::<14>(0.001);
 /// Histogram buckets from 0.1 ms to 52.4288 s.
 pub const APPLY_TIME_BUCKETS: &[f64] = &doubling::<20>(0.0001);
 
-/// Defines a struct with a field for each metric. Each row has the field, its type, the name, the help text, and the buckets of
-/// a histogram.
+/// Defines a struct with a field for each metric. Each row has the field, its type, the name, the help text, and the
+/// buckets of a histogram.
 #[macro_export]
 macro_rules! metrics_table {
     ($(#[$doc:meta])* $table:ident { $($field:ident: $type:ty, $name:literal, $help:literal $(, $buckets:expr)?;)* }) => {

@@ -1,8 +1,8 @@
 //! Takes samples of call stacks. For each 10 ms of CPU time that the process uses, the kernel sends SIGPROF to a
 //! running thread, and the signal handler stores the call stack of this thread.
 //!
-//! A signal handler must not allocate memory or wait for a mutex. So [`Sampler::start`] allocates slots for the samples,
-//! and the signal handler reserves one slot with an atomic addition.
+//! A signal handler must not allocate memory or wait for a mutex. So [`Sampler::start`] allocates slots for the
+//! samples, and the signal handler reserves one slot with an atomic addition.
 
 use std::{
     io, ptr,

@@ -1,8 +1,8 @@
 //! Finds the callers of an interrupted function, from a signal handler.
 //!
-//! The unwinder of the system cannot be used for this. It trusts the unwind tables, and crashes where they are wrong, as
-//! they are in parts of the assembly code for TLS. This one lets the kernel read the stack, so a wrong address only ends
-//! the call stack early.
+//! The unwinder of the system cannot be used for this. It trusts the unwind tables, and crashes where they are wrong,
+//! as they are in parts of the assembly code for TLS. This one lets the kernel read the stack, so a wrong address only
+//! ends the call stack early.
 
 use std::{ffi::c_void, slice, sync::Mutex};
 
@@ -29,8 +29,8 @@ impl Unwinder {
         Self { tables, caches: (0..2 * cores).map(|_| Mutex::new(CacheNative::new_in())).collect() }
     }
 
-    /// Calls `visit` with the address of the interrupted instruction plus 1, and then with each return address, until it
-    /// returns false. Does not allocate or wait. Changes `errno`.
+    /// Calls `visit` with the address of the interrupted instruction plus 1, and then with each return address, until
+    /// it returns false. Does not allocate or wait. Changes `errno`.
     pub(crate) fn trace(&self, context: &libc::ucontext_t, mut visit: impl FnMut(usize) -> bool) {
         let (address, registers) = registers(context);
         let Some(mut cache) = self.caches.iter().find_map(|cache| cache.try_lock().ok()) else {

@@ -1,7 +1,7 @@
 //! Tells which states in a backup descend from which, and whose objects cannot be trusted.
 //!
-//! The name of each object has the epoch of its last state (`apply::epochs`). Before a member writes the first object of an
-//! epoch, it writes the links of this epoch as empty objects. They belong to no series, and are never deleted:
+//! The name of each object has the epoch of its last state (`apply::epochs`). Before a member writes the first object
+//! of an epoch, it writes the links of this epoch as empty objects. They belong to no series, and are never deleted:
 //!
 //! ```text
 //! ancestry/EPOCH-PARENT_EPOCH-PARENT_INDEX

@@ -8,12 +8,13 @@
 //! OBJECT = FROM_INDEX-TO_INDEX-REVISION-FROM_SECOND-TO_SECOND-MEMBER_ID[-EPOCH]
 //! ```
 //!
-//! A **series** is one history of one cluster. A member starts a new one if it cannot continue the newest: the cluster was
-//! restored or created again, the key has changed, or changes were compacted before they could be uploaded. Each name
-//! contains the member that wrote it, so members never overwrite each other's objects. Their changes may overlap.
+//! A **series** is one history of one cluster. A member starts a new one if it cannot continue the newest: the cluster
+//! was restored or created again, the key has changed, or changes were compacted before they could be uploaded. Each
+//! name contains the member that wrote it, so members never overwrite each other's objects. Their changes may overlap.
 //!
-//! A copy of a disk can continue a series while the original does so, too. Their epochs differ (see [`super::ancestry`]), so
-//! the series is read as two **branches**, named `SERIES@EPOCH`. Both contain the objects from before the copy.
+//! A copy of a disk can continue a series while the original does so, too. Their epochs differ (see
+//! [`super::ancestry`]), so the series is read as two **branches**, named `SERIES@EPOCH`. Both contain the objects from
+//! before the copy.
 //!
 //! Nothing is restored from a series that has a [rival](Series::is_rival_of), unless the user chooses one.
 
@@ -284,7 +285,8 @@ impl Series {
         let mut branches = Vec::new();
         let mut is_assigned = vec![false; objects.len()];
         while let Some(last) = is_assigned.iter().rposition(|is_assigned| !is_assigned) {
-            // The newest object that is left ends a branch. Objects without an epoch belong to each branch, so they end none.
+            // The newest object that is left ends a branch. Objects without an epoch belong to each branch, so they end
+            // none.
             let end = (0..=last).rev().find(|i| !is_assigned[*i] && objects[*i].has_epoch()).unwrap_or(last);
             let Position { epoch, index, .. } = objects[end].to;
             let lineage = ancestry.lineage(epoch, index);
@@ -302,9 +304,9 @@ impl Series {
 
     /// Returns the positions of the objects of the branch that ends in `last_epoch`, the newest first.
     ///
-    /// Suppose that a copy of a disk gets writes, and so begins a new epoch, while the original stays idle. The original then goes
-    /// on uploading idle objects, which fit the copy's ancestors but are not part of its history. Only their time shows this: they
-    /// were written after the new epoch had begun.
+    /// Suppose that a copy of a disk gets writes, and so begins a new epoch, while the original stays idle. The
+    /// original then goes on uploading idle objects, which fit the copy's ancestors but are not part of its history.
+    /// Only their time shows this: they were written after the new epoch had begun.
     fn positions_of_branch(objects: &[Object], last_epoch: u64, lineage: &Lineage) -> Vec<usize> {
         let mut positions = Vec::new();
         let mut visited_epoch = last_epoch;
@@ -341,7 +343,8 @@ impl Series {
         self.branch.map_or_else(|| self.id.to_string(), |epoch| format!("{}@{epoch:x}", self.id))
     }
 
-    /// Returns whether both can be restored, but belong to different histories, and no operator has replaced one by the other.
+    /// Returns whether both can be restored, but belong to different histories, and no operator has replaced one by the
+    /// other.
     pub(crate) fn is_rival_of(&self, other: &Self) -> bool {
         let is_comparable = |series: &Self| series.lineage.is_known() && !series.bases.is_empty();
         if !is_comparable(self) || !is_comparable(other) {
@@ -431,8 +434,8 @@ impl Series {
         found
     }
 
-    /// Returns whether a clock has stepped back over `second`: after the cluster had reached it, a later state was confirmed for
-    /// an earlier time.
+    /// Returns whether a clock has stepped back over `second`: after the cluster had reached it, a later state was
+    /// confirmed for an earlier time.
     pub fn has_repeated(&self, second: u64) -> bool {
         let confirmed = || self.changes.iter().filter(|object| object.from_second < object.to_second);
         // The last seconds before the step may not have been confirmed.
@@ -447,8 +450,8 @@ impl Series {
 
     /// Returns whether the times of two objects show a step back of the clock. `later` must follow `earlier`.
     ///
-    /// One process confirms each second only once, so any overlap of its own times is a step. Two processes may confirm the same
-    /// seconds, so `later` must then end before `earlier`, by more than their clocks may differ.
+    /// One process confirms each second only once, so any overlap of its own times is a step. Two processes may confirm
+    /// the same seconds, so `later` must then end before `earlier`, by more than their clocks may differ.
     fn clock_went_back(&self, earlier: &Object, later: &Object) -> bool {
         let ends_much_earlier = later.to_second + CLOCK_TOLERANCE_SECONDS < earlier.to_second;
         if later.member_id != earlier.member_id {
@@ -464,8 +467,8 @@ impl Series {
         first_own_time < earlier.to_second
     }
 
-    /// An object begins at the time of the one before it. Returns whether that is an old time from another member, whose upload
-    /// was late and confirmed no second.
+    /// An object begins at the time of the one before it. Returns whether that is an old time from another member,
+    /// whose upload was late and confirmed no second.
     fn begins_at_late_upload(&self, object: &Object) -> bool {
         self.changes.iter().any(|upload| {
             let is_predecessor = upload.to.index == object.from_index && upload.to_second == object.from_second;

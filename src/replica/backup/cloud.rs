@@ -1,7 +1,7 @@
 //! Connects to the object stores of Amazon, Google and Microsoft, with the credentials that their own tools use.
 //!
-//! The crate `object_store` reads the environment, Google's default credentials, and the identities of machines and pods.
-//! This file adds the profiles in `~/.aws`.
+//! The crate `object_store` reads the environment, Google's default credentials, and the identities of machines and
+//! pods. This file adds the profiles in `~/.aws`.
 
 use std::{env, path::PathBuf, sync::Arc, time::Duration};
 

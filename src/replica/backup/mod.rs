@@ -1,15 +1,16 @@
 //! The format of the continuous backup: a copy of the store (a base) now and then, and all changes twice a second.
 //!
-//! A backup contains rows and no log entries. So it is read without executing requests, and a compaction of the store removes
-//! nothing from it. The actor that writes it is `actd_control::backup`.
+//! A backup contains rows and no log entries. So it is read without executing requests, and a compaction of the store
+//! removes nothing from it. The actor that writes it is `actd_control::backup`.
 //!
 //! * [`target`] is the place of the objects: a directory or a bucket.
-//! * [`catalog`] has the names of objects, [`object`] their checksums and encryption, [`record`] their content. The names alone
-//!   tell which times can be restored.
-//! * [`ancestry`] tells which objects belong to one history. The applier begins an epoch wherever a copy of a disk could diverge
-//!   (`apply::epochs`). Each object names its epoch, and the backup has the tree of all epochs.
-//! * [`replay`] reads the state at a time or revision. It uses only objects of one history, and checks their hashes. A damaged
-//!   object is replaced by an older base or by another member's changes if possible. Otherwise the restore fails.
+//! * [`catalog`] has the names of objects, [`object`] their checksums and encryption, [`record`] their content. The
+//!   names alone tell which times can be restored.
+//! * [`ancestry`] tells which objects belong to one history. The applier begins an epoch wherever a copy of a disk
+//!   could diverge (`apply::epochs`). Each object names its epoch, and the backup has the tree of all epochs.
+//! * [`replay`] reads the state at a time or revision. It uses only objects of one history, and checks their hashes. A
+//!   damaged object is replaced by an older base or by another member's changes if possible. Otherwise the restore
+//!   fails.
 
 pub mod ancestry;
 pub mod catalog;

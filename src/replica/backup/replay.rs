@@ -1,11 +1,11 @@
 //! Reads a state from a backup: a base, and then changes up to a time or revision.
 //!
 //! The changes of two members may overlap. Rows of keys are merged by their revision. Other rows are merged by the log
-//! index of their commit: each commit contains the final value of all rows that it has changed, so a commit that overlaps
-//! with the previous one leads to the right state, too.
+//! index of their commit: each commit contains the final value of all rows that it has changed, so a commit that
+//! overlaps with the previous one leads to the right state, too.
 //!
-//! The plan has only objects of one history. A process that was copied with its memory keeps its epoch, though. So the running
-//! hashes are checked as well ([`HashCheck`]).
+//! The plan has only objects of one history. A process that was copied with its memory keeps its epoch, though. So the
+//! running hashes are checked as well ([`HashCheck`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,7 +96,8 @@ pub fn replay(
     Ok(state.finish())
 }
 
-/// Checks that objects have the same running hash wherever they name the same log index. It must get them from old to new.
+/// Checks that objects have the same running hash wherever they name the same log index. It must get them from old to
+/// new.
 #[derive(Default)]
 pub struct HashCheck(BTreeMap<u64, u64>);
 
@@ -248,7 +249,8 @@ impl State {
         Ok(if is_done { Step::Done } else { Step::Continue })
     }
 
-    /// Returns whether `all_rows` and the replayed state differ in these buckets. Of `Bucket::Meta`, only the limits count.
+    /// Returns whether `all_rows` and the replayed state differ in these buckets. Of `Bucket::Meta`, only the limits
+    /// count.
     fn differs(&self, all_rows: &[Record], buckets: &[Bucket]) -> bool {
         let counts =
             |bucket: &Bucket, key: &Bytes| buckets.contains(bucket) && (*bucket != Bucket::Meta || key == LIMITS_KEY);

@@ -180,8 +180,8 @@ impl Target {
         })
     }
 
-    /// Deletes the files of uploads that a crash has interrupted, and empty directories. Buckets have lifecycle rules for
-    /// this. Errors are ignored, because the next call tries again.
+    /// Deletes the files of uploads that a crash has interrupted, and empty directories. Buckets have lifecycle rules
+    /// for this. Errors are ignored, because the next call tries again.
     pub fn delete_leftovers(&self, series: SeriesId) {
         fn clean(dir: &std::path::Path) {
             for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -258,8 +258,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Syncs the incomplete file in a directory, whose name is the final one with `#` and a number. A single sync at the end
-    /// would block the disk for seconds, and the log may be on the same disk.
+    /// Syncs the incomplete file in a directory, whose name is the final one with `#` and a number. A single sync at
+    /// the end would block the disk for seconds, and the log may be on the same disk.
     fn sync_parts(&self) -> std::io::Result<()> {
         let Some(file) = &self.file else { return Ok(()) };
         let Some(dir) = file.parent() else { return Ok(()) };
@@ -353,8 +353,8 @@ fn failed(error: object_store::Error) -> Error {
     Error::Failed(text)
 }
 
-/// Removes the parts of an error text that can contain credentials: users and parameters of URLs, and the response of the server
-/// except for its error code.
+/// Removes the parts of an error text that can contain credentials: users and parameters of URLs, and the response of
+/// the server except for its error code.
 pub fn without_credentials(text: &str) -> String {
     let (text, response) = text.split_at(text.find(['<', '{']).unwrap_or(text.len()));
     let code = response.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<')).map(|(code, _)| code);

@@ -49,8 +49,8 @@ impl Pod {
         Self { set: set.to_owned(), number, wanted: first..first.saturating_add(replicas) }
     }
 
-    /// Returns true if the StatefulSet was scaled down, so that this pod is not started again. Returns false if the whole
-    /// StatefulSet is deleted, or scaled to 0 to stop all pods, because its data may be used again.
+    /// Returns true if the StatefulSet was scaled down, so that this pod is not started again. Returns false if the
+    /// whole StatefulSet is deleted, or scaled to 0 to stop all pods, because its data may be used again.
     pub fn is_scaled_down(&self) -> bool {
         self.is_beyond_size(self.number)
     }
@@ -79,7 +79,8 @@ impl Pod {
     }
 }
 
-/// Returns the number of `member` if it has the name and the peer URLs of a pod in the same StatefulSet as the pod `own_name`.
+/// Returns the number of `member` if it has the name and the peer URLs of a pod in the same StatefulSet as the pod
+/// `own_name`.
 pub fn pod_number(member: &Member, own_name: &str, own_urls: &[String]) -> Option<u64> {
     let (before, after) = own_urls.first()?.split_once(own_name)?;
     let name = member.peer_urls.iter().find_map(|url| url.strip_prefix(before)?.strip_suffix(after))?;

@@ -244,8 +244,8 @@ impl Transport {
         }
     }
 
-    /// Returns an error response if a request comes from another process than the one at the URL of the member `sender`.
-    /// Both would vote and acknowledge entries under the same id.
+    /// Returns an error response if a request comes from another process than the one at the URL of the member
+    /// `sender`. Both would vote and acknowledge entries under the same id.
     fn refuse_copy(&self, sender: u64, peer: &PeerHandle, headers: &HeaderMap) -> Option<HttpResponse> {
         let process_id = headers.get(wire::PROCESS_ID)?;
         let is_copy = peer.state.load().process_id.as_ref().is_some_and(|original| process_id != original.as_str());

@@ -85,7 +85,8 @@ where
     Err(error)
 }
 
-/// Calls all `urls` at the same time, so that their timeouts do not add up. Returns the results in the order of the URLs.
+/// Calls all `urls` at the same time, so that their timeouts do not add up. Returns the results in the order of the
+/// URLs.
 pub fn ask_all<'a, T, F>(urls: impl IntoIterator<Item = &'a String>, call: impl Fn(&'a str) -> F) -> JoinAll<F>
 where
     F: Future<Output = Result<T, Error>>,
@@ -122,8 +123,8 @@ impl Versions {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinRequest {
     pub peer_urls: Vec<String>,
-    /// `None` for a member without data, which joins as a learner. When it has caught up, it sends its ID to the leader, to
-    /// become a voter.
+    /// `None` for a member without data, which joins as a learner. When it has caught up, it sends its ID to the
+    /// leader, to become a voter.
     pub promote: Option<u64>,
     /// Whether the member stays a learner until a voter is missing.
     pub as_standby: bool,
@@ -157,8 +158,8 @@ struct HashKvHeader {
 }
 
 /// Limit on connections to one URL, and therefore on concurrent calls. It is small, because a member with few file
-/// descriptors accepts only 48 connections from all other members (`lifecycle::start::descriptors`), including their raft
-/// streams.
+/// descriptors accepts only 48 connections from all other members (`lifecycle::start::descriptors`), including their
+/// raft streams.
 const CONNECTIONS_MAX: usize = 16;
 /// Limit on the size of a response, except for responses about a lease. Lists, versions, hashes and error texts are
 /// small.
@@ -274,8 +275,8 @@ impl Client {
         Ok(probe::report_in(&headers))
     }
 
-    /// Asks all `members` for their reports at the same time, at all their URLs. So this ends after `timeout`. The result lacks
-    /// the members that have not responded.
+    /// Asks all `members` for their reports at the same time, at all their URLs. So this ends after `timeout`. The
+    /// result lacks the members that have not responded.
     pub async fn reports(&self, members: &[&Member], timeout: Duration) -> BTreeMap<u64, MemberReport> {
         let mut asked = Vec::new();
         for Member { id, peer_urls, .. } in members.iter().filter(|member| !member.peer_urls.is_empty()) {

@@ -72,7 +72,8 @@ where
     start_http(open_boxed(url, options).await?).await
 }
 
-/// Connects without starting HTTP. Boxes the future, so that it is compiled only once. An `async fn` is copied to each place that awaits it.
+/// Connects without starting HTTP. Boxes the future, so that it is compiled only once. An `async fn` is copied to each
+/// place that awaits it.
 pub fn open_boxed(url: &Url, options: DialOptions) -> BoxFuture<'_, io::Result<AnySocket>> {
     Box::pin(open_with_tls(url, options))
 }
@@ -192,8 +193,8 @@ pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A socket whose reads and writes fail after a timeout. The library `tokio-io-timeout` has such a socket, too, but moves
-/// its timer to an earlier time after each read, which can cost a system call.
+/// A socket whose reads and writes fail after a timeout. The library `tokio-io-timeout` has such a socket, too, but
+/// moves its timer to an earlier time after each read, which can cost a system call.
 pub struct TimeoutSocket<S> {
     socket: S,
     read: Option<IoTimeout>,

@@ -1,8 +1,8 @@
 //! Carries hints for progress notifications between members. [`actd_store::watch_hub::hints`] says what they are for.
 //!
-//! Each member announces its watched prefixes on the message stream: when the stream opens, and after changes. The other
-//! member forgets them when the stream ends, and sends hints only for announced prefixes. Announcements go only to streams that
-//! an actd member has opened, so etcd receives neither kind of message.
+//! Each member announces its watched prefixes on the message stream: when the stream opens, and after changes. The
+//! other member forgets them when the stream ends, and sends hints only for announced prefixes. Announcements go only
+//! to streams that an actd member has opened, so etcd receives neither kind of message.
 //!
 //! Both are link heartbeats with a context. The context is one byte for the kind, followed by
 //! big-endian numbers of 64 bits.

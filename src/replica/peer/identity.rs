@@ -1,5 +1,5 @@
-//! Carries the identity of the cluster (`cluster::identity`) in requests and responses between members. Members that run etcd
-//! neither send nor read it.
+//! Carries the identity of the cluster (`cluster::identity`) in requests and responses between members. Members that
+//! run etcd neither send nor read it.
 
 use std::{
     hash::{BuildHasher, RandomState},

@@ -193,11 +193,11 @@ pub struct MemberReport {
     pub speed: Speed,
     /// The member's links to the others. `None` if it runs etcd, which also answers no large probes.
     pub links: Option<Vec<Link>>,
-    /// The values of the flags that should be equal on all members, with commas between them. The monitor knows their order.
-    /// Empty if the member runs etcd.
+    /// The values of the flags that should be equal on all members, with commas between them. The monitor knows their
+    /// order. Empty if the member runs etcd.
     pub flags: String,
-    /// Whether the member's Lock and Election services put a key again when a call adopts it (`node::recipes`). False if it
-    /// runs etcd.
+    /// Whether the member's Lock and Election services put a key again when a call adopts it (`node::recipes`). False
+    /// if it runs etcd.
     pub puts_adopted_keys: bool,
     /// Whether the member serves clients, and its disk works. False if it runs etcd.
     pub serves: bool,

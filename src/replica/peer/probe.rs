@@ -1,7 +1,8 @@
 //! Probes: their requests and responses, and the effects that send them.
 //!
-//! A probe measures the round trip to another member and the difference of the clocks. Its response has the settings that must
-//! be equal on all members, and the member's report. A large probe asks for padding, and shows whether packets of full size pass.
+//! A probe measures the round trip to another member and the difference of the clocks. Its response has the settings
+//! that must be equal on all members, and the member's report. A large probe asks for padding, and shows whether
+//! packets of full size pass.
 
 use std::time::{Duration, Instant};
 
@@ -79,8 +80,8 @@ struct ProbeResponse {
 
 /// The time of another member, from its last response to a probe.
 ///
-/// It is compared with the local clock at each use. A stored difference would hide a step of the local clock for as long as the
-/// next probe hangs.
+/// It is compared with the local clock at each use. A stored difference would hide a step of the local clock for as
+/// long as the next probe hangs.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerClock {
     /// Seconds since 1970, by the member's clock at `read_at`.
@@ -151,7 +152,8 @@ impl Target {
 }
 
 impl TransportState {
-    /// If this member's peer URLs do not lead to it, the others cannot ask it for a report. So its probes carry that fault.
+    /// If this member's peer URLs do not lead to it, the others cannot ask it for a report. So its probes carry that
+    /// fault.
     fn probe_request(&self, url: &Url) -> http::request::Builder {
         let request = self.request(Method::GET, url, PATH);
         match self.peers.load().own_address_fault() {

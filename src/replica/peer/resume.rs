@@ -1,15 +1,16 @@
 //! Continues the transfer of a snapshot on a new connection, if the old one breaks. Only between actd members.
 //!
-//! Both members keep their place: the sender its snapshot of the store, and the receiver its incomplete store. The sender also
-//! keeps the newest bytes that it has sent, because those in the buffers of the old connection are lost.
+//! Both members keep their place: the sender its snapshot of the store, and the receiver its incomplete store. The
+//! sender also keeps the newest bytes that it has sent, because those in the buffers of the old connection are lost.
 //!
 //! 1. Each request to [`RECORDS_PATH`] has the id of its transfer, and the position of its first byte, in [`HEADER`].
 //! 2. After an error of the connection, the sender asks at [`POSITION_PATH`] how many bytes have arrived.
-//! 3. It posts the raft message again, followed by the rest. The receiver skips the bytes that it has received meanwhile.
+//! 3. It posts the raft message again, followed by the rest. The receiver skips the bytes that it has received
+//!    meanwhile.
 //!
-//! The transfer fails, and raft starts a new one, if one of the two processes has ended, or after [`IDLE_TIMEOUT`] without progress. A
-//! member receives one snapshot at a time, so a new transfer ends an interrupted one at once. A mistake here cannot lead to wrong
-//! data: the checksums of `snapshot::records` cover the position of each frame.
+//! The transfer fails, and raft starts a new one, if one of the two processes has ended, or after [`IDLE_TIMEOUT`]
+//! without progress. A member receives one snapshot at a time, so a new transfer ends an interrupted one at once. A
+//! mistake here cannot lead to wrong data: the checksums of `snapshot::records` cover the position of each frame.
 
 use std::{
     collections::VecDeque,
@@ -36,17 +37,18 @@ use super::{metrics::PeerMetrics, wire};
 
 /// Its value is `id/position`.
 pub(super) const HEADER: &str = "x-actd-transfer";
-/// IMPORTANT: records must never go to `/raft/snapshot`. The member may have been replaced by etcd since its last report.
-/// etcd would overwrite its database with them.
+/// IMPORTANT: records must never go to `/raft/snapshot`. The member may have been replaced by etcd since its last
+/// report. etcd would overwrite its database with them.
 pub(super) const RECORDS_PATH: &str = "/raft/snapshot/records";
 pub(super) const POSITION_PATH: &str = "/raft/snapshot/position";
 /// The sender tries this long to open a new connection.
 pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// If packets just disappear, the sender notices this only when a write times out. The receiver must wait longer than that.
+/// If packets just disappear, the sender notices this only when a write times out. The receiver must wait longer than
+/// that.
 pub(super) const IDLE_TIMEOUT: Duration = wire::POST_WRITE_TIMEOUT.saturating_mul(2);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The sender keeps this many sent bytes. It is more than the socket buffers of a connection, which grow to 10 MiB on Linux.
-/// With a very small memory limit it is less, so a broken transfer may have to begin again.
+/// The sender keeps this many sent bytes. It is more than the socket buffers of a connection, which grow to 10 MiB on
+/// Linux. With a very small memory limit it is less, so a broken transfer may have to begin again.
 const KEPT_BYTES_MIN: u64 = 32 << 20;
 
 /// The value of [`HEADER`].

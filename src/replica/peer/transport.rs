@@ -1,5 +1,5 @@
-//! The handle of all connections to other members. Passes each raft message to the peer actor of its recipient, and reads
-//! what the peer actors publish.
+//! The handle of all connections to other members. Passes each raft message to the peer actor of its recipient, and
+//! reads what the peer actors publish.
 
 use std::{
     net::IpAddr,

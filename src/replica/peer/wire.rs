@@ -29,8 +29,9 @@ use crate::snapshotter::DatabaseSnapshots;
 
 // Names of the HTTP headers in requests between members.
 pub(crate) const SENDER_ID: &str = "x-server-from";
-/// Header of each request, and of the responses that carry a report: the newest protocol of actd that the sender understands. It
-/// also understands all older ones. A member without this header counts as etcd. See `config/manual/formats.md`.
+/// Header of each request, and of the responses that carry a report: the newest protocol of actd that the sender
+/// understands. It also understands all older ones. A member without this header counts as etcd. See
+/// `config/manual/formats.md`.
 pub(crate) const PROTOCOL_HEADER: &str = "x-actd-protocol";
 /// The protocol of this release. Version 1 has reports, snapshots as records, hints for watchers, and entries with
 /// marks or limits.
@@ -219,8 +220,8 @@ impl TransportState {
     }
 }
 
-/// Returns whether a message from the member `id` may end this process. Only members in the list are trusted, unless this
-/// member has no list yet.
+/// Returns whether a message from the member `id` may end this process. Only members in the list are trusted, unless
+/// this member has no list yet.
 pub(super) fn trusts(events: &dyn PeerEvents, own_id: u64, id: u64) -> bool {
     events.is_listed(id) || !events.is_listed(own_id)
 }

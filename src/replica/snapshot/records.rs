@@ -1,15 +1,18 @@
-//! The format in which an actd member sends its store to another one: the compressed records of the backup, and the key index.
+//! The format in which an actd member sends its store to another one: the compressed records of the backup, and the key
+//! index.
 //!
-//! A database file must be measured before it is sent, and stored before it is read. Records need one pass on each side, and the
-//! receiver builds its store while they arrive. With the index, it need not read all rows again to open this store.
+//! A database file must be measured before it is sent, and stored before it is read. Records need one pass on each
+//! side, and the receiver builds its store while they arrive. With the index, it need not read all rows again to open
+//! this store.
 //!
 //! ```text
 //! frame   kind: u8 | length: u32 | checksum: u64 | content
 //! stream  frames with the saved index (optional) | frames with blocks of records | an empty last frame
 //! ```
 //!
-//! Numbers are little-endian. The checksum (XXH3) covers the content, the kind and the number of the frame. The index may be a
-//! little older than the rows. The receiver treats it like any saved index: it adds the newer rows, or ignores the index.
+//! Numbers are little-endian. The checksum (XXH3) covers the content, the kind and the number of the frame. The index
+//! may be a little older than the rows. The receiver treats it like any saved index: it adds the newer rows, or ignores
+//! the index.
 
 use std::io::{self, BufWriter, Read, Write};
 

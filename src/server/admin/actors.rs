@@ -3,7 +3,8 @@
 //!
 //! Every client that can read `/metrics` can read these endpoints. Seeing names of keys and making changes need the
 //! role `root`, but clients on this machine may always resume a paused actor. While authentication is disabled, only
-//! clients on this machine and those with a verified certificate can make changes. Changes by web pages of other sites are always refused.
+//! clients on this machine and those with a verified certificate can make changes. Changes by web pages of other sites
+//! are always refused.
 
 use std::{
     net::IpAddr,
@@ -294,8 +295,8 @@ impl StatusReport<'_> {
         self.earlier.map(|earlier| self.rate(earlier, earlier.write_times.total(), writes))
     }
 
-    /// Returns the actors, the gates, `cpu`, `budget` and `handshakes`, the worst first. Those that cannot be a bottleneck and have no limit are
-    /// left out, unless they are paused.
+    /// Returns the actors, the gates, `cpu`, `budget` and `handshakes`, the worst first. Those that cannot be a
+    /// bottleneck and have no limit are left out, unless they are paused.
     fn parts(&self) -> Vec<Part> {
         let (actors, gates, knobs) = (self.node.actors_by_name(), self.node.registry.gates(), self.node.knob_loads());
         let others = ["cpu", "budget", "handshakes"].map(|name| Part { name: name.to_owned(), ..Part::default() });

@@ -1,12 +1,15 @@
 //! The endpoint `/blame`: who has changed a key, and when.
 //!
-//! `GET /blame?key=/a&limit=20` returns the newest changes of a key, and with `prefix=true` those of all keys that begin
-//! with it:
+//! `GET /blame?key=/a&limit=20` returns the newest changes of a key, and with `prefix=true` those of all keys that
+//! begin with it:
 //!
 //! ```json
 //! {
 //!   "changes": [
-//!     { "revision": 7, "key": "/a", "change": "changed", "time": "2026-12-23T12:03:07Z", "by": "alice", "from": "10.0.0.1:5555" }
+//!     {
+//!       "revision": 7, "key": "/a", "change": "changed",
+//!       "time": "2026-12-23T12:03:07Z", "by": "alice", "from": "10.0.0.1:5555"
+//!     }
 //!   ],
 //!   "missing_members": [{ "name": "n2", "reason": "it runs etcd, which does not record this" }]
 //! }

@@ -12,11 +12,13 @@
 //! }
 //! ```
 //!
-//! - The prefix in the request is percent-encoded. It can contain any bytes. Without it, the response is about all keys.
+//! - The prefix in the request is percent-encoded. It can contain any bytes. Without it, the response is about all
+//!   keys.
 //! - `keys` counts the keys that are not deleted. `bytes` also includes old revisions that are not compacted yet.
 //! - `growth_bytes_per_hour` is null if the prefix is small or if its growth is not known yet.
-//! - With `writers=true`, this member asks all members who has written the bytes. The response then has `writers`, such as
-//!   `[{ "name": "alice", "share": 0.9 }, { "name": null, "share": 0.1 }]`, and `missing_members`. null means unknown.
+//! - With `writers=true`, this member asks all members who has written the bytes. The response then has `writers`, such
+//!   as `[{ "name": "alice", "share": 0.9 }, { "name": null, "share": 0.1 }]`, and `missing_members`. null means
+//!   unknown.
 //! - `is_key` is true if the child is a single key.
 //! - If a prefix is not valid UTF-8, the field `prefix_base64` contains its bytes, and `prefix` only a readable form.
 //!

@@ -1,12 +1,12 @@
 //! The health checks `/health`, `/livez` and `/readyz`.
 //!
 //! A member whose disk stalls while the others commit still serves its clients, but is not ready. Rolling restarts and
-//! disruption budgets take "ready" to mean that a member counts for the quorum, and would stop a healthy one. etcd fails the
-//! same check then. `/livez` stays good, because a restart would only cut off the clients. The same holds for a member
-//! that has stepped aside.
+//! disruption budgets take "ready" to mean that a member counts for the quorum, and would stop a healthy one. etcd
+//! fails the same check then. `/livez` stays good, because a restart would only cut off the clients. The same holds for
+//! a member that has stepped aside.
 //!
-//! The metrics port has a thread of its own, so its answer does not show that clients get one. `/livez` therefore fails if an RPC
-//! thread hangs.
+//! The metrics port has a thread of its own, so its answer does not show that clients get one. `/livez` therefore fails
+//! if an RPC thread hangs.
 
 use std::{fmt::Write, time::Duration};
 
@@ -181,8 +181,8 @@ fn problem_lines(problems: &[Problem]) -> String {
     problems.iter().map(line).collect()
 }
 
-/// Waits for a second, and then until this member has a critical problem. A caller that asks for the problems should not have to
-/// wait for the timeout of a read, which takes seven seconds.
+/// Waits for a second, and then until this member has a critical problem. A caller that asks for the problems should
+/// not have to wait for the timeout of a read, which takes seven seconds.
 async fn until_critical(handler: &Handler) {
     tokio::time::sleep(Duration::from_secs(1)).await;
     while handler.node.health().worst_cause().is_none_or(|problem| problem.severity != Severity::Critical) {

@@ -1,5 +1,5 @@
-//! The endpoint `/incidents?since=1h`: what has happened in the cluster. This member fetches the logs of the others through
-//! their peer ports. It needs neither a quorum nor a login.
+//! The endpoint `/incidents?since=1h`: what has happened in the cluster. This member fetches the logs of the others
+//! through their peer ports. It needs neither a quorum nor a login.
 //!
 //! The texts name keys and users only for callers that may see them: on a client port, and as root if authentication is
 //! enabled. `public=true` leaves them out for any caller.

@@ -1,6 +1,7 @@
 //! Shows and changes limits. [`super::actors`] has checked the caller.
 //!
-//! `PATCH /limits` changes all kinds of limits, in all scopes. `PATCH /actors/NAME` pauses or resumes an actor of this member.
+//! `PATCH /limits` changes all kinds of limits, in all scopes. `PATCH /actors/NAME` pauses or resumes an actor of this
+//! member.
 
 use std::{
     ops::Range,

@@ -1,7 +1,9 @@
-//! The metrics of owners and prefixes. There can be any number of them, so only those with the highest recent load get series.
+//! The metrics of owners and prefixes. There can be any number of them, so only those with the highest recent load get
+//! series.
 //!
-//! A chosen one keeps its series until a clearly heavier one needs the place. The series `(other)` adds up the increments of all
-//! others. A sum of their totals would fall when one of them is chosen or forgotten, which Prometheus would take for a restart.
+//! A chosen one keeps its series until a clearly heavier one needs the place. The series `(other)` adds up the
+//! increments of all others. A sum of their totals would fall when one of them is chosen or forgotten, which Prometheus
+//! would take for a restart.
 
 use std::{
     array,

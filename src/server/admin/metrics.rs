@@ -67,7 +67,8 @@ fn render(handler: &Handler, state: &State, gzip: bool) -> Response {
 }
 
 /// Sorts metrics by name, because the exporter writes them in random order. The samples of a counter or gauge are also
-/// sorted by their labels. Omits the samples about removed members, which would otherwise pile up with each replacement.
+/// sorted by their labels. Omits the samples about removed members, which would otherwise pile up with each
+/// replacement.
 fn sort_metrics(text: &str, members: &Members) -> String {
     let is_about_removed = |line: &str| {
         let id = |label| u64::from_str_radix(line.split_once(label)?.1.split('"').next()?, 16).ok();
@@ -205,7 +206,8 @@ pub(crate) fn update_watch_metrics(
     metrics.hinted_notifications.increment(new_stats.hinted_notifications - old_stats.hinted_notifications);
 }
 
-/// Adds the label `thread`, for an actor that exists once for each RPC thread. A sum or an average would hide the busiest one.
+/// Adds the label `thread`, for an actor that exists once for each RPC thread. A sum or an average would hide the
+/// busiest one.
 fn with_thread<'a>(labels: &[(&'static str, &'a str)], thread: &'a Option<String>) -> Vec<(&'static str, &'a str)> {
     labels.iter().copied().chain(thread.as_deref().map(|thread| ("thread", thread))).collect()
 }
@@ -339,8 +341,8 @@ fn update_peer_metrics(readings: &Readings, node: &Node) {
     }
 }
 
-/// Doubles the backslashes in a label value that a client has chosen. The exporter treats some backslashes as escapes, so
-/// two different values could otherwise become the same series.
+/// Doubles the backslashes in a label value that a client has chosen. The exporter treats some backslashes as escapes,
+/// so two different values could otherwise become the same series.
 pub(super) fn label(text: &str) -> String {
     text.replace('\\', r"\\")
 }

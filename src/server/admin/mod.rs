@@ -1,5 +1,5 @@
-//! The HTTP endpoints for operators: health checks, metrics, profiles, and the state and settings of actors. The types of
-//! their responses are in `actd_client::admin`.
+//! The HTTP endpoints for operators: health checks, metrics, profiles, and the state and settings of actors. The types
+//! of their responses are in `actd_client::admin`.
 
 use std::sync::Arc;
 

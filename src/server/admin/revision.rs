@@ -8,10 +8,10 @@
 //!   "received_ms": 1798027391250, "answered_ms": 1798027391250 }
 //! ```
 //!
-//! `revision` is null if this member did not run then, was behind, or has forgotten it. `next_readable_second` is the first
-//! second from `at` on whose revision is known and not compacted. `backup_url` is empty if there is no continuous backup.
-//! The epochs identify this cluster's objects in a backup (`backup::ancestry`). The last two fields show the member's
-//! clock. The endpoint needs no login, like `/metrics` and `/debug/vars`, which also show revisions and flags.
+//! `revision` is null if this member did not run then, was behind, or has forgotten it. `next_readable_second` is the
+//! first second from `at` on whose revision is known and not compacted. `backup_url` is empty if there is no continuous
+//! backup. The epochs identify this cluster's objects in a backup (`backup::ancestry`). The last two fields show the
+//! member's clock. The endpoint needs no login, like `/metrics` and `/debug/vars`, which also show revisions and flags.
 
 use std::time::Duration;
 

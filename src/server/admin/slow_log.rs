@@ -1,5 +1,6 @@
-//! The endpoint `/slowlog?limit=20`: the slowest requests of all members. This member fetches the [logs](actd_control::monitor::slow_log)
-//! of the others through their peer ports. It needs neither a quorum nor a login.
+//! The endpoint `/slowlog?limit=20`: the slowest requests of all members. This member fetches the
+//! [logs](actd_control::monitor::slow_log) of the others through their peer ports. It needs neither a quorum nor a
+//! login.
 //!
 //! A key is shown only on a client port, and only to a caller who may read it. The rest is as public as `/actors`.
 
@@ -33,7 +34,8 @@ use super::{
 use crate::{api::Handler, node::Node};
 
 const REQUESTS_USUAL: usize = 20;
-/// The logs of the other members are cached for this time, so that more clients do not cause more requests between members.
+/// The logs of the other members are cached for this time, so that more clients do not cause more requests between
+/// members.
 const CACHE_TIME: Duration = Duration::from_secs(1);
 
 /// A request as members send it to each other. It has the exact key, for the check of the permission.

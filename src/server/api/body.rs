@@ -1,12 +1,12 @@
-//! The one way out for long responses and for watches. It replaces tonic's encoder, which copies each message, and keeps a buffer
-//! of that size as long as its stream lives.
+//! The one way out for long responses and for watches. It replaces tonic's encoder, which copies each message, and
+//! keeps a buffer of that size as long as its stream lives.
 //!
-//! Rows and events are already encoded, and shared. So an [`Encoded`] message is a list of parts, and only small fields are copied
-//! into it. The body yields one frame each time the connection asks: a slice of a long part, or short parts copied together.
-//! An idle stream has no buffer.
+//! Rows and events are already encoded, and shared. So an [`Encoded`] message is a list of parts, and only small fields
+//! are copied into it. The body yields one frame each time the connection asks: a slice of a long part, or short parts
+//! copied together. An idle stream has no buffer.
 //!
-//! A frame can wait in the HTTP library after its body has ended, and a slice keeps its whole part in memory. So each frame holds
-//! the permit for its memory.
+//! A frame can wait in the HTTP library after its body has ended, and a slice keeps its whole part in memory. So each
+//! frame holds the permit for its memory.
 
 use std::{
     collections::VecDeque,
@@ -70,8 +70,8 @@ enum PartKind {
 #[derive(Clone)]
 pub(crate) struct CountedBody;
 
-/// The body of a response, in place of the body from tonic. A handler stores it in the extensions of its response, which must
-/// implement `Clone` and `Sync`.
+/// The body of a response, in place of the body from tonic. A handler stores it in the extensions of its response,
+/// which must implement `Clone` and `Sync`.
 #[derive(Clone)]
 struct BodyReplacement(Arc<Mutex<Option<Body>>>);
 
@@ -158,14 +158,15 @@ impl Encoded {
         self.parts.iter().map(|part| part.data.len()).sum::<usize>() + self.buffer.len()
     }
 
-    /// Returns whether another message may share this frame. While memory is short, events rather stay in the queues, where the
-    /// streams share them.
+    /// Returns whether another message may share this frame. While memory is short, events rather stay in the queues,
+    /// where the streams share them.
     fn has_room(&self, client: &Client) -> bool {
         let len = self.buffer.len();
         self.parts.is_empty() && (len < SMALL_BYTES / 2 || len < FRAME_BYTES_MAX && !client.must_wait())
     }
 
-    /// Appends a message with its head. A long one is never compressed, because that would block the connection's thread.
+    /// Appends a message with its head. A long one is never compressed, because that would block the connection's
+    /// thread.
     pub(super) fn push_message(&mut self, message: &impl Message, compress: bool) -> Result<(), Status> {
         let len = message.encoded_len();
         if compress && len <= SHORT_READ.bytes {

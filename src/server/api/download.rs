@@ -36,8 +36,8 @@ pub(crate) fn start(node: &Arc<Node>) -> Response<ResponseStream<SnapshotRespons
 /// The connection from a download to its client.
 struct Client {
     parts: mpsc::Sender<Item>,
-    /// Reserved room in the channel for an error. Without the error, a failed download would look complete. `None` after
-    /// the end of the download.
+    /// Reserved room in the channel for an error. Without the error, a failed download would look complete. `None`
+    /// after the end of the download.
     error_slot: Option<mpsc::OwnedPermit<Item>>,
     stall_timeout: Duration,
     runtime: tokio::runtime::Handle,

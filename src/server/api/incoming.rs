@@ -82,7 +82,8 @@ impl IncomingCall {
         }))
     }
 
-    /// Runs a method with streams in both directions. Such methods have many messages, so they get their own copy of tonic's code.
+    /// Runs a method with streams in both directions. Such methods have many messages, so they get their own copy of
+    /// tonic's code.
     pub(crate) fn stream<'a, Q, R, F>(
         self,
         handle: impl Fn(Request<Streaming<Q>>) -> F + Send + 'a,
@@ -113,8 +114,8 @@ impl IncomingCall {
                 let _memory = is_compressed.then(|| client.hold(message.len()));
                 let mut end = messages.trailers().now_or_never();
                 if end.is_none() {
-                    // Like etcd, reject an invalid request at once. A valid one waits for the end of the client's stream. It
-                    // waits encoded, because a decoded message can need a hundred times the memory.
+                    // Like etcd, reject an invalid request at once. A valid one waits for the end of the client's
+                    // stream. It waits encoded, because a decoded message can need a hundred times the memory.
                     drop(decode_and_handle(Request::new(message.clone()))?);
                     end = Some(messages.trailers().await);
                 }

@@ -138,7 +138,8 @@ impl Call {
         self.metrics.rpcs.method_metrics(self.method_index)
     }
 
-    /// `error` is `None` if the call has succeeded. `waited` is the time for which the member has kept the client waiting.
+    /// `error` is `None` if the call has succeeded. `waited` is the time for which the member has kept the client
+    /// waiting.
     fn record_end(&self, origin: &Origin, error: Option<&Status>, waited: Duration) {
         let code = error.map_or(Code::Ok, Status::code);
         let now = Instant::now();
@@ -177,8 +178,9 @@ pub(super) fn without_kind(mut status: Status) -> Status {
     status
 }
 
-/// Returns the error of a body for which the HTTP library resets the stream. Clients take a status in the middle of a message for an
-/// internal error. After this reset they report `Unavailable`, and repeat the call. Only reads and watches can fail so late.
+/// Returns the error of a body for which the HTTP library resets the stream. Clients take a status in the middle of a
+/// message for an internal error. After this reset they report `Unavailable`, and repeat the call. Only reads and
+/// watches can fail so late.
 fn reset(status: Status) -> Status {
     let mut status = without_kind(status);
     status.set_source(Arc::new(h2::Error::from(h2::Reason::REFUSED_STREAM)));
@@ -208,8 +210,8 @@ impl<'a> PendingCall<'a> {
         }
     }
 
-    /// Returns the part of `took` that this member has caused: without the upload of the request and the delay by a budget.
-    /// It is zero if no request has arrived, or if the method may wait for any time.
+    /// Returns the part of `took` that this member has caused: without the upload of the request and the delay by a
+    /// budget. It is zero if no request has arrived, or if the method may wait for any time.
     fn waited(&self, call: &Call, took: Duration) -> Duration {
         let has_request = self.request.messages.load(Relaxed) > 0;
         let excused = self.budget_wait + Duration::from_millis(self.request.upload_millis.load(Relaxed));
@@ -368,7 +370,8 @@ impl<B> RequestBody<B> {
         if is_new_large_message && memory.client().must_refuse() {
             let text = "etcdserver: too many requests: this client already uses more than its share of the memory";
             let refusal = Status::resource_exhausted(text);
-            // The metrics read the error kind and remove it from the status. Without metrics, it would reach the client.
+            // The metrics read the error kind and remove it from the status. Without metrics, it would reach the
+            // client.
             return Err(if self.call.is_some() { status::with_kind(CallError::AboveShare, refusal) } else { refusal });
         }
         memory.resize(bytes);
@@ -589,7 +592,8 @@ struct InterruptibleBody {
 struct InterruptibleState {
     /// `None` after the interrupt.
     body: Option<ResponseBody>,
-    /// The trailers or the reset that ends the interrupted response. `None` before the interrupt, and after it was sent.
+    /// The trailers or the reset that ends the interrupted response. `None` before the interrupt, and after it was
+    /// sent.
     end: Option<Result<Frame<Bytes>, Status>>,
     /// Wakes the HTTP library, which then sends the status.
     waker: Option<Waker>,

@@ -1,7 +1,8 @@
 //! The one place where the end of a call is counted and audited, for unary calls, streams and single watchers.
 //!
-//! It decides whether a call was served, has failed by the member's fault, or by its client's. The monitor reports a member whose
-//! calls fail, so no mistake of a client may count against the member. [`super::status`] gives each error its kind.
+//! It decides whether a call was served, has failed by the member's fault, or by its client's. The monitor reports a
+//! member whose calls fail, so no mistake of a client may count against the member. [`super::status`] gives each error
+//! its kind.
 
 use std::{
     net::SocketAddr,
@@ -24,8 +25,8 @@ use crate::{
 
 /// A later answer counts as a failure.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
-/// A canceled call counts as a timeout only after this time. It is a little less than a second, because the client's timer
-/// starts before the call arrives here.
+/// A canceled call counts as a timeout only after this time. It is a little less than a second, because the client's
+/// timer starts before the call arrives here.
 const PATIENCE_MIN: Duration = Duration::from_millis(950);
 
 /// Who has made a call.
@@ -84,8 +85,8 @@ impl Origin {
     }
 }
 
-/// At its deadline, a client cancels the call, often just before the member's own timer fires. If it has waited long enough, the
-/// member was too slow.
+/// At its deadline, a client cancels the call, often just before the member's own timer fires. If it has waited long
+/// enough, the member was too slow.
 fn kind_after(status: &Status, waited: Duration) -> CallError {
     match status::kind_of(status) {
         CallError::Deadline if waited >= PATIENCE_MIN => CallError::Timeout,

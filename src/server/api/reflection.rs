@@ -1,7 +1,7 @@
 //! Server reflection: describes all services to tools such as `grpcurl`.
 //!
-//! The library's service answers ahead of its client, and queues the answers where nobody counts them. So it gets one request at a
-//! time, when the connection asks for the next answer.
+//! The library's service answers ahead of its client, and queues the answers where nobody counts them. So it gets one
+//! request at a time, when the connection asks for the next answer.
 
 use std::sync::LazyLock;
 
@@ -24,7 +24,8 @@ use super::{body, incoming::ResponseStream};
 
 type AnswerFuture = BoxFuture<'static, Result<ServerReflectionResponse, Status>>;
 
-/// Answers the requests of one version of the protocol. The versions differ only in their names, so both use the messages of v1.
+/// Answers the requests of one version of the protocol. The versions differ only in their names, so both use the
+/// messages of v1.
 pub(super) struct Reflection(Box<dyn Fn(ServerReflectionRequest) -> AnswerFuture + Send + Sync>);
 
 static V1: LazyLock<Reflection> = LazyLock::new(|| Reflection::new(v1::FILE_DESCRIPTOR_SET));

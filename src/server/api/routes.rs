@@ -354,8 +354,8 @@ fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get(headers::REQUIRE_LEADER).is_some_and(|value| value == "true")
 }
 
-/// Cancels the handler at the client's deadline (G-4), or when the client is sent away. A request that is already in the log is
-/// still applied.
+/// Cancels the handler at the client's deadline (G-4), or when the client is sent away. A request that is already in
+/// the log is still applied.
 async fn with_deadline(timeout: Option<Duration>, client: &Client, call: ResponseFuture<'_>) -> Response<Body> {
     let deadline = timeout.map(|timeout| tokio::time::Instant::now() + timeout);
     tokio::select! {

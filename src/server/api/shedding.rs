@@ -1,7 +1,9 @@
-//! The fast path of load shedding. Under overload, a rejection must cost much less than a get, or the member never catches up.
+//! The fast path of load shedding. Under overload, a rejection must cost much less than a get, or the member never
+//! catches up.
 //!
-//! So an overloaded member checks puts, ranges and transactions as soon as it has read them, before it creates a handler or a timer.
-//! The handlers make the same check for all other calls, and for calls whose message has not arrived yet.
+//! So an overloaded member checks puts, ranges and transactions as soon as it has read them, before it creates a
+//! handler or a timer. The handlers make the same check for all other calls, and for calls whose message has not
+//! arrived yet.
 
 use std::{
     pin::Pin,

@@ -1,7 +1,8 @@
 //! Converts the errors of all modules to gRPC statuses with etcd's exact codes and texts.
 //!
-//! A code says too little: etcd also uses `Unknown` for a lost election, and `ResourceExhausted` for a request that is too large. So
-//! a status also carries its [`CallError`]. That is in its metadata, because tonic keeps nothing else of the error of a stream.
+//! A code says too little: etcd also uses `Unknown` for a lost election, and `ResourceExhausted` for a request that is
+//! too large. So a status also carries its [`CallError`]. That is in its metadata, because tonic keeps nothing else of
+//! the error of a stream.
 
 use std::sync::LazyLock;
 

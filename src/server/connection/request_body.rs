@@ -1,5 +1,5 @@
-//! The body of a request, and the memory of the request. No handler gets a body of another type, so a new route counts its
-//! memory without any code of its own.
+//! The body of a request, and the memory of the request. No handler gets a body of another type, so a new route counts
+//! its memory without any code of its own.
 
 use std::{
     pin::Pin,
@@ -73,16 +73,17 @@ fn head_bytes(request: &Request<Incoming>) -> usize {
 }
 
 impl RequestBody {
-    /// Stops counting what is read. Only for a reader that counts each message itself, because a stream of messages has no end.
+    /// Stops counting what is read. Only for a reader that counts each message itself, because a stream of messages has
+    /// no end.
     pub(crate) fn counted_by_reader(mut self) -> Self {
         self.is_counted_by_reader = true;
         self.memory.body.resize(0);
         self
     }
 
-    /// If the handler responds without reading the whole body, the rest is received and discarded. Otherwise the HTTP/2 library
-    /// would reset the stream after the response, and clients such as curl lose a response that arrives together with a reset
-    /// while they still send.
+    /// If the handler responds without reading the whole body, the rest is received and discarded. Otherwise the HTTP/2
+    /// library would reset the stream after the response, and clients such as curl lose a response that arrives
+    /// together with a reset while they still send.
     pub(crate) fn discard_rest_when_dropped(&mut self) {
         self.discards_rest = true;
     }

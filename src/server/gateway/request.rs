@@ -23,11 +23,13 @@ pub(crate) const EMPTY_MESSAGE: Bytes = Bytes::from_static(&[0; HEAD_BYTES]);
 const METADATA_PREFIX: &str = "grpc-metadata-";
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-/// Longer JSON is converted on another thread, because it would delay the other requests of this thread by milliseconds.
+/// Longer JSON is converted on another thread, because it would delay the other requests of this thread by
+/// milliseconds.
 const SHORT_JSON_BYTES: usize = 64 << 10;
 
 thread_local! {
-    /// Each runtime converts one long object at a time. The other requests wait in their tasks, where their memory is counted.
+    /// Each runtime converts one long object at a time. The other requests wait in their tasks, where their memory is
+    /// counted.
     static LONG_JSON_PERMIT: Arc<Semaphore> = Arc::new(Semaphore::new(1));
 }
 
@@ -36,8 +38,8 @@ pub fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name.as_str().strip_prefix(METADATA_PREFIX) {
-            // Ignore headers of the gRPC protocol, because the gRPC library sets them itself. Also ignore this way to set
-            // X-Forwarded-For, because proxies do not check it.
+            // Ignore headers of the gRPC protocol, because the gRPC library sets them itself. Also ignore this way to
+            // set X-Forwarded-For, because proxies do not check it.
             Some(name) if name.starts_with("grpc-") || name == FORWARDED_FOR.as_str() => continue,
             Some(name) => HeaderName::try_from(name).ok(),
             None => {

@@ -1,14 +1,14 @@
 //! Accepts requests with any `:authority`, as etcd does.
 //!
-//! gRPC clients send invalid authorities, which they take from the configured target: a URL (`http://10.0.0.1:2379`), an
-//! address with a trailing slash, a list of endpoints, or the path of a Unix socket. gRPC does not use the
+//! gRPC clients send invalid authorities, which they take from the configured target: a URL (`http://10.0.0.1:2379`),
+//! an address with a trailing slash, a list of endpoints, or the path of a Unix socket. gRPC does not use the
 //! value, but the HTTP/2 library resets streams with an invalid authority, and has no option to accept them
 //! (hyperium/h2#487). [`AuthorityFilter`] therefore checks the first request of each connection. If its authority is
 //! valid, later requests are not checked. Otherwise every invalid authority on this connection is replaced before
 //! the library reads it.
 //!
-//! The new value has one character, so it is never longer than the old one. This is important, because the client and the
-//! library each keep recent headers in a dynamic table, and remove the oldest ones when it is full. With shorter
+//! The new value has one character, so it is never longer than the old one. This is important, because the client and
+//! the library each keep recent headers in a dynamic table, and remove the oldest ones when it is full. With shorter
 //! headers, the library's table still has all headers that the client refers to. It may also have older ones, but these
 //! do no harm, because HPACK counts indices from the newest header.
 
@@ -28,7 +28,8 @@ use super::frames::{
     CONTINUATION, END_HEADERS, Frame, HEAD_BYTES, HEADERS, Head, PADDED, PAYLOAD_BYTES_MAX, PREFACE, PRIORITY,
 };
 
-/// The frames with the headers of a request are collected until they have this size. `:authority` is among the first headers.
+/// The frames with the headers of a request are collected until they have this size. `:authority` is among the first
+/// headers.
 const COLLECTED_BYTES_MAX: usize = 2 * PAYLOAD_BYTES_MAX;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
@@ -36,8 +37,8 @@ const AUTHORITY_INDEX: usize = 1;
 const FIRST_DYNAMIC_INDEX: usize = 62;
 /// A valid authority as an encoded string.
 const REPLACEMENT: &[u8] = b"\x01x";
-/// Maximum size of one read from the socket. The HTTP/1.1 library doubles its buffer when a read fills it, and keeps the
-/// buffer as long as the connection is open.
+/// Maximum size of one read from the socket. The HTTP/1.1 library doubles its buffer when a read fills it, and keeps
+/// the buffer as long as the connection is open.
 const READ_BYTES_MAX: u64 = 16 << 10;
 /// Flag in the first byte of an encoded string: the value is in HPACK's Huffman code.
 const IS_HUFFMAN: u8 = 0x80;
@@ -64,8 +65,8 @@ pub(crate) struct AuthorityFilter {
     unchecked: BytesMut,
     /// Bytes that the HTTP/2 library may read.
     checked: BytesMut,
-    /// Bit `n` is set if the header at position `n` of the dynamic table is an `:authority`. The table has 4,096 bytes, and so at
-    /// most 128 headers.
+    /// Bit `n` is set if the header at position `n` of the dynamic table is an `:authority`. The table has 4,096 bytes,
+    /// and so at most 128 headers.
     authorities_in_table: u128,
 }
 
@@ -101,7 +102,8 @@ impl AuthorityFilter {
         while self.state != State::PassThrough && self.check_next().is_some() {}
     }
 
-    /// Checks the preface, the next frame, or the frames with the headers of a request. Returns `None` if they are incomplete.
+    /// Checks the preface, the next frame, or the frames with the headers of a request. Returns `None` if they are
+    /// incomplete.
     fn check_next(&mut self) -> Option<()> {
         if self.state == State::Preface {
             if self.unchecked.starts_with(PREFACE) {
@@ -185,7 +187,8 @@ impl Frame<'_> {
         self.head.has(END_HEADERS)
     }
 
-    /// Returns the position of the encoded headers in a HEADERS or CONTINUATION frame. It is empty if the frame is too short.
+    /// Returns the position of the encoded headers in a HEADERS or CONTINUATION frame. It is empty if the frame is too
+    /// short.
     fn headers(&self) -> Range<usize> {
         let has = |flag| self.head.kind == HEADERS && self.head.has(flag);
         let padding = self.bytes.get(HEAD_BYTES).filter(|_| has(PADDED)).map_or(0, |bytes| usize::from(*bytes));
@@ -206,7 +209,8 @@ impl Frame<'_> {
     }
 }
 
-/// Returns the HEADERS frame at the start of `bytes` with its CONTINUATION frames, or `None` if more of them must arrive.
+/// Returns the HEADERS frame at the start of `bytes` with its CONTINUATION frames, or `None` if more of them must
+/// arrive.
 fn header_frames(bytes: &[u8]) -> Option<Vec<Frame<'_>>> {
     let mut frames = Vec::new();
     let mut length = 0;
@@ -225,8 +229,8 @@ fn header_frames(bytes: &[u8]) -> Option<Vec<Frame<'_>>> {
     Some(frames)
 }
 
-/// Returns the position of the encoded `:authority` in the headers of a request, if the HTTP/2 library would refuse it. Notes the
-/// headers that are added to the dynamic table, because later requests can take their name from there.
+/// Returns the position of the encoded `:authority` in the headers of a request, if the HTTP/2 library would refuse it.
+/// Notes the headers that are added to the dynamic table, because later requests can take their name from there.
 fn find_invalid_authority(block: &[u8], authorities_in_table: &mut u128) -> Option<Range<usize>> {
     let mut position = 0;
     let mut invalid = None;

@@ -1,18 +1,18 @@
 //! Joins small DATA frames before the HTTP/2 library reads them.
 //!
 //! The library closes a connection on which about 9,000 small frames wait to be read, because each of them occupies far
-//! more memory than it counts for flow control. But a Go client sends each message in a frame of its own, and renews all
-//! its leases at once. So a client with 10,000 leases would lose its connection, and then its leases.
+//! more memory than it counts for flow control. But a Go client sends each message in a frame of its own, and renews
+//! all its leases at once. So a client with 10,000 leases would lose its connection, and then its leases.
 //!
-//! Frame boundaries within a stream have no meaning for gRPC or HTTP, and neither has the order of the data of different
-//! streams. Only frames that have arrived in one read, with no other kind of frame between them, are joined. So nothing waits
-//! here, and the library's limit still protects the server from all other small frames. A client can still reach that limit if
-//! it sends other kinds of frames between its small DATA frames.
+//! Frame boundaries within a stream have no meaning for gRPC or HTTP, and neither has the order of the data of
+//! different streams. Only frames that have arrived in one read, with no other kind of frame between them, are joined.
+//! So nothing waits here, and the library's limit still protects the server from all other small frames. A client can
+//! still reach that limit if it sends other kinds of frames between its small DATA frames.
 
 use super::frames::{DATA, Frame, HEAD_BYTES, LENGTH_BYTES, PAYLOAD_BYTES_MAX};
 
-/// Joins the DATA frames of each stream. `bytes` must start with a frame, and may end with an incomplete one. Returns the new
-/// length of `bytes`.
+/// Joins the DATA frames of each stream. `bytes` must start with a frame, and may end with an incomplete one. Returns
+/// the new length of `bytes`.
 pub(super) fn join(bytes: &mut [u8]) -> usize {
     let mut start = 0;
     while let Some(first) = Frame::parse(&bytes[start..]) {

@@ -4,8 +4,8 @@ pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub(crate) const HEAD_BYTES: usize = 9;
 /// A head begins with the length of the payload, in so many bytes. The type of the frame follows.
 pub(super) const LENGTH_BYTES: usize = 3;
-/// The largest payload that the HTTP/2 library accepts. This is the default of SETTINGS_MAX_FRAME_SIZE, which the server
-/// does not change.
+/// The largest payload that the HTTP/2 library accepts. This is the default of SETTINGS_MAX_FRAME_SIZE, which the
+/// server does not change.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
 // Types of frames.

@@ -4,9 +4,10 @@
 //! separate buffer. Without them, it copies the frames into one buffer, which is much cheaper for responses of a few
 //! hundred bytes.
 //!
-//! The socket also replaces invalid authorities, joins small frames, delays SETTINGS, closes connections whose client pings too often,
-//! detects clients that disconnect while they wait for a response, and counts the memory of the HTTP library for the
-//! client: calls in progress, and requests that no handler has read yet. And it keeps the connection's [`Backlog`].
+//! The socket also replaces invalid authorities, joins small frames, delays SETTINGS, closes connections whose client
+//! pings too often, detects clients that disconnect while they wait for a response, and counts the memory of the HTTP
+//! library for the client: calls in progress, and requests that no handler has read yet. And it keeps the connection's
+//! [`Backlog`].
 
 use std::{
     io,
@@ -37,8 +38,8 @@ use crate::{admission::backlog::Backlog, connection::Connection};
 
 /// Tokio makes a task yield to others after 128 operations, and counts a read or write of any size as one operation.
 /// This module counts every 128 bytes as a further operation, so a connection yields after 16 to 32 KiB. So other
-/// requests can proceed between the parts of a large response. The reads of HTTP/2 have their own limit in [`Backlog`], so that
-/// they leave these operations to the writes.
+/// requests can proceed between the parts of a large response. The reads of HTTP/2 have their own limit in [`Backlog`],
+/// so that they leave these operations to the writes.
 const BYTES_PER_OPERATION: usize = 128;
 /// Memory that the headers of an HTTP/2 request may need before they are complete: three times the limit for the size
 /// of headers.
@@ -110,7 +111,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         self.backlog.since()
     }
 
-    /// Must be called before each poll of the HTTP library. Returns a limit of streams, if the client must get a SETTINGS frame.
+    /// Must be called before each poll of the HTTP library. Returns a limit of streams, if the client must get a
+    /// SETTINGS frame.
     pub(crate) fn begin_turn(&mut self, cx: &mut Context<'_>, now: Instant) -> Option<u32> {
         let client = self.connection.client();
         let has_waits = client.has_waited();
@@ -183,10 +185,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             self.longest_message = self.longest_message.max(self.connection.partial_message_bytes(received));
             bytes += self.longest_head + self.longest_message;
         } else {
-            // A client can send a whole window to handlers that do not read, for example while their responses are unread.
+            // A client can send a whole window to handlers that do not read, for example while their responses are
+            // unread.
             let difference = self.pings.request_bytes.saturating_sub(self.connection.read_bytes().load(Relaxed));
-            // The difference is too high between the end of a handler and the last frame of its response. But only new bytes
-            // can add to the unread ones.
+            // The difference is too high between the end of a handler and the last frame of its response. But only new
+            // bytes can add to the unread ones.
             self.unread_bytes = difference.min(self.unread_bytes + received).min(CONNECTION_WINDOW_BYTES as usize);
             bytes += self.unread_bytes;
             if self.pings.has_partial_headers {

@@ -23,8 +23,8 @@ fn enable_keep_alive(socket: &tokio::net::TcpStream) {
     let _ = socket2::SockRef::from(socket).set_tcp_keepalive(&keepalive);
 }
 
-/// Keeps unsent data out of the kernel. There, it would be a copy for each client that nobody counts, and it would hide how fast
-/// a client reads. Data that is on its way is not limited. Errors are ignored.
+/// Keeps unsent data out of the kernel. There, it would be a copy for each client that nobody counts, and it would hide
+/// how fast a client reads. Data that is on its way is not limited. Errors are ignored.
 pub(crate) fn limit_unsent_bytes(socket: &tokio::net::TcpStream) {
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(128 << 10);

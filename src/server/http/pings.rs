@@ -1,11 +1,12 @@
-//! Detects clients that ping too often, by gRPC's rules for servers. Also counts the calls in progress, and their bytes.
+//! Detects clients that ping too often, by gRPC's rules for servers. Also counts the calls in progress, and their
+//! bytes.
 //!
 //! A ping is early if the time since the previous ping is shorter than the minimum interval. While no call is open, the
 //! minimum interval is two hours. The third early ping closes the connection. A response resets the number of early
 //! pings. The HTTP/2 library does not report pings, so this module parses the frame headers in both directions.
 //!
-//! Neither can the library change its settings later. So this module also has the SETTINGS frames of [`crate::admission::backlog`], and hides their
-//! acknowledgements from the library.
+//! Neither can the library change its settings later. So this module also has the SETTINGS frames of
+//! [`crate::admission::backlog`], and hides their acknowledgements from the library.
 
 use std::{
     collections::BTreeMap,
@@ -105,8 +106,8 @@ impl PingLimiter {
         })
     }
 
-    /// Makes the library ignore up to `count_max` acknowledgements of SETTINGS in `received`, the next bytes from the client. Returns
-    /// their number.
+    /// Makes the library ignore up to `count_max` acknowledgements of SETTINGS in `received`, the next bytes from the
+    /// client. Returns their number.
     pub(crate) fn hide_acknowledgements(&self, received: &mut [u8], count_max: usize) -> usize {
         let mut parser = self.incoming.clone();
         let (mut position, mut count) = (0, 0);

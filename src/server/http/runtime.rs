@@ -144,7 +144,8 @@ const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// While a member has not joined its cluster, waiting requests check the state of its disk at this interval.
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the TLS handshakes of clients on half of the cores, so that they delay neither requests nor the handshakes of members.
+/// Runs the TLS handshakes of clients on half of the cores, so that they delay neither requests nor the handshakes of
+/// members.
 static HANDSHAKES: LazyLock<tokio::runtime::Runtime> = LazyLock::new(|| {
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
     let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -181,8 +182,8 @@ impl ConnectionSettings {
 static SHOW_AUTHORITY: LazyLock<bool> =
     LazyLock::new(|| std::env::var("GODEBUG").is_ok_and(|value| value.split(',').any(|word| word == "http2debug=2")));
 
-/// The parts of one runtime, for [`Runtimes::start`]: the queue with the answers to calls that wait in this runtime, and
-/// the mailbox and settings of its watch hub.
+/// The parts of one runtime, for [`Runtimes::start`]: the queue with the answers to calls that wait in this runtime,
+/// and the mailbox and settings of its watch hub.
 pub(crate) struct RuntimeParts {
     pub answer_receiver: AnswerReceiver,
     pub hub: watch_hub::HubMailbox,
@@ -246,7 +247,8 @@ fn start_runtime<F: Future<Output = ()> + 'static>(name: String, work: impl FnOn
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            // The blocking threads convert long JSON, and sign tokens. They have a low priority, so that they do not delay short requests.
+            // The blocking threads convert long JSON, and sign tokens. They have a low priority, so that they do not
+            // delay short requests.
             .max_blocking_threads(4)
             .on_thread_start(threads::lower_priority)
             .build()
@@ -579,8 +581,9 @@ pub(crate) fn is_about_state(path: &str) -> bool {
     pages.contains(&first_part)
 }
 
-/// Returns whether requests wait until the member has joined its cluster. A member whose disk is almost full, or that is aside, may
-/// never join, so its requests do not wait. It refuses writes and serializable reads (`node::views`) instead.
+/// Returns whether requests wait until the member has joined its cluster. A member whose disk is almost full, or that
+/// is aside, may never join, so its requests do not wait. It refuses writes and serializable reads (`node::views`)
+/// instead.
 fn must_wait_for_join(node: &Node) -> bool {
     !node.has_joined.initialized() && !node.local.is_disk_full() && node.local.refusal().is_none()
 }

@@ -1,8 +1,8 @@
 //! Limits the rate at which the HTTP/2 library reads the SETTINGS frames of a client.
 //!
-//! The library visits every stream of the connection for each frame that changes the size of their windows. With many streams, a few
-//! kilobytes of such frames would occupy the thread for seconds. Clients on gRPC's C core change the size as long as they are
-//! connected, so a frame above the rate is no error: its connection only pauses.
+//! The library visits every stream of the connection for each frame that changes the size of their windows. With many
+//! streams, a few kilobytes of such frames would occupy the thread for seconds. Clients on gRPC's C core change the
+//! size as long as they are connected, so a frame above the rate is no error: its connection only pauses.
 
 use std::{
     pin::Pin,
@@ -16,7 +16,8 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-/// The average time between two frames. The library needs a tenth of it for all the streams that fit into the memory for clients.
+/// The average time between two frames. The library needs a tenth of it for all the streams that fit into the memory
+/// for clients.
 pub(super) const INTERVAL: Duration = Duration::from_millis(10);
 /// So many frames may arrive at once, as when a new client measures the bandwidth.
 const BURST_FRAMES: u32 = 10;

@@ -1,14 +1,14 @@
 //! Moves clients to other members while this one has stepped aside. The guard decides when that is so.
 //!
-//! etcd's Go client ignores health checks, and reconnects after a GOAWAY. It avoids an endpoint only if a connection fails before
-//! the server's HTTP/2 settings. So:
+//! etcd's Go client ignores health checks, and reconnects after a GOAWAY. It avoids an endpoint only if a connection
+//! fails before the server's HTTP/2 settings. So:
 //!
 //! 1. New HTTP/2 connections get a response of HTTP/1.1 with the reason, instead of the settings.
 //! 2. Open connections get a GOAWAY (`Clients::send_away`).
 //! 3. Their calls then end with `Unavailable`. This is no refusal: a write may be in the log already.
 //!
-//! Operators come in with HTTP/1.1, which TLS then prefers. There, only requests for data are refused. The metrics port is not
-//! affected.
+//! Operators come in with HTTP/1.1, which TLS then prefers. There, only requests for data are refused. The metrics port
+//! is not affected.
 
 use std::{io, time::Duration};
 

@@ -1,14 +1,15 @@
 //! Combines the writes to an HTTP/2 connection.
 //!
-//! The HTTP/2 library writes a message of more than 1 KiB in two parts, and flushes the socket before the next frame. So a
-//! typical Kubernetes object would need two or three system calls, each with a TCP packet and a TLS record of its own. This
-//! module ignores those flushes. Instead, the task of the connection flushes once, when it has nothing else to do.
+//! The HTTP/2 library writes a message of more than 1 KiB in two parts, and flushes the socket before the next frame.
+//! So a typical Kubernetes object would need two or three system calls, each with a TCP packet and a TLS record of its
+//! own. This module ignores those flushes. Instead, the task of the connection flushes once, when it has nothing else
+//! to do.
 //!
-//! The buffer also holds back the server's SETTINGS while the member has not joined its cluster. gRPC clients send no calls
-//! before that frame, so they use the other members meanwhile, as with etcd.
+//! The buffer also holds back the server's SETTINGS while the member has not joined its cluster. gRPC clients send no
+//! calls before that frame, so they use the other members meanwhile, as with etcd.
 //!
-//! A flush of the library is always between two frames, so the buffer adds the frames of [`crate::admission::backlog`] there.
-//! The library does not promise that, so h2 and hyper are pinned to exact versions.
+//! A flush of the library is always between two frames, so the buffer adds the frames of [`crate::admission::backlog`]
+//! there. The library does not promise that, so h2 and hyper are pinned to exact versions.
 
 use std::{
     io,
@@ -27,16 +28,16 @@ use super::{
 };
 use crate::connection::Connection;
 
-/// The buffer is written when it has this size. Larger writes need less CPU, but delay the other connections of the thread.
-/// A stream fills it with its four frames and their heads.
+/// The buffer is written when it has this size. Larger writes need less CPU, but delay the other connections of the
+/// thread. A stream fills it with its four frames and their heads.
 const FULL_BYTES: usize = (64 << 10) + 256;
 /// A buffer that grows beyond this size gets its full size at once, so that it is not copied again and again.
 const GROWN_BYTES_MAX: usize = 16 << 10;
 /// A larger buffer is freed when it is empty, because a server has many idle connections.
 const KEPT_CAPACITY_MAX: usize = 1 << 10;
 
-/// A socket with a buffer for writes. The HTTP library and the task of the connection each have a clone. Both run in the
-/// same task, so neither ever waits for the lock.
+/// A socket with a buffer for writes. The HTTP library and the task of the connection each have a clone. Both run in
+/// the same task, so neither ever waits for the lock.
 pub struct BufferedSocket<S>(Arc<Mutex<State<S>>>);
 
 struct State<S> {

@@ -1,5 +1,6 @@
 //! Runs one member: opens its data, starts its actors in the order of the data flow, serves requests, and stops in
-//! phases. [`start`](mod@start) opens and connects its parts, [`joining`] finds its cluster, and [`actors`] carries out their effects.
+//! phases. [`start`](mod@start) opens and connects its parts, [`joining`] finds its cluster, and [`actors`] carries out
+//! their effects.
 //!
 //! - **Crash or power loss.** What was acknowledged is in the synced log. The store may lag behind; the log is applied
 //!   again.
@@ -109,7 +110,8 @@ pub enum End {
     /// An operator has removed this member: it stops and refuses to start again (C-17). The process exits with success.
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// The program must start again with the same settings: as a standby, for `actdctl recover`, or to wait for an operator.
+    /// The program must start again with the same settings: as a standby, for `actdctl recover`, or to wait for an
+    /// operator.
     #[error("the member must start again")]
     Restart,
 }
@@ -307,7 +309,8 @@ fn prepare(config: &Config) -> anyhow::Result<Prepared> {
     Ok(Prepared { descriptors, clients, metrics_clients, logins, file_limits, backup })
 }
 
-/// The result of [`start_actors`]. If the start fails later, the fields are dropped in this order, the reverse of their start.
+/// The result of [`start_actors`]. If the start fails later, the fields are dropped in this order, the reverse of their
+/// start.
 struct Actors {
     peer_port: ListenerGuard,
     monitor: RunningMonitor,
@@ -320,7 +323,8 @@ struct Actors {
     membership: membership::Unstarted,
 }
 
-/// Starts the actors that a member needs before it serves clients, in the order of the data flow, and serves the peer port.
+/// Starts the actors that a member needs before it serves clients, in the order of the data flow, and serves the peer
+/// port.
 fn start_actors(
     config: &Config,
     prepared: &Prepared,
@@ -466,8 +470,8 @@ async fn open_data(
 
 /// Time limit for syncing the store at shutdown. Before that, the actors get twice this time to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A stop creates no file for this time. Test frameworks send the signal and delete the data directory at once, which fails if a new
-/// file appears meanwhile. After this time the store is gone, and the stop writes nothing.
+/// A stop creates no file for this time. Test frameworks send the signal and delete the data directory at once, which
+/// fails if a new file appears meanwhile. After this time the store is gone, and the stop writes nothing.
 const TIME_FOR_DELETION: Duration = Duration::from_millis(50);
 
 impl RunningMember {
@@ -546,7 +550,8 @@ impl RunningMember {
             may_create_files.await;
             monitor.stop(&node, Instant::now() + STOP_TIMEOUT / 2).await;
             let stop_store = async {
-                // A missing log does not count as a deletion: the checkpoint is then the only copy of the newest writes.
+                // A missing log does not count as a deletion: the checkpoint is then the only copy of the newest
+                // writes.
                 match Worker::default().run(move || storage::layout::has_store(&member_dir)).await {
                     Ok(true) => node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT).await,
                     Ok(false) => tracing::warn!("the data directory was deleted; stopping without a last checkpoint"),

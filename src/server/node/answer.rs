@@ -1,9 +1,9 @@
 //! The result of a request for keys, and the memory of long responses.
 //!
 //! A response that cannot be sent in chunks is in memory as a whole. If it is long, its request first waits at the gate
-//! `answers_whole`, at most for the request timeout. This gate has 64 MiB for all of them, and admits a larger response only while
-//! there is no other. If a client reads too slowly while others wait there, its connection is closed. After the gate, the request is
-//! refused if the process has no memory for it ([`actd_kit::memory`]).
+//! `answers_whole`, at most for the request timeout. This gate has 64 MiB for all of them, and admits a larger response
+//! only while there is no other. If a client reads too slowly while others wait there, its connection is closed. After
+//! the gate, the request is refused if the process has no memory for it ([`actd_kit::memory`]).
 
 use actd_kit::{actor::Permit, memory::Reservation};
 use prost::Message;

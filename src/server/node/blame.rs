@@ -62,8 +62,8 @@ pub struct Authors {
 }
 
 impl Authors {
-    /// Returns the newest changes in a range that are not compacted, and who has made them. The caller needs permission to
-    /// read the range.
+    /// Returns the newest changes in a range that are not compacted, and who has made them. The caller needs permission
+    /// to read the range.
     pub async fn blame(&self, caller: &Caller, key: &[u8], range_end: &[u8], limit: usize) -> Result<Blame, Error> {
         let may_read = |access: Access| access.check_read(key, range_end);
         let view = self.local.checked_view(caller, false, may_read).await?;
@@ -81,8 +81,8 @@ impl Authors {
         Ok(Blame { changes, missing_members })
     }
 
-    /// Estimates who has written the stored bytes below `prefix`. Returns the writers, the largest first, and the members
-    /// that did not answer. The caller must be allowed to read these keys.
+    /// Estimates who has written the stored bytes below `prefix`. Returns the writers, the largest first, and the
+    /// members that did not answer. The caller must be allowed to read these keys.
     pub(crate) async fn writers(
         &self,
         caller: &Caller,

@@ -123,8 +123,8 @@ impl Node {
         self.local.accounts.budgets.full_prefixes().into_iter().map(describe).collect()
     }
 
-    /// Names the keys and addresses behind the current problems. While authentication is enabled, the texts of problems do not contain
-    /// them, because everyone can read these texts.
+    /// Names the keys and addresses behind the current problems. While authentication is enabled, the texts of problems
+    /// do not contain them, because everyone can read these texts.
     pub(crate) fn keys_behind_problems(&self) -> Vec<String> {
         let now = Instant::now();
         let owners = self.local.accounts.owners.reports(now);

@@ -1,4 +1,5 @@
-//! What reads and writes of keys have in common: their checks, their permission, and the keys for which they are charged.
+//! What reads and writes of keys have in common: their checks, their permission, and the keys for which they are
+//! charged.
 
 use actd_client::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use actd_control::accounts::budgets::Growth;

@@ -33,7 +33,8 @@ impl Node {
         self.registry.knobs().into_iter().map(of).collect()
     }
 
-    /// Like [`Self::knob_uses`], with the public names of the actors. Of those that share a name, the busiest one counts.
+    /// Like [`Self::knob_uses`], with the public names of the actors. Of those that share a name, the busiest one
+    /// counts.
     fn public_knob_uses(&self) -> Vec<KnobUse> {
         let mut found = Vec::<KnobUse>::new();
         for mut new in self.knob_uses() {
@@ -65,8 +66,8 @@ impl Node {
         self.public_knob_uses().into_iter().map(load).collect()
     }
 
-    /// Names the rates behind which work piles up. The rates of `wal` and `apply` do not count: writes that wait for a sync share
-    /// it, and compactions have a deadline.
+    /// Names the rates behind which work piles up. The rates of `wal` and `apply` do not count: writes that wait for a
+    /// sync share it, and compactions have a deadline.
     pub(crate) fn exhausted_knobs(&self) -> Vec<Details> {
         let can_pile_up = |setting: &Setting| !["wal", "apply"].contains(&setting.name.as_str()) && setting.is_rate();
         let text = |KnobUse { reading: Reading { setting, value, .. }, used, waited }| {

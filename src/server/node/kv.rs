@@ -126,7 +126,8 @@ impl Keys {
         budgets.exceeded_prefix(&view.kv, |view, prefix| request.growth(view, prefix)).map(str::to_owned)
     }
 
-    /// If a response is longer than `reserved`, and there is no memory for it, the error says that the write was applied.
+    /// If a response is longer than `reserved`, and there is no memory for it, the error says that the write was
+    /// applied.
     async fn answer_write<T: Message>(
         &self,
         caller: &Caller,

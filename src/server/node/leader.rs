@@ -61,7 +61,8 @@ where
     Err(request::Error::Stopped.into())
 }
 
-/// Returns whether there is a leader. During an early election or a transfer, waits for the result, but at most for `timeout`.
+/// Returns whether there is a leader. During an early election or a transfer, waits for the result, but at most for
+/// `timeout`.
 pub(crate) async fn exists(local: &LocalMember, timeout: Option<Duration>) -> bool {
     let raft = local.raft_status.read();
     if !raft.is_electing {

@@ -252,8 +252,8 @@ impl Leases {
         }
     }
 
-    /// Returns whether this member leads, and asks a quorum unless one has confirmed it recently (L-11). If `must_read` is true,
-    /// always asks, and also waits until all earlier writes are applied.
+    /// Returns whether this member leads, and asks a quorum unless one has confirmed it recently (L-11). If `must_read`
+    /// is true, always asks, and also waits until all earlier writes are applied.
     async fn confirm_leadership(&self, caller: &Caller, must_read: bool) -> Result<bool, Error> {
         let status = &self.local.raft_status;
         let raft = self.local.raft_status.read();
@@ -281,8 +281,8 @@ impl Leases {
         self.wait_for_applier(APPLY_TIMEOUT).await
     }
 
-    /// Like [`Self::wait_until_applied`], but returns at once while the applier is known to be late. A stream handles one
-    /// renewal at a time, so its leases would expire if each of them waited for a slow disk.
+    /// Like [`Self::wait_until_applied`], but returns at once while the applier is known to be late. A stream handles
+    /// one renewal at a time, so its leases would expire if each of them waited for a slow disk.
     async fn wait_briefly_until_applied(&self) {
         let now_ms = || elapsed_ms_rounded_up(self.clock_start, Instant::now());
         let is_late = now_ms() < self.late_until_ms.load(Ordering::Relaxed);

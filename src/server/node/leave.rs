@@ -71,8 +71,8 @@ impl Membership {
         successor::ranking(&now, earlier_commit).first().map(|member| member.id)
     }
 
-    /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that they
-    /// get no errors. The process ends after the removal. Nothing more is proposed after this future was dropped.
+    /// Removes this member from its cluster. Before that, `drain_clients` sends its clients to other members, so that
+    /// they get no errors. The process ends after the removal. Nothing more is proposed after this future was dropped.
     pub async fn leave(&self, drain_clients: impl AsyncFnOnce()) -> Result<(), Error> {
         self.local.is_stopping.store(true, Relaxed);
         let is_stopping = ClearOnDrop(&self.local.is_stopping);
@@ -119,8 +119,8 @@ impl Membership {
         }
     }
 
-    /// Returns a caller that does not wait long, because the leader drops a removal without a response while another one is
-    /// in progress. Raft drops a request at its deadline, so it cannot be proposed much later.
+    /// Returns a caller that does not wait long, because the leader drops a removal without a response while another
+    /// one is in progress. Raft drops a request at its deadline, so it cannot be proposed much later.
     pub(super) fn short_call(&self) -> Caller {
         let mut caller = Caller::MEMBER;
         caller.deadline = Some(Instant::now() + 2 * self.local.settings.election_timeout);
@@ -128,7 +128,8 @@ impl Membership {
     }
 }
 
-/// Repeats a step of leaving. The cluster can be unhealthy for a moment, for example because another member has just left.
+/// Repeats a step of leaving. The cluster can be unhealthy for a moment, for example because another member has just
+/// left.
 async fn retry_until<F>(deadline: Instant, step: impl Fn() -> F) -> Result<(), Error>
 where
     F: Future<Output = Result<(), Error>>,

@@ -1,7 +1,8 @@
 //! Membership changes.
 //!
-//! The member that receives a request checks its connections to the other members, and their disks (`--strict-reconfig-check`). The
-//! applier checks the rules that depend only on the member list, because their result is the same on every member.
+//! The member that receives a request checks its connections to the other members, and their disks
+//! (`--strict-reconfig-check`). The applier checks the rules that depend only on the member list, because their result
+//! is the same on every member.
 
 use std::{
     collections::BTreeMap,
@@ -93,8 +94,8 @@ impl Membership {
         self.local.change_members(caller, change).await
     }
 
-    /// Returns the limit for the addition of a learner. A member with one of the `replaced_urls` is removed before that, so
-    /// its settings do not count.
+    /// Returns the limit for the addition of a learner. A member with one of the `replaced_urls` is removed before
+    /// that, so its settings do not count.
     fn learner_limit(&self, members: &Members, replaced_urls: &[String], is_automatic: bool) -> LearnerLimit {
         let replaced = members.with_any_url(replaced_urls).map(|member| member.id);
         let others = self.local.mark_support(members.iter().filter(|member| Some(member.id) != replaced));
@@ -109,7 +110,8 @@ impl Membership {
         self.local.require_root(caller).await?;
         let check_and_remove = || async {
             self.check_reconfig(|voters| voters.may_remove(id))?;
-            // A voter that runs can help to commit its own removal. So the commit does not prove that the others have a quorum.
+            // A voter that runs can help to commit its own removal. So the commit does not prove that the others have a
+            // quorum.
             let is_voter = self.local.view.load().members.get(id).is_some_and(|member| !member.is_learner);
             let is_running = || id == self.local.settings.member_id || self.local.connected_since(id).is_some();
             if is_voter && is_running() {
@@ -205,7 +207,8 @@ impl Membership {
         let is_voter = self.local.view.load().members.get(id).is_some_and(|member| !member.is_learner);
         let is_behind = learner_index * 10 < own_index * IN_SYNC_TENTHS;
         if !is_voter && is_behind {
-            // A new leader does not know the learner's log until the learner responds. `NotLeader` lets the caller retry.
+            // A new leader does not know the learner's log until the learner responds. `NotLeader` lets the caller
+            // retry.
             let timeout = self.local.settings.election_timeout;
             let is_new = self.local.raft_status.leader_since().is_some_and(|since| since.elapsed() < timeout);
             let is_unknown = is_new && learner_index == 0 && self.local.connected_since(id).is_some();
@@ -215,8 +218,8 @@ impl Membership {
         self.local.change_members(caller, Change::Promote(id)).await
     }
 
-    /// Adds a member without data as a learner, at its own request. If a member with the same URL is listed and was started
-    /// before, its data is lost. It is then removed first.
+    /// Adds a member without data as a learner, at its own request. If a member with the same URL is listed and was
+    /// started before, its data is lost. It is then removed first.
     pub async fn admit(&self, peer_urls: Vec<String>, as_standby: bool) -> Result<Members, Error> {
         let caller = &Caller::MEMBER;
         let peer_urls = parse_peer_urls(&peer_urls).ok_or(Invalid::MemberUrls)?;
@@ -301,15 +304,16 @@ impl Membership {
         self.local.peer_client.reports(&others, REPORT_TIMEOUT).await
     }
 
-    /// Fails unless a quorum of the voters without the member `id` has just reported that it can store entries. Does nothing
-    /// without `--strict-reconfig-check`.
+    /// Fails unless a quorum of the voters without the member `id` has just reported that it can store entries. Does
+    /// nothing without `--strict-reconfig-check`.
     pub(super) fn check_removal(&self, id: u64, reports: &BTreeMap<u64, MemberReport>) -> Result<(), Error> {
         let is_healthy = |id| reports.get(&id).is_some_and(can_store);
         self.check_reconfig(|voters| Voters { is_healthy: &is_healthy, ..*voters }.have_quorum_without(id))
     }
 
-    /// Fails unless the voters that sync a new entry pass `check`. A member whose disk stalls still answers and applies, and
-    /// in a quiet cluster it does not even know of the stall. Does nothing without `--strict-reconfig-check`.
+    /// Fails unless the voters that sync a new entry pass `check`. A member whose disk stalls still answers and
+    /// applies, and in a quiet cluster it does not even know of the stall. Does nothing without
+    /// `--strict-reconfig-check`.
     pub(super) async fn check_disks(&self, check: impl Fn(&Voters) -> Result<(), UnsafeChange>) -> Result<(), Error> {
         let local = &self.local;
         if !local.settings.strict_reconfig_check || local.view.load().members.voter_count() == 1 {

@@ -1,14 +1,14 @@
 //! The operations of a member for clients, other members and its own actors.
 //!
-//! [`Node`] has a part for each service: keys, leases, members, users, maintenance, and so on. Each operation checks its
-//! request, proposes it or reads from a view, and returns the same response as etcd. All parts use the [`LocalMember`], which
-//! identifies callers, proposes requests and selects views. Each call has a [`Caller`]. gRPC handlers, HTTP endpoints,
-//! actors and tests all call these operations, so the rules for requests exist only once.
+//! [`Node`] has a part for each service: keys, leases, members, users, maintenance, and so on. Each operation checks
+//! its request, proposes it or reads from a view, and returns the same response as etcd. All parts use the
+//! [`LocalMember`], which identifies callers, proposes requests and selects views. Each call has a [`Caller`]. gRPC
+//! handlers, HTTP endpoints, actors and tests all call these operations, so the rules for requests exist only once.
 //!
 //! Dropping the future of a call cancels it. A request that is already in the log still takes effect.
 //!
-//! Admission control is in `admission`. The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the start and stop of a member are in
-//! `lifecycle`.
+//! Admission control is in `admission`. The status codes and streams of gRPC are in `api`, HTTP is in `http`, and the
+//! start and stop of a member are in `lifecycle`.
 
 pub(crate) mod actors;
 mod answer;
@@ -107,12 +107,13 @@ pub struct Node {
     pub tracing: Option<Tracing>,
     /// Set when this member has been removed from its cluster, so that it stops.
     pub removed: Arc<SetOnce<()>>,
-    /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others wait.
+    /// Set when this member has joined its cluster. Until then, only requests about its state are answered. Others
+    /// wait.
     pub has_joined: Arc<SetOnce<()>>,
 }
 
-/// The senders and published values of a member. They are created before its actors, so that these can start in any order.
-/// Each actor gets only those that it needs.
+/// The senders and published values of a member. They are created before its actors, so that these can start in any
+/// order. Each actor gets only those that it needs.
 #[derive(Clone)]
 pub struct Handles {
     pub settings: Settings,

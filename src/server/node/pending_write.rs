@@ -1,7 +1,7 @@
 //! Notes who has made a write, for `actdctl blame` and the audit log.
 //!
-//! A request that is in the log takes effect even if its client disconnects. So a task then waits for the answer in place
-//! of the caller. Otherwise a client could hide its writes, or exceed its budgets, by canceling them.
+//! A request that is in the log takes effect even if its client disconnects. So a task then waits for the answer in
+//! place of the caller. Otherwise a client could hide its writes, or exceed its budgets, by canceling them.
 
 use std::sync::{
     Arc,

@@ -49,8 +49,8 @@ impl LocalMember {
         }
     }
 
-    /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call. `token` must be `None`
-    /// while authentication is disabled.
+    /// Returns the owner of a call. `token` and `forwarded_for` are from the headers of the call. `token` must be
+    /// `None` while authentication is disabled.
     pub fn owner(&self, connection: &ConnectionOwner, token: Option<&str>, forwarded_for: Option<&str>) -> Owner {
         connection.of_request(&self.accounts.owners, token, forwarded_for, |token| match self.token_user(token) {
             Ok(Some(User::Named { name, .. })) => Some(name),
@@ -143,8 +143,8 @@ impl LocalMember {
         Ok(view)
     }
 
-    /// Checks a caller that has passed [`Self::checked_view`] with a newer view, as if its call had only just arrived. Meanwhile,
-    /// authentication may have been enabled, or the caller may have lost its token or its role.
+    /// Checks a caller that has passed [`Self::checked_view`] with a newer view, as if its call had only just arrived.
+    /// Meanwhile, authentication may have been enabled, or the caller may have lost its token or its role.
     pub(super) fn check_again(
         &self,
         caller: &Caller,

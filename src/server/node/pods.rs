@@ -1,11 +1,14 @@
-//! With `--discovery-kubernetes`, the size of the StatefulSet decides which pods are members. The cluster removes a pod beyond
-//! that size if it does not answer. The preStop hook is not enough, because Kubernetes calls it only in a running pod.
+//! With `--discovery-kubernetes`, the size of the StatefulSet decides which pods are members. The cluster removes a pod
+//! beyond that size if it does not answer. The preStop hook is not enough, because Kubernetes calls it only in a
+//! running pod.
 //!
-//! Every member does this while another one is not connected (`membership`), and before it leaves. Two members that remove the
-//! same one do no harm.
+//! Every member does this while another one is not connected (`membership`), and before it leaves. Two members that
+//! remove the same one do no harm.
 //!
-//! - **Kubernetes does not answer, or the size is 0.** Nothing is removed. Only this job and a request to leave wait for it.
-//! - **The size grows again** between the answer and the removal. The new pod learns that it was removed, and joins as a new member.
+//! - **Kubernetes does not answer, or the size is 0.** Nothing is removed. Only this job and a request to leave wait
+//!   for it.
+//! - **The size grows again** between the answer and the removal. The new pod learns that it was removed, and joins as
+//!   a new member.
 //! - **There is no quorum.** Nothing is removed, and the member reports the size at which the voters would run again.
 
 use actd_kit::{

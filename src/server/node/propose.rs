@@ -116,8 +116,8 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Proposes a change of the cluster's limits as `user`, whom the caller has authenticated. It waits for no budget, and for
-    /// no other write.
+    /// Proposes a change of the cluster's limits as `user`, whom the caller has authenticated. It waits for no budget,
+    /// and for no other write.
     pub(crate) async fn change_limits(
         self: &Arc<Self>,
         caller: &Caller,
@@ -139,8 +139,8 @@ impl LocalMember {
         self.propose_change(caller, change, None).await
     }
 
-    /// Proposes a membership change that this member has decided as the leader of `term`. Raft rejects the proposal if this
-    /// member no longer leads in that term.
+    /// Proposes a membership change that this member has decided as the leader of `term`. Raft rejects the proposal if
+    /// this member no longer leads in that term.
     pub(super) async fn change_members_as_leader(
         self: &Arc<Self>,
         term: u64,
@@ -149,8 +149,8 @@ impl LocalMember {
         self.propose_change(&Caller::MEMBER, change, Some(term)).await
     }
 
-    /// Proposes the removal of this member. Raft rejects the proposal if this member leads, because a leader that removes
-    /// itself loses the writes that etcd members have forwarded to it.
+    /// Proposes the removal of this member. Raft rejects the proposal if this member leads, because a leader that
+    /// removes itself loses the writes that etcd members have forwarded to it.
     pub(super) async fn remove_self_as_follower(self: &Arc<Self>, caller: &Caller) -> Result<Members, Error> {
         self.propose_change(caller, Change::Remove(self.settings.member_id), Some(NOT_LEADER)).await
     }

@@ -37,8 +37,8 @@ impl LocalMember {
         }
     }
 
-    /// Returns the newest view, unless this member has not caught up since its start. Requests arrive that early only if
-    /// its disk is almost full. The only voter cannot have missed a write.
+    /// Returns the newest view, unless this member has not caught up since its start. Requests arrive that early only
+    /// if its disk is almost full. The only voter cannot have missed a write.
     fn serializable_view(&self) -> Result<Arc<View>, Error> {
         let view = self.view.load_full();
         let voters = || view.members.iter().filter(|member| !member.is_learner).map(|member| member.id);

@@ -35,7 +35,8 @@ pub(crate) struct ReadId {
 }
 
 impl ReadId {
-    /// A linearizable read has the same id as a serializable one, so that later serializable reads can use its response.
+    /// A linearizable read has the same id as a serializable one, so that later serializable reads can use its
+    /// response.
     pub(crate) fn of(request: &RangeRequest) -> Self {
         let encoded_request = RangeRequest { serializable: true, ..request.clone() }.encode_to_vec().into();
         Self { is_single_key: request.range_end.is_empty(), key: request.key.clone(), encoded_request }

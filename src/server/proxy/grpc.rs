@@ -190,7 +190,8 @@ impl Proxy {
         let proxy = &self;
         let call =
             IncomingCall { request, client: client.clone(), receive_bytes_max: REQUEST_BYTES_MAX, allows_gzip: false };
-        /// A handler that only calls the client. Unlike [`Self::forward`], this uses the namespace and repeats the call.
+        /// A handler that only calls the client. Unlike [`Self::forward`], this uses the namespace and repeats the
+        /// call.
         macro_rules! ask_cluster {
             ($method:ident) => {
                 call.unary(move |request| async move {

@@ -1,5 +1,6 @@
-//! The Lease service of the gRPC proxy. For each lease, only one renewal is on its way to the cluster. The requests that
-//! arrive meanwhile share the next one. They must not share the running one, whose TTL may have begun before they were sent.
+//! The Lease service of the gRPC proxy. For each lease, only one renewal is on its way to the cluster. The requests
+//! that arrive meanwhile share the next one. They must not share the running one, whose TTL may have begun before they
+//! were sent.
 
 use std::{collections::HashMap, time::Duration};
 

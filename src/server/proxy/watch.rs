@@ -4,7 +4,8 @@
 //! starts with a separate watch on the cluster. Once this watch has caught up, the watcher moves to the shared watch,
 //! and the separate watch is closed.
 //!
-//! Watchers share the bytes of long events, too. While their memory is used up, no further ones are read from the cluster.
+//! Watchers share the bytes of long events, too. While their memory is used up, no further ones are read from the
+//! cluster.
 
 use std::{
     collections::HashMap,
@@ -42,7 +43,8 @@ use crate::api::{body, incoming::ResponseStream};
 /// Maximum number of responses that are queued for a client. If the queue is full, the client is too slow and its
 /// stream is closed.
 const RESPONSES_MAX: usize = 1024;
-/// Responses from this size on pass one at a time if memory is short, so that they never delay the event of a single put.
+/// Responses from this size on pass one at a time if memory is short, so that they never delay the event of a single
+/// put.
 const LARGE_REVISION_BYTES: usize = 4 << 20;
 
 /// The queue of responses for one client.

@@ -17,8 +17,8 @@ use tonic::Code;
 use super::metrics::Handles;
 
 const CODES: usize = 17;
-/// `rate` misses the first increase of a new series, so these services have all status codes from the start. For the others, that
-/// would be over 600 series that are almost always 0.
+/// `rate` misses the first increase of a new series, so these services have all status codes from the start. For the
+/// others, that would be over 600 series that are almost always 0.
 const MAIN_SERVICES: [&str; 3] = ["etcdserverpb.KV", "etcdserverpb.Watch", "etcdserverpb.Lease"];
 
 #[derive(Debug)]

@@ -1,4 +1,5 @@
-//! Adds up the [stages](actd_store::request::stages) of calls, events and handshakes, and decides which of them were slow.
+//! Adds up the [stages](actd_store::request::stages) of calls, events and handshakes, and decides which of them were
+//! slow.
 //!
 //! One of them is slow if one of its stages exceeds 25 ms. Some stages may take longer:
 //!
@@ -8,8 +9,8 @@
 //! | `replicate` | the usual time for a quorum more. A read gets it twice, because it may wait for the read round in progress |
 //! | `client` | more for large messages. If it exceeds that, the client is slow, and not the member |
 //!
-//! Anybody can make calls fail, and must neither fake nor hide slow calls with them. So a failed call counts only if it was slow and has
-//! timed out.
+//! Anybody can make calls fail, and must neither fake nor hide slow calls with them. So a failed call counts only if it
+//! was slow and has timed out.
 
 use std::{
     sync::{

@@ -79,7 +79,8 @@ pub struct InitialCluster {
 }
 
 impl InitialCluster {
-    /// Parses the value of `--initial-cluster`, for example `a=http://h:1,a=http://h:2,b=http://i:1`. URLs get their normal form.
+    /// Parses the value of `--initial-cluster`, for example `a=http://h:1,a=http://h:2,b=http://i:1`. URLs get their
+    /// normal form.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let mut members: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pair in text.split(',').filter(|pair| !pair.is_empty()) {

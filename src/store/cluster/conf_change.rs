@@ -12,8 +12,8 @@ use super::{Member, json, members::MemberJson, repair::Replacement};
 pub enum Change {
     /// Adds a member. It becomes a learner if `is_learner` is set, otherwise a voter.
     Add(Member),
-    /// Adds a learner. The entry is marked with the `--max-learners` of the proposing member, which the appliers use instead
-    /// of their own. See [`super::learners`].
+    /// Adds a learner. The entry is marked with the `--max-learners` of the proposing member, which the appliers use
+    /// instead of their own. See [`super::learners`].
     AddWithLimit {
         learner: Member,
         learners_max: usize,
@@ -26,8 +26,8 @@ pub enum Change {
         peer_urls: Vec<String>,
     },
     Remove(u64),
-    /// Removes a member, and records that a standby must take its place. For etcd this is an ordinary removal, because etcd
-    /// does not read the context of removals.
+    /// Removes a member, and records that a standby must take its place. For etcd this is an ordinary removal, because
+    /// etcd does not read the context of removals.
     Replace(Replacement),
 }
 

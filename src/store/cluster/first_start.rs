@@ -1,5 +1,5 @@
-//! Decides how a member without data begins with `--initial-cluster-state=auto`: it creates a cluster, joins one, or waits.
-//! `server::auto_join` asks the others and passes their answers to [`FirstStart`], several times a second.
+//! Decides how a member without data begins with `--initial-cluster-state=auto`: it creates a cluster, joins one, or
+//! waits. `server::auto_join` asks the others and passes their answers to [`FirstStart`], several times a second.
 //!
 //! **Creating** needs the [`Consent`] of all initial members. A member consents only if it finds no sign of an existing
 //! cluster:
@@ -8,9 +8,10 @@
 //! - This member has waited so long that all members with data would have called it.
 //! - `--backup-url` contains no backup.
 //!
-//! **An initial id** belongs only to the data directory that has given its consent. Each directory has a random token, which
-//! is synced before it is sent, and deleted before the member first votes. The cluster remembers the tokens in
-//! [`Identity::founders`]. So a member that was slow or killed can still take its id, and one that lost its disk cannot.
+//! **An initial id** belongs only to the data directory that has given its consent. Each directory has a random token,
+//! which is synced before it is sent, and deleted before the member first votes. The cluster remembers the tokens in
+//! [`Identity::founders`]. So a member that was slow or killed can still take its id, and one that lost its disk
+//! cannot.
 //!
 //! **Joining** needs a quorum of exactly one cluster. The member then gets a new id (`repair::admit`).
 

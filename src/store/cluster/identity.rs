@@ -1,8 +1,9 @@
 //! Tells apart clusters that have the same cluster id.
 //!
-//! etcd's ids are hashes of the configuration. So a cluster that is created again, restored or recovered has the ids of the
-//! earlier one, and raft would mix their logs. Each of them therefore has an [`Identity`] of its own. Members send it with
-//! every request and response, and refuse members with another one. A missing value counts as unknown, never as different.
+//! etcd's ids are hashes of the configuration. So a cluster that is created again, restored or recovered has the ids of
+//! the earlier one, and raft would mix their logs. Each of them therefore has an [`Identity`] of its own. Members send
+//! it with every request and response, and refuse members with another one. A missing value counts as unknown, never as
+//! different.
 //!
 //! **Where it comes from.**
 //! - The first entry in which a member publishes its name has a random request id. The initial members take it as the
@@ -14,13 +15,14 @@
 //! - If etcd has created the cluster, the leader chooses one when all members say that they have none.
 //! - `actdctl recover` and `--force-new-cluster` choose a new one, and record where the survivor's log has ended.
 //!
-//! **After a recovery**, a member of the earlier cluster gives up its data only if the survivor had all entries that this
-//! member knows to be committed. Otherwise it keeps its data, and both sides report the split until an operator ends it.
+//! **After a recovery**, a member of the earlier cluster gives up its data only if the survivor had all entries that
+//! this member knows to be committed. Otherwise it keeps its data, and both sides report the split until an operator
+//! ends it.
 //!
-//! **A member whose flags name only itself** creates an empty cluster after it has lost its data. So it stops serving if all of
-//! this is true: it has [created its cluster alone](CREATED_ALONE_FILE), it has never had another member, and a caller with a
-//! trusted certificate leads to a quorum that [lists it](belongs_to). It then keeps its data, and [waits](STOPPED_FILE) until an
-//! operator chooses a side. In all other cases it only reports the split.
+//! **A member whose flags name only itself** creates an empty cluster after it has lost its data. So it stops serving
+//! if all of this is true: it has [created its cluster alone](CREATED_ALONE_FILE), it has never had another member, and
+//! a caller with a trusted certificate leads to a quorum that [lists it](belongs_to). It then keeps its data, and
+//! [waits](STOPPED_FILE) until an operator chooses a side. In all other cases it only reports the split.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -104,7 +106,8 @@ impl Identity {
         Self { random, first_revision: self.first_revision, founders: Vec::new(), recoveries }
     }
 
-    /// Returns the point at which this cluster was recovered from `earlier`, or `None` if it does not come from that one.
+    /// Returns the point at which this cluster was recovered from `earlier`, or `None` if it does not come from that
+    /// one.
     pub fn recovered_from(&self, earlier: &Self) -> Option<RecoveryPoint> {
         let point = self.recoveries.iter().find(|point| point.parent == earlier.random);
         point.filter(|_| self.first_revision == earlier.first_revision).copied()
@@ -116,8 +119,8 @@ impl Identity {
         (self.random == 0 && self.first_revision != 0).then(|| Self { random: request_id, ..self.clone() })
     }
 
-    /// Returns the identity that a leader gives to a cluster without one. `reported` has an entry for each member: its identity,
-    /// or `None` if it has not answered or does not know identities.
+    /// Returns the identity that a leader gives to a cluster without one. `reported` has an entry for each member: its
+    /// identity, or `None` if it has not answered or does not know identities.
     pub fn of_older_cluster(random: u64, reported: &[Option<Self>]) -> Option<Self> {
         // The first revision is unknown. Use 1: most clusters begin empty, and a later restore then has another one.
         let is_unknown = |identity: &Option<Self>| identity.as_ref() == Some(&Self::default());

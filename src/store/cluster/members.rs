@@ -18,8 +18,9 @@ pub struct Member {
     pub id: u64,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// Whether this learner has added itself as a standby. So a leader can tell a dead standby from the learner of an operator.
-    /// It is not set by `member add`, even if that learner then starts with `--standby`, nor in a store that comes from etcd.
+    /// Whether this learner has added itself as a standby. So a leader can tell a dead standby from the learner of an
+    /// operator. It is not set by `member add`, even if that learner then starts with `--standby`, nor in a store that
+    /// comes from etcd.
     pub is_standby: bool,
     /// The name of the member. A member that was added to a running cluster has no name until it has started and
     /// published its name. Initial members have their name from the beginning.
@@ -227,9 +228,9 @@ impl Members {
         self.0.cluster_version
     }
 
-    /// Returns the storage version, which is reported to clients and written to snapshots. It equals the cluster version,
-    /// so that every member can read the data. Returns `None` if the cluster version is not set or is below 3.6,
-    /// because older releases have no storage version.
+    /// Returns the storage version, which is reported to clients and written to snapshots. It equals the cluster
+    /// version, so that every member can read the data. Returns `None` if the cluster version is not set or is below
+    /// 3.6, because older releases have no storage version.
     pub fn storage_version(&self) -> Option<Version> {
         self.0.cluster_version.filter(|version| *version >= FIRST_STORAGE_VERSION)
     }

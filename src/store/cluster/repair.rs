@@ -38,8 +38,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Change, Member, Members, Refusal};
 
-/// The record of a member that the cluster has removed in order to replace it. It is part of the log entry, in a field that
-/// etcd ignores, and is stored with the id of the removed member.
+/// The record of a member that the cluster has removed in order to replace it. It is part of the log entry, in a field
+/// that etcd ignores, and is stored with the id of the removed member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
     pub id: u64,
@@ -50,8 +50,8 @@ pub struct Replacement {
     /// Why the member was removed, in words that follow its name: `was gone for 600 s`.
     pub reason: String,
     pub unix_secs: u64,
-    /// Standbys are promoted until the cluster has this number of voters. Set to 0 when the number is reached, or when an
-    /// operator removes a voter.
+    /// Standbys are promoted until the cluster has this number of voters. Set to 0 when the number is reached, or when
+    /// an operator removes a voter.
     pub voters_wanted: usize,
 }
 
@@ -154,8 +154,8 @@ impl Repair {
         Self { tick_ms, replace_after_ms, election_ticks, previous: None, snapshots: BTreeMap::new() }
     }
 
-    /// Returns the change that `leader` must propose now. Must be called regularly, and not before the previous proposal has
-    /// ended. `members` must be read after `leader`, so that it contains all earlier changes.
+    /// Returns the change that `leader` must propose now. Must be called regularly, and not before the previous
+    /// proposal has ended. `members` must be read after `leader`, so that it contains all earlier changes.
     pub fn next_change(
         &mut self,
         leader: &Leader,
@@ -194,7 +194,8 @@ impl Repair {
             if members.missing_voters() > 0 {
                 return has_quorum(live_voters + 1, members.voter_count() + 1).then_some(Change::Promote(standby.id));
             }
-            // A voter that has never started is not gone. An operator has added it, and may still be preparing its machine.
+            // A voter that has never started is not gone. An operator has added it, and may still be preparing its
+            // machine.
             let started = voters().filter(|member| member.is_started());
             let gone = started.filter_map(|member| Some((self.absence(follower(member.id)?)?, member)));
             if let Some((absence, gone)) = gone.max_by_key(|(absence, _)| absence.ms) {
@@ -267,8 +268,8 @@ pub fn has_place_for_successor(
 /// The next step for a member without data that asks to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The member is listed as a learner that has never started. An operator has added it, or the response to an earlier
-    /// request was lost.
+    /// The member is listed as a learner that has never started. An operator has added it, or the response to an
+    /// earlier request was lost.
     Listed,
     /// A member with the same URL has lost its data, and must be removed first.
     Remove(Change),
@@ -352,8 +353,8 @@ pub struct Recovery {
     /// Always [`Self::FORMAT`]. A member ignores other requests.
     pub format: u32,
     pub member_id: u64,
-    /// The end of the member's log that the operator has seen. Every new leader appends an entry, so the request is void
-    /// as soon as this member hears from a quorum again.
+    /// The end of the member's log that the operator has seen. Every new leader appends an entry, so the request is
+    /// void as soon as this member hears from a quorum again.
     pub last_index: u64,
     /// The learners that are standbys.
     pub standbys: Vec<u64>,
@@ -367,8 +368,8 @@ impl Recovery {
     pub const ACCEPTED_FILE: &str = "recover.accepted.json";
     pub const FORMAT: u32 = 1;
 
-    /// Returns the changes that leave this member as the only one. Voters and standbys can then return as standbys, until
-    /// the cluster has as many voters as before.
+    /// Returns the changes that leave this member as the only one. Voters and standbys can then return as standbys,
+    /// until the cluster has as many voters as before.
     pub fn changes(&self, members: &Members) -> Vec<Change> {
         let own = members.get(self.member_id).filter(|own| own.is_learner).map(|own| Change::Promote(own.id));
         let others = members.iter().filter(|member| member.id != self.member_id).map(|member| {

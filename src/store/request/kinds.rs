@@ -2,7 +2,8 @@
 //!
 //! To add a kind, add it to the list in this file. The compiler then reports every place that must handle it: the log
 //! format ([`super::log_format`]), the metrics, the tracing spans (`node::span_attributes`), the audit log
-//! (`node::audit`), the permission, the needed space and the alarms (`apply::rules`), and its execution (`apply::core`).
+//! (`node::audit`), the permission, the needed space and the alarms (`apply::rules`), and its execution
+//! (`apply::core`).
 
 use std::sync::Arc;
 

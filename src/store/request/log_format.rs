@@ -4,7 +4,8 @@
 //! An entry contains the protobuf message `InternalRaftRequest`, which has an optional field for each kind of request.
 //! Exactly one of them is set. Writes to v2 keys have a message of their own, see [`v2`].
 //!
-//! An entry that cannot be decoded ends the process, at each start. So the decoder accepts all that etcd applies, see [`protobuf`].
+//! An entry that cannot be decoded ends the process, at each start. So the decoder accepts all that etcd applies, see
+//! [`protobuf`].
 
 mod deep_txn;
 mod v2;
@@ -98,8 +99,8 @@ macro_rules! fields {
     };
 }
 
-// The numbers of the fields in `InternalRaftRequest`. No member writes an entry with several requests. Like etcd, actd would
-// apply the one that comes first here.
+// The numbers of the fields in `InternalRaftRequest`. No member writes an entry with several requests. Like etcd, actd
+// would apply the one that comes first here.
 fields! {
     3: Range,
     1013: AuthStatus,
@@ -152,8 +153,8 @@ impl LoggedRequest {
         Self::decode_current(data)
     }
 
-    /// Decodes an entry that another member proposes. Returns `None` for those that would end some releases of etcd or actd,
-    /// even if [`Self::decode`] accepts them.
+    /// Decodes an entry that another member proposes. Returns `None` for those that would end some releases of etcd or
+    /// actd, even if [`Self::decode`] accepts them.
     pub(crate) fn decode_proposal(data: &Bytes) -> Option<Self> {
         if is_v2_request(data.clone()) {
             return v2::decode(data).ok();

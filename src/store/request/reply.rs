@@ -3,8 +3,8 @@
 //! Callers wait in RPC runtimes. All answers of a batch for the same runtime are sent in one message. So a batch wakes
 //! each runtime only once, and not once per request.
 //!
-//! The permit of a request travels with its answer, and is released in the caller's runtime, even if the caller no longer
-//! waits. So neither raft nor the applier locks the caller's gate.
+//! The permit of a request travels with its answer, and is released in the caller's runtime, even if the caller no
+//! longer waits. So neither raft nor the applier locks the caller's gate.
 
 use std::{
     sync::{

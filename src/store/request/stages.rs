@@ -1,13 +1,15 @@
 //! Measures where the time of one call goes. The same measurement serves for watch events and TLS handshakes.
 //!
-//! **There are no gaps.** A call is in exactly one [`Stage`] at any moment, from its socket until its response is handed to HTTP/2.
-//! Whoever passes it on names the next stage, and the time since the last change counts for the previous one. So a call that is
-//! canceled ends in the stage in which it was waiting. Time in which the process did not run counts as [`Stage::Frozen`] instead.
+//! **There are no gaps.** A call is in exactly one [`Stage`] at any moment, from its socket until its response is
+//! handed to HTTP/2. Whoever passes it on names the next stage, and the time since the last change counts for the
+//! previous one. So a call that is canceled ends in the stage in which it was waiting. Time in which the process did
+//! not run counts as [`Stage::Frozen`] instead.
 //!
-//! The handler of a call finds its [`Stages`] through the task ([`scope`]). Raft and the applier get them with the channel for the
-//! reply. Only one of them works on a call at a time, so the atomic fields need no order.
+//! The handler of a call finds its [`Stages`] through the task ([`scope`]). Raft and the applier get them with the
+//! channel for the reply. Only one of them works on a call at a time, so the atomic fields need no order.
 //!
-//! `actd_server::telemetry::stages` adds up the results, and `actd_control::monitor::problems::slow_requests` draws the conclusions.
+//! `actd_server::telemetry::stages` adds up the results, and `actd_control::monitor::problems::slow_requests` draws the
+//! conclusions.
 
 use std::{
     fmt,
@@ -173,7 +175,8 @@ impl Stages {
         current
     }
 
-    /// Counts the time until `end` as `stage`, as far as it is not counted yet. For stages that are known only afterwards.
+    /// Counts the time until `end` as `stage`, as far as it is not counted yet. For stages that are known only
+    /// afterwards.
     pub fn count_as(&self, stage: Stage, end: Instant) {
         let end_nanos = end.saturating_duration_since(self.start).as_nanos() as u64;
         let Some(nanos) = end_nanos.checked_sub(self.counted_until.load(Relaxed)) else { return };

@@ -10,8 +10,9 @@ use super::{
 /// A list of writes that are committed together. After a crash, either all or none of them exist.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBatch {
-    /// Bucket, key and value of each write, except packed rows. A value of `None` deletes the row. If there are several writes
-    /// to a row, only the last one takes effect. Keys of `Bucket::Key` must be higher than those of earlier checkpoints.
+    /// Bucket, key and value of each write, except packed rows. A value of `None` deletes the row. If there are several
+    /// writes to a row, only the last one takes effect. Keys of `Bucket::Key` must be higher than those of earlier
+    /// checkpoints.
     pub writes: Vec<(Bucket, Bytes, Option<Bytes>)>,
     /// The keys and sizes of rows of `Bucket::Key` that are deleted. They must not be written again.
     pub deleted_rows: Vec<(Bytes, u32)>,
@@ -41,7 +42,8 @@ impl WriteBatch {
         self.writes.push((bucket, key.into(), None));
     }
 
-    /// Packs all further rows of `Bucket::Key`, which saves much memory if they are small. They must be new, and in ascending order.
+    /// Packs all further rows of `Bucket::Key`, which saves much memory if they are small. They must be new, and in
+    /// ascending order.
     pub(crate) fn pack_rows(&mut self) {
         self.packed.get_or_insert(PackedRows { position: self.writes.len(), rows: Packer::default() });
     }

@@ -23,8 +23,8 @@ const OUTDATED_BYTES_MAX: u64 = 4 << 20;
 /// Free disk space that a write needs for the engine's own files and for a manifest.
 const SPARE_BYTES: u64 = 512 << 10;
 
-/// Describes the store after a checkpoint or a rewrite. This is the first row of its file. A [`ManifestRow`] follows for
-/// each row of the other buckets.
+/// Describes the store after a checkpoint or a rewrite. This is the first row of its file. A [`ManifestRow`] follows
+/// for each row of the other buckets.
 #[derive(Message)]
 struct Manifest {
     /// If this is false, `pieces` and the rows are only the changes since the previous manifest.
@@ -99,7 +99,8 @@ pub(super) struct Manifests {
     last_number: u64,
     /// The last complete manifest, and the later ones.
     needed: Vec<WrittenManifest>,
-    /// Set if writing the last manifest failed. It may be on disk anyway, so no file is deleted until a later one succeeds.
+    /// Set if writing the last manifest failed. It may be on disk anyway, so no file is deleted until a later one
+    /// succeeds.
     is_uncertain: bool,
     /// The files of replaced pieces that readers may still use. These references are always the last ones.
     pub replaced: Vec<Arc<PieceFile>>,
@@ -301,8 +302,8 @@ impl<F: Files> PieceStorage<F> {
         free_bytes.saturating_sub(self.checkpoint_bytes()) / 9 * 8
     }
 
-    /// Fixes the content of a checkpoint: all changes that were committed before this call. Returns their applied index. The
-    /// log must have this entry before [`Self::finish_checkpoint`] is called.
+    /// Fixes the content of a checkpoint: all changes that were committed before this call. Returns their applied
+    /// index. The log must have this entry before [`Self::finish_checkpoint`] is called.
     pub fn begin_checkpoint(&self) -> Result<u64, Error> {
         let _only_writer = self.manifests()?;
         assert_eq!(self.state.load().writing.memory_bytes, 0, "the previous checkpoint must be finished");
@@ -329,7 +330,8 @@ impl<F: Files> PieceStorage<F> {
         let result = self.write_checkpoint(&mut manifests);
         if let Err(Error::Refused(_)) = result {
             sim::count_branch("the disk fills up during a checkpoint");
-            // A concurrent commit makes `rcu` repeat the merge. This ends, because the applier stops when the memory is full.
+            // A concurrent commit makes `rcu` repeat the merge. This ends, because the applier stops when the memory is
+            // full.
             self.state.rcu(|state| State {
                 new: state.writing.followed_by(&state.new),
                 writing: Arc::default(),
@@ -385,13 +387,14 @@ impl<F: Files> PieceStorage<F> {
         Ok(())
     }
 
-    /// Drops old manifests, replaced pieces without readers, and the remains of failed writes and of crashes. Returns their
-    /// files, which the caller must delete.
+    /// Drops old manifests, replaced pieces without readers, and the remains of failed writes and of crashes. Returns
+    /// their files, which the caller must delete.
     pub(super) fn drop_unused_files(&self, manifests: &mut Manifests) -> Result<Vec<PathBuf>, Error> {
         if manifests.is_uncertain {
             self.replace_pieces(manifests, self.stored().pieces.clone())?;
         }
-        // IMPORTANT: close these files before the engine drops them. Afterwards, closing the last handle deletes a file.
+        // IMPORTANT: close these files before the engine drops them. Afterwards, closing the last handle deletes a
+        // file.
         let replaced_before = manifests.replaced.len();
         manifests.replaced.retain(|file| Arc::strong_count(file) > 1);
         manifests.has_unused_files |= manifests.replaced.len() < replaced_before;

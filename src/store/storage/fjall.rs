@@ -1,4 +1,5 @@
-//! The [`Files`] of a store on disk. The storage engine fjall 3.1 keeps the rows in sorted files, which it calls tables.
+//! The [`Files`] of a store on disk. The storage engine fjall 3.1 keeps the rows in sorted files, which it calls
+//! tables.
 //!
 //! ```text
 //! <dir>/format    name and version of this layout, and a random id of this store
@@ -7,16 +8,18 @@
 //! <dir>/rows/     files of fjall
 //! ```
 //!
-//! Each [`Space`] is a keyspace, and each write is one ingestion, so fjall's journal and memtables stay empty. The keys in
-//! the engine begin with the number of their piece or manifest. Numbers only grow, so tables never overlap, and the engine
-//! never merges them.
+//! Each [`Space`] is a keyspace, and each write is one ingestion, so fjall's journal and memtables stay empty. The keys
+//! in the engine begin with the number of their piece or manifest. Numbers only grow, so tables never overlap, and the
+//! engine never merges them.
 //!
-//! The engine has no thread of its own. Its worker would only move new tables to another level, and delete old lists of tables.
-//! Readers do not use the levels, and each write deletes the old lists itself. So only the store writer changes these files.
+//! The engine has no thread of its own. Its worker would only move new tables to another level, and delete old lists of
+//! tables. Readers do not use the levels, and each write deletes the old lists itself. So only the store writer changes
+//! these files.
 //!
 //! # What we know of fjall's inside
 //!
-//! Check each line before an upgrade of fjall or lsm-tree. The tests are in `fjall/tests.rs`, unless their path is given.
+//! Check each line before an upgrade of fjall or lsm-tree. The tests are in `fjall/tests.rs`, unless their path is
+//! given.
 //!
 //! | fact | needed by | test |
 //! |---|---|---|
@@ -246,8 +249,9 @@ impl Files for FjallFiles {
                 table.write(&engine_key[..], &value[..])?;
             }
             table.finish()?;
-            // IMPORTANT: delete old lists only here. After a failure, a power loss could bring one of them back. In `retain`,
-            // this would delete the dropped tables at once, although the store writer must delete them slowly.
+            // IMPORTANT: delete old lists only here. After a failure, a power loss could bring one of them back. In
+            // `retain`, this would delete the dropped tables at once, although the store writer must delete them
+            // slowly.
             Ok(keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), SeqNo::MAX)?)
         })?;
         Ok(Box::new(self.tables(space).remove(&number).expect("the engine lists what it has written")))
@@ -265,7 +269,8 @@ impl Files for FjallFiles {
             let range = run[0].to_be_bytes()..(run[run.len() - 1] + 1).to_be_bytes();
             self.change_list(space, || Ok(keyspace.tree.drop_range(range)?))?;
         }
-        // After a failed write, the engine's lists in memory and on disk may differ. A file stays if one of them names it.
+        // After a failed write, the engine's lists in memory and on disk may differ. A file stays if one of them names
+        // it.
         let mut listed: BTreeSet<_> = self.tables(space).values().flat_map(Tables::paths).collect();
         listed.extend(check::list_tables(keyspace.path())?.into_iter().map(|table| table.path));
         let dir = keyspace.path().join("tables");
@@ -358,7 +363,8 @@ pub(super) fn open_saved_index(dir: &Path) -> Option<File> {
     Some(file)
 }
 
-/// Returns the index of the last entry that a member has applied to the store in `dir`. 0 if there is none, or it is unknown.
+/// Returns the index of the last entry that a member has applied to the store in `dir`. 0 if there is none, or it is
+/// unknown.
 pub(super) fn read_applied(dir: &Path) -> u64 {
     let record = fs::read(dir.join(LAST_APPLIED_FILE)).unwrap_or_default();
     let applied = record.first_chunk().map(|index| u64::from_le_bytes(*index));

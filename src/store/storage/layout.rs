@@ -35,8 +35,8 @@ use super::{
     sync_dir,
 };
 
-/// Temporary directory of a restore, inside the data directory. The files of the member are moved out of it when they are
-/// complete, so that an interrupted restore leaves no incomplete member.
+/// Temporary directory of a restore, inside the data directory. The files of the member are moved out of it when they
+/// are complete, so that an interrupted restore leaves no incomplete member.
 pub const RESTORE_DIR: &str = "restoring";
 const CURRENT_FILE: &str = "CURRENT";
 const PROGRESS_FILE: &str = "APPLIED";
@@ -67,8 +67,8 @@ pub struct StoreDir {
 }
 
 impl StoreDir {
-    /// Opens the directory and takes its lock. Creates missing directories with mode 0700. Fails if the current store has
-    /// another format, so that the caller changes nothing in such a data directory.
+    /// Opens the directory and takes its lock. Creates missing directories with mode 0700. Fails if the current store
+    /// has another format, so that the caller changes nothing in such a data directory.
     pub fn open(data_dir: &Path) -> Result<Self, Error> {
         let root = data_dir.join("member/store");
         DirBuilder::new().recursive(true).mode(0o700).create(&root).map_err(|e| access_error(&root, e))?;
@@ -324,8 +324,8 @@ fn decode_progress(text: &str) -> Option<Progress> {
     (encode_progress(progress) == text).then_some(progress)
 }
 
-/// Removes the permissions of other users from a file, or from a directory and its content. A restored or copied store has the
-/// permissions that the umask of its creator allows.
+/// Removes the permissions of other users from a file, or from a directory and its content. A restored or copied store
+/// has the permissions that the umask of its creator allows.
 fn make_private(path: &Path) -> io::Result<()> {
     let metadata = std::fs::symlink_metadata(path)?;
     let mode = metadata.permissions().mode();

@@ -1,5 +1,5 @@
-//! Stores the state of a member as rows in buckets. Only this module uses the storage engine fjall. It does not interpret
-//! the content of rows: modules such as `mvcc`, `lease` and `auth` write and read them.
+//! Stores the state of a member as rows in buckets. Only this module uses the storage engine fjall. It does not
+//! interpret the content of rows: modules such as `mvcc`, `lease` and `auth` write and read them.
 //!
 //! # Design
 //!
@@ -7,16 +7,17 @@
 //!
 //! - **A commit** adds a batch to the changes in memory, without a lock, and publishes them as a new immutable
 //!   [state]. The commit itself writes no file. A little later, the applied index is saved in a small file, so that
-//!   a start after a crash can apply the log up to that index again. When the memory is [full](Backlog), the applier takes no
-//!   more entries.
-//! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB. Then it writes a **manifest**,
-//!   which is the commit point: the list of pieces, their **dead** (deleted) rows, and the changes of all other buckets.
-//!   These buckets are small, and stay in memory. Only entries that a checkpoint has stored may leave the log.
-//! - **A [rewrite]** copies the live rows of a few neighbouring pieces into a new one, so it needs room for one piece. It
-//!   drops only rows that a manifest lists as dead. The old pieces are deleted after a manifest has listed the new one, and
-//!   after their last reader.
-//! - **A reader** keeps the state of its start, and nothing that is written later ([`Snapshot`]). The state has a handle for
-//!   each piece, so a reader never waits for a write or a sync.
+//!   a start after a crash can apply the log up to that index again. When the memory is [full](Backlog), the applier
+//!   takes no more entries.
+//! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB. Then it writes a
+//!   **manifest**, which is the commit point: the list of pieces, their **dead** (deleted) rows, and the changes of all
+//!   other buckets. These buckets are small, and stay in memory. Only entries that a checkpoint has stored may leave
+//!   the log.
+//! - **A [rewrite]** copies the live rows of a few neighbouring pieces into a new one, so it needs room for one piece.
+//!   It drops only rows that a manifest lists as dead. The old pieces are deleted after a manifest has listed the new
+//!   one, and after their last reader.
+//! - **A reader** keeps the state of its start, and nothing that is written later ([`Snapshot`]). The state has a
+//!   handle for each piece, so a reader never waits for a write or a sync.
 //!
 //! This module never decides when to write. In a member, the actor [`store_writer`](crate::writer) does.
 //!
@@ -131,8 +132,8 @@ pub enum Error {
     /// Like `Fatal`, but the disk has returned wrong data, so the same read will fail again.
     #[error("storage: {0}")]
     Damaged(String),
-    /// The store cannot be opened, or the disk has no room for a write. Nothing was changed. If the store cannot be opened,
-    /// the text also tells the operator what to do.
+    /// The store cannot be opened, or the disk has no room for a write. Nothing was changed. If the store cannot be
+    /// opened, the text also tells the operator what to do.
     #[error("storage: {0}")]
     Refused(String),
 }
@@ -198,8 +199,9 @@ pub enum Backlog {
     HalfFull,
     /// The memory for changes is used up.
     Full,
-    /// Like `Full`, but the disk has no room for the checkpoint. The applier goes on, because only a compaction can free the
-    /// store's space, and linearizable reads, logins and leases need new entries. The monitor stops new data instead.
+    /// Like `Full`, but the disk has no room for the checkpoint. The applier goes on, because only a compaction can
+    /// free the store's space, and linearizable reads, logins and leases need new entries. The monitor stops new data
+    /// instead.
     Overflow,
 }
 

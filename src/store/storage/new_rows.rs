@@ -1,7 +1,7 @@
 //! The rows of `Bucket::Key` that no checkpoint has written yet.
 //!
-//! An entry of a map needs about 200 bytes, with its allocations. That is several times the size of a tombstone. So the rows of a large
-//! deletion are packed into [`Block`]s, which have one entry each.
+//! An entry of a map needs about 200 bytes, with its allocations. That is several times the size of a tombstone. So the
+//! rows of a large deletion are packed into [`Block`]s, which have one entry each.
 
 use std::ops::Bound::{Included, Unbounded};
 

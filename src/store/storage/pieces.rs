@@ -41,8 +41,8 @@ pub trait Files: Send + Sync + 'static {
     fn write(&self, space: Space, number: u64, rows: Rows<'_>) -> Result<Box<dyn RowFile>, Error>;
     /// Returns all pieces or manifests that exist, including unused ones, by their numbers.
     fn list(&self, space: Space) -> BTreeMap<u64, Box<dyn RowFile>>;
-    /// Drops everything except `numbers`. No [`RowFile`] of the others may be left. Returns the files that the caller must
-    /// delete to free the space, including the remains of failed writes.
+    /// Drops everything except `numbers`. No [`RowFile`] of the others may be left. Returns the files that the caller
+    /// must delete to free the space, including the remains of failed writes.
     fn retain(&self, space: Space, numbers: &BTreeSet<u64>) -> Result<Vec<PathBuf>, Error>;
     /// Offers rows that are likely to be read soon.
     fn cache(&self, _rows: Vec<(Key, Bytes)>) {}
@@ -124,7 +124,8 @@ impl<F: Files> PieceStorage<F> {
         Arc::strong_count(&self.files) > 1
     }
 
-    /// Fills `Bucket::Key` of a new store, with little memory. `fill` passes the rows in ascending order to its argument.
+    /// Fills `Bucket::Key` of a new store, with little memory. `fill` passes the rows in ascending order to its
+    /// argument.
     pub fn load_key_rows<T, E: From<Error>>(&self, fill: impl FnOnce(RowWriter<'_>) -> Result<T, E>) -> Result<T, E> {
         let mut stored = Stored::default();
         let mut rows = Vec::new();

@@ -120,8 +120,8 @@ pub struct Rewrite {
 }
 
 impl RewritePlan {
-    /// Deletes the unused files, and reads the pieces. Returns `None` if there are no pieces to rewrite. `after_row` may
-    /// pause.
+    /// Deletes the unused files, and reads the pieces. Returns `None` if there are no pieces to rewrite. `after_row`
+    /// may pause.
     pub fn read(self, mut after_row: impl FnMut()) -> Result<Option<Rewrite>, Error> {
         delete_files(&self.unused_files)?;
         let mut rows = Vec::new();
@@ -163,7 +163,8 @@ fn read_live_rows(piece: &Piece, rows: &mut Vec<(Key, Bytes)>, after_row: &mut i
 }
 
 impl<F: Files> PieceStorage<F> {
-    /// Drops the files that nobody needs, and selects the pieces for the next rewrite. Returns `None` if there is nothing to do.
+    /// Drops the files that nobody needs, and selects the pieces for the next rewrite. Returns `None` if there is
+    /// nothing to do.
     pub fn plan_rewrite(&self, threshold: Threshold) -> Result<Option<RewritePlan>, Error> {
         let mut manifests = self.manifests()?;
         let unused_files = self.drop_unused_files(&mut manifests)?;
@@ -173,8 +174,8 @@ impl<F: Files> PieceStorage<F> {
         Ok(has_work.then(|| RewritePlan { unused_files, pieces, _files: self.files.clone() }))
     }
 
-    /// Replaces the old pieces of `rewrite` by a new one. The next plan deletes them. Does nothing if they belong to another
-    /// store, which a snapshot has replaced meanwhile.
+    /// Replaces the old pieces of `rewrite` by a new one. The next plan deletes them. Does nothing if they belong to
+    /// another store, which a snapshot has replaced meanwhile.
     pub fn write_rewrite(&self, rewrite: Rewrite) -> Result<(), Error> {
         let mut manifests = self.manifests()?;
         self.replace_by_rows(&mut manifests, rewrite).inspect_err(|_| self.clean_up_failed_write(&mut manifests))

@@ -333,8 +333,9 @@ impl std::fmt::Debug for PinnedRow {
 }
 
 impl Snapshot {
-    /// Returns a snapshot in which only some rows of `Bucket::Key` stay readable. It keeps only the pieces that have these rows,
-    /// and the changes in memory only if they have one. `list_rows` passes the key of each row to its argument.
+    /// Returns a snapshot in which only some rows of `Bucket::Key` stay readable. It keeps only the pieces that have
+    /// these rows, and the changes in memory only if they have one. `list_rows` passes the key of each row to its
+    /// argument.
     pub fn narrow(&self, list_rows: impl FnOnce(&mut dyn FnMut(&[u8]))) -> Self {
         let State { new, writing, stored, .. } = &*self.state;
         let mut is_needed = vec![false; stored.pieces.len()];

@@ -258,7 +258,8 @@ pub struct Error {
     pub index: u64,
 }
 
-/// Maximum length of a path in bytes. A path is part of a row's key, and etcd's database files limit the length of keys.
+/// Maximum length of a path in bytes. A path is part of a row's key, and etcd's database files limit the length of
+/// keys.
 const PATH_BYTES_MAX: usize = 4096;
 /// Maximum number of directories above a key. A recursive listing needs stack space for each of them, so without this
 /// limit the stack could overflow.

@@ -1,7 +1,7 @@
 //! Decides when a checkpoint is written, and when the log is truncated.
 //!
-//! A checkpoint costs two dozen syncs, writes half a megabyte to a device with a journal, and leaves a piece behind. Its changes
-//! are already durable in the log. So it waits as long as the memory and the time for the next start allow:
+//! A checkpoint costs two dozen syncs, writes half a megabyte to a device with a journal, and leaves a piece behind.
+//! Its changes are already durable in the log. So it waits as long as the memory and the time for the next start allow:
 //!
 //! | changes | wait |
 //! |---|---|
@@ -29,8 +29,8 @@ const LONG_WAIT: Duration = Duration::from_secs(3600);
 /// Entries that change little still use raft's memory, and take time at the next start.
 const FEW_LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// The log is truncated after this many bytes, even if there were fewer than `--snapshot-count` entries. Until then, raft keeps
-/// the entries in memory.
+/// The log is truncated after this many bytes, even if there were fewer than `--snapshot-count` entries. Until then,
+/// raft keeps the entries in memory.
 const TRUNCATION_LOG_BYTES: usize = 64 << 20;
 /// A `--snapshot-count` below this, its default, forces checkpoints.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;

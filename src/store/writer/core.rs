@@ -162,7 +162,8 @@ impl StoreWriterCore {
         self.may_checkpoint = true;
         self.may_sync = true;
         self.index.on_tick(&view.kv, position.log_bytes, turn.now);
-        // Save the index only after the replay. Otherwise a compaction at a replayed revision would force a second save.
+        // Save the index only after the replay. Otherwise a compaction at a replayed revision would force a second
+        // save.
         if self.checkpoints.is_replaying(position) {
             return;
         }

@@ -1,11 +1,11 @@
 //! Decides when the key index is saved while the member runs, so that a start after a crash reads only the newest rows.
 //!
 //! - **A usable index** is saved again when it lacks many rows. This writes much less than those rows did.
-//! - **There is no usable index** after a start, a snapshot, or a compaction above the saved revision. It is then saved as soon as
-//!   the log is replayed. The same applies if a compaction has made most rows of the saved index obsolete.
+//! - **There is no usable index** after a start, a snapshot, or a compaction above the saved revision. It is then saved
+//!   as soon as the log is replayed. The same applies if a compaction has made most rows of the saved index obsolete.
 //!
-//! A compaction is a small request, but the index can have gigabytes. So each save of the second kind uses a credit, which
-//! clients earn by writing twice the size of the index. One more is granted for each compaction of Kubernetes.
+//! A compaction is a small request, but the index can have gigabytes. So each save of the second kind uses a credit,
+//! which clients earn by writing twice the size of the index. One more is granted for each compaction of Kubernetes.
 
 use std::time::{Duration, Instant};
 

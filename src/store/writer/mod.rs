@@ -1,5 +1,5 @@
-//! The actor `store_writer` decides when the store's files are written. In a running member, nothing else writes a piece, a
-//! manifest or the saved index of the current store. It sends no store to anybody: the snapshotter does that.
+//! The actor `store_writer` decides when the store's files are written. In a running member, nothing else writes a
+//! piece, a manifest or the saved index of the current store. It sends no store to anybody: the snapshotter does that.
 //!
 //! # Design
 //!
@@ -15,10 +15,11 @@
 //! | save the key index | the next start would have to read many rows ([`index`]); always after a checkpoint | from the pool |
 //!
 //! The thread `store-writer` does one step at a time. If a checkpoint and a rewrite both wait, they take turns. So a
-//! checkpoint that is due waits for at most the write of one rewritten piece, and a stream of checkpoints does not stop rewrites.
+//! checkpoint that is due waits for at most the write of one rewritten piece, and a stream of checkpoints does not stop
+//! rewrites.
 //!
-//! **Mailbox.** It has room for one request to defragment, which then serves all others. The applier wakes the actor when a
-//! checkpoint is due, and sends it the view before a clean-up.
+//! **Mailbox.** It has room for one request to defragment, which then serves all others. The applier wakes the actor
+//! when a checkpoint is due, and sends it the view before a clean-up.
 //!
 //! | failure | result |
 //! |---|---|
@@ -32,8 +33,9 @@
 //! # Invariants
 //!
 //! 1. The progress that a checkpoint reports was read before the checkpoint began, so the checkpoint contains it.
-//! 2. No file is ahead of the durable log, although the store's memory may be. A checkpoint first fixes its content, then waits
-//!    until the log has its last entry, and only then writes. The recorded applied index is at most that of the log.
+//! 2. No file is ahead of the durable log, although the store's memory may be. A checkpoint first fixes its content,
+//!    then waits until the log has its last entry, and only then writes. The recorded applied index is at most that of
+//!    the log.
 //! 3. An index is saved only after a checkpoint that contains its view.
 
 mod checkpoints;
@@ -162,8 +164,8 @@ impl StoreWriter {
         let _ = self.sender.try_send(Message::Defragment);
     }
 
-    /// Writes a last checkpoint, saves the index, and waits for both. The applier must have stopped, and the WAL writer must
-    /// have written its queue.
+    /// Writes a last checkpoint, saves the index, and waits for both. The applier must have stopped, and the WAL writer
+    /// must have written its queue.
     pub async fn stop(&self, deadline: Instant) {
         stop_actor(&self.sender, Control::Stop, deadline).await;
     }

@@ -1,7 +1,8 @@
 //! Decides when the disk space of deleted rows is freed, with one rewrite after the other.
 //!
-//! - While a compaction deletes rows, only pieces that are mostly dead are rewritten, because the others would soon have to
-//!   be rewritten again. This ends after [`CLEAN_UP_WAIT_MAX`], so frequent compactions do not stop the others for ever.
+//! - While a compaction deletes rows, only pieces that are mostly dead are rewritten, because the others would soon
+//!   have to be rewritten again. This ends after [`CLEAN_UP_WAIT_MAX`], so frequent compactions do not stop the others
+//!   for ever.
 //! - A defragmentation on request frees the space of all deleted rows, even if there are only a few.
 
 use std::{

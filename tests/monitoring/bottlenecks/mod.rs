@@ -1,5 +1,5 @@
-//! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the query of the tuning guide,
-//! and `doctor`, `actdctl actors` and the dashboard must agree with it.
+//! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the query of the
+//! tuning guide, and `doctor`, `actdctl actors` and the dashboard must agree with it.
 //!
 //! The tests must run one at a time. `BOTTLENECK_HEALTHY_SECONDS=600` is the full form of the healthy ones.
 
@@ -138,8 +138,8 @@ impl Scene {
         String::from_utf8_lossy(&run(self.server(LEADER), "doctor").stdout).into_owned()
     }
 
-    /// Waits until the query has exactly the `expected` lines, each for a member, and `doctor` says all of `diagnosis`. If that is
-    /// empty, `doctor` must name no bottleneck.
+    /// Waits until the query has exactly the `expected` lines, each for a member, and `doctor` says all of `diagnosis`.
+    /// If that is empty, `doctor` must name no bottleneck.
     fn expect(&self, expected: &[(usize, &str)], diagnosis: &[&str]) {
         let line = |(member, part): &(usize, &str)| format!("{} {part}", self.members[*member].name);
         let mut lines = Vec::from_iter(expected.iter().map(line));

@@ -1,4 +1,5 @@
-//! Each test plants trouble that comes and goes, or lies between members. The stages of requests must name it, and nothing else.
+//! Each test plants trouble that comes and goes, or lies between members. The stages of requests must name it, and
+//! nothing else.
 
 use std::{sync::Arc, time::Duration};
 
@@ -71,8 +72,8 @@ impl Scene {
         self.runtime.block_on(Client::connect_from(self.server(LEADER), GREEDY.into()))
     }
 
-    /// Waits until `doctor` begins with `severity` and a line that has all `texts`. Only `allowed` blames may appear until then.
-    /// `actdctl actors` and the dashboard must agree. Returns the output of `doctor`.
+    /// Waits until `doctor` begins with `severity` and a line that has all `texts`. Only `allowed` blames may appear
+    /// until then. `actdctl actors` and the dashboard must agree. Returns the output of `doctor`.
     fn expect_slow(&self, severity: &str, texts: &[&str], allowed: &[&str]) -> String {
         let has_texts = |line: &str| texts.iter().all(|text| line.contains(text));
         let doctor = eventually("the diagnosis", || {

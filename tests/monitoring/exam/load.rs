@@ -73,8 +73,8 @@ impl Times {
     }
 }
 
-/// Sends 10 puts, 9 gets and a list in each second, whatever the member does. The list sorts `listed` keys and returns ten,
-/// because this process would need much longer for a large response than the member.
+/// Sends 10 puts, 9 gets and a list in each second, whatever the member does. The list sorts `listed` keys and returns
+/// ten, because this process would need much longer for a large response than the member.
 pub(crate) fn light_load(
     runtime: &Runtime,
     member: &Server,

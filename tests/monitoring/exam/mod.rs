@@ -1,9 +1,11 @@
-//! An exam for the diagnosis. Each draw causes one fault or two in a cluster under a light load, on the leader or a follower and
-//! with a random strength. It reads only the output and the exit code of `actdctl doctor`, and runs each "Try:" as it is printed.
+//! An exam for the diagnosis. Each draw causes one fault or two in a cluster under a light load, on the leader or a
+//! follower and with a random strength. It reads only the output and the exit code of `actdctl doctor`, and runs each
+//! "Try:" as it is printed.
 //!
-//! `EXAM_DRAWS=N` makes N draws, half of them beside busy loops. Without it, some quick faults are drawn once. `EXAM_FIRST` is the
-//! first seed, and `EXAM_STEP` the distance between seeds. The seeds go through all faults in turn, and then through some pairs.
-//! `EXAM_SHARED=1` says that other programs, such as further exams, take the place of the busy loops.
+//! `EXAM_DRAWS=N` makes N draws, half of them beside busy loops. Without it, some quick faults are drawn once.
+//! `EXAM_FIRST` is the first seed, and `EXAM_STEP` the distance between seeds. The seeds go through all faults in turn,
+//! and then through some pairs. `EXAM_SHARED=1` says that other programs, such as further exams, take the place of the
+//! busy loops.
 
 mod faults;
 mod healthy;
@@ -38,7 +40,8 @@ const QUICK_FAULTS: [Fault; 7] = {
 };
 /// After this time, requests that time out have failed for 15 s, and a leader with a broken link has handed over.
 const LASTING_TIME: Duration = Duration::from_secs(28);
-/// A member looks back for 10 s, and a problem ends 2 s after it was last seen. The rest is for the requests in progress.
+/// A member looks back for 10 s, and a problem ends 2 s after it was last seen. The rest is for the requests in
+/// progress.
 const RECOVERY_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
@@ -317,7 +320,8 @@ impl Draw {
 
     fn check_story(&mut self, fault: Fault, began_at: time::OffsetDateTime) -> Result<(), Failure> {
         use Fault::*;
-        // The story has each crash by itself, a leak only after minutes, and a broken link after what the members noticed first.
+        // The story has each crash by itself, a leak only after minutes, and a broken link after what the members
+        // noticed first.
         if [WrongMtu, Firewall, CutLink, WrongCertificate, Crashes, Leak].contains(&fault) {
             return Ok(());
         }
@@ -341,8 +345,8 @@ impl Draw {
 
     /// The command must make the requests of the other clients faster by a third. If requests fail, it must end that.
     fn try_command(&self, fault: Fault, command: &str) -> Result<String, Failure> {
-        // The gate `long_writes` admits about one of these transactions at a time. So with any budget, the slowest requests of
-        // others wait for one of them. A budget makes that rare, which shows in the median.
+        // The gate `long_writes` admits about one of these transactions at a time. So with any budget, the slowest
+        // requests of others wait for one of them. A budget makes that rare, which shows in the median.
         let percent = if fault == Fault::ManyTransactions { 50 } else { 99 };
         let times = &self.times[self.position];
         let before = times.percentile_of_next(percent, 101);
@@ -367,8 +371,8 @@ impl Draw {
     }
 }
 
-/// The story must have the cause within 10 s of its time. Members observe once a second, and need up to three observations, so
-/// another warning may begin up to three seconds earlier.
+/// The story must have the cause within 10 s of its time. Members observe once a second, and need up to three
+/// observations, so another warning may begin up to three seconds earlier.
 fn has_cause_first(story: &str, began_at: time::OffsetDateTime, is_cause: impl Fn(&str) -> bool) -> bool {
     let seconds = |line: &str| {
         let time = line.split_whitespace().next()?;

@@ -1,10 +1,10 @@
 //! What a member saves in its own file: the values that are only for it, and the remaining time of each trial.
 //!
-//! **Trials.** Each member counts a trial down with its monotonic clock, so the end needs no quorum. The time of day matters only
-//! for the time in which the member was not running, and then never prolongs a trial.
+//! **Trials.** Each member counts a trial down with its monotonic clock, so the end needs no quorum. The time of day
+//! matters only for the time in which the member was not running, and then never prolongs a trial.
 //!
-//! **Authors.** A member accepts its own values without a quorum, when it may not know that their author was deleted. So it
-//! keeps each change apart until it has checked the author again, after a linearizable read.
+//! **Authors.** A member accepts its own values without a quorum, when it may not know that their author was deleted.
+//! So it keeps each change apart until it has checked the author again, after a linearizable read.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -165,7 +165,8 @@ pub(crate) fn blame_writer(now: &Observation) -> Option<Reason> {
     now.bulk_writer.as_ref().or(now.greedy_writer.as_ref()).map(|owner| blame(Cause::Writer, owner))
 }
 
-/// If one client writes most of a large amount of data, a budget may help sooner than better hardware. So it is named first.
+/// If one client writes most of a large amount of data, a budget may help sooner than better hardware. So it is named
+/// first.
 pub(crate) fn after_bulk_writer(hardware: Reason, now: &Observation) -> Reason {
     let Some(owner) = &now.bulk_writer else { return hardware };
     let writer = blame(Cause::Writer, owner);

@@ -1,4 +1,5 @@
-//! What the member counts for the search for bottlenecks. Times are in seconds, and sums begin at the start of the process.
+//! What the member counts for the search for bottlenecks. Times are in seconds, and sums begin at the start of the
+//! process.
 
 use actd_client::admin::limits::{Source, Suggestion};
 use actd_kit::actor::{threads::CpuWaits, tuning::Setting};
@@ -86,7 +87,8 @@ pub struct PeerLag {
     pub member_id: u64,
     /// The public name of the actor.
     pub name: String,
-    /// The age of the oldest entry that the member has not acknowledged. Only the leader knows it, and only while the member answers.
+    /// The age of the oldest entry that the member has not acknowledged. Only the leader knows it, and only while the
+    /// member answers.
     pub lag: Option<f64>,
 }
 

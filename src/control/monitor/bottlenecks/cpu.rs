@@ -1,4 +1,5 @@
-//! The waits of this process for the CPU in the last seconds. Reading them is not free, so they are measured only while work is slow.
+//! The waits of this process for the CPU in the last seconds. Reading them is not free, so they are measured only while
+//! work is slow.
 
 use std::{collections::VecDeque, time::Duration};
 

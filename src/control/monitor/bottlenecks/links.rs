@@ -1,8 +1,8 @@
 //! Judges the links to the other members by their probes.
 //!
-//! A late acknowledgement says nothing about a link: the other member's disk or process can be late, too. A probe needs no disk. So a
-//! link is slow only if its probes were late or lost **while both processes ran**. Members that do not report their freezes, such as
-//! those with etcd, never have a slow link.
+//! A late acknowledgement says nothing about a link: the other member's disk or process can be late, too. A probe needs
+//! no disk. So a link is slow only if its probes were late or lost **while both processes ran**. Members that do not
+//! report their freezes, such as those with etcd, never have a slow link.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,13 +12,14 @@ use std::{
 use super::measure::LONG_WAIT;
 use crate::monitor::problems::{MemberObservation, Observation};
 
-/// The usual round trip follows a longer one by so many seconds per second. So a link that has become 60 ms slower is named for
-/// some minutes, and then counts as distant.
+/// The usual round trip follows a longer one by so many seconds per second. So a link that has become 60 ms slower is
+/// named for some minutes, and then counts as distant.
 const ROUND_TRIP_DRIFT: f64 = 1e-4;
 /// A lost probe counts as this round trip, in seconds.
 const LOST_PROBE: f64 = 1.0;
 const LATE_PROBE_MEMORY: Duration = Duration::from_secs(60);
-/// One slightly late probe proves nothing. Together, they must be late by so many seconds, which one lost packet is enough for.
+/// One slightly late probe proves nothing. Together, they must be late by so many seconds, which one lost packet is
+/// enough for.
 const LATENESS_MIN: f64 = 0.1;
 
 #[derive(Default)]
@@ -96,8 +97,8 @@ impl Links {
         (sum - count * link.usual >= LATENESS_MIN).then(|| sum / count)
     }
 
-    /// Returns the usual time of the network in a write: to the leader and back, and from there to the nearest quorum and back.
-    /// This member's own distance to a quorum stands for that of the leader.
+    /// Returns the usual time of the network in a write: to the leader and back, and from there to the nearest quorum
+    /// and back. This member's own distance to a quorum stands for that of the leader.
     pub(crate) fn quorum_time(&self, now: &Observation) -> Duration {
         let usual = |id| self.get(id).map(|link| link.usual);
         let voters = Vec::from_iter(now.members.iter().filter(|member| !member.is_learner));

@@ -53,8 +53,8 @@ pub(super) struct Wait {
     pub series: Series,
     pub share: f64,
     pub path: Path,
-    /// A number for the explanation: the time of a sync, a read or a round trip, the share of the time without a core, or the
-    /// leases that have expired in a second.
+    /// A number for the explanation: the time of a sync, a read or a round trip, the share of the time without a core,
+    /// or the leases that have expired in a second.
     pub evidence: f64,
     /// For `cpu`: the part at which the work has waited.
     pub victim: Option<Box<Wait>>,
@@ -133,8 +133,8 @@ impl Period<'_> {
         (of(&self.now.counters) - of(&self.old.counters)) / self.seconds
     }
 
-    /// Estimates the share of the period in which a wait was older than `allowed` seconds. This is exact for waits that follow each
-    /// other, and reaches 1 soon if they overlap.
+    /// Estimates the share of the period in which a wait was older than `allowed` seconds. This is exact for waits that
+    /// follow each other, and reaches 1 soon if they overlap.
     fn beyond(&self, allowed: f64, old: Waits, new: Waits) -> f64 {
         let ended = new.time - old.time - allowed * (new.count - old.count);
         (ended.max(new.oldest - allowed) / self.seconds).clamp(0.0, 1.0)
@@ -144,7 +144,8 @@ impl Period<'_> {
         self.beyond(allowed, self.old.counters.waits_in(class, counts), self.now.counters.waits_in(class, counts))
     }
 
-    /// Returns the share of the period in which work has waited for a limit. Of the actors with one name, the worst one counts.
+    /// Returns the share of the period in which work has waited for a limit. Of the actors with one name, the worst one
+    /// counts.
     fn limit_wait(&self, name: &str, key: &str) -> f64 {
         let waits = |counters: &'_ Counters| {
             let limits = counters.limits.iter().filter(|limit| limit.setting.name == name && limit.setting.key == key);
@@ -189,7 +190,8 @@ impl Period<'_> {
         let held = self.limit_wait("wal", "syncs_per_second");
         let limit = self.now.counters.limits.iter().find(|limit| limit.setting.key == "syncs_per_second");
         let batches = match limit {
-            // With `--unsafe-no-fsync` there are no syncs to count. The limit still holds the batches, so it is their rate.
+            // With `--unsafe-no-fsync` there are no syncs to count. The limit still holds the batches, so it is their
+            // rate.
             Some(limit) if new.count == 0 && held > writing => limit.value as f64,
             _ => (new.count - old.count) as f64 / self.seconds,
         };
@@ -288,7 +290,8 @@ impl Period<'_> {
         (Wait::new(&peer.name, by, f64::from(is_late), Path::Other).unless(has_slow_log || was_frozen), is_late)
     }
 
-    /// A follower sees only that its writes are committed late. That can have any reason, so the probes must be late, too.
+    /// A follower sees only that its writes are committed late. That can have any reason, so the probes must be late,
+    /// too.
     fn leader(&self, peer: &PeerLag, member: &MemberObservation) -> (Wait, bool) {
         let allowed = self.usual_time(member);
         let to_quorum = member.speed.network_ms.unwrap_or(0) as f64 / 1e3;

@@ -1,5 +1,6 @@
-//! Finds mass deletions by the number of keys, so that requests pay nothing for it. It does not matter whether one request, many
-//! requests or expired leases have deleted the keys. Keys that are replaced by new ones within a second are not noticed.
+//! Finds mass deletions by the number of keys, so that requests pay nothing for it. It does not matter whether one
+//! request, many requests or expired leases have deleted the keys. Keys that are replaced by new ones within a second
+//! are not noticed.
 
 use actd_client::{
     admin::{incidents::Kind, problems::Severity},
@@ -36,7 +37,8 @@ impl Deletions {
         Self { before: now, lowest: now, start_ms: 0 }
     }
 
-    /// Returns a record if a mass deletion has begun or grown. All records of one deletion have the same first revision.
+    /// Returns a record if a mass deletion has begun or grown. All records of one deletion have the same first
+    /// revision.
     pub(super) fn update(&mut self, now: KeyCount) -> Option<Record> {
         let is_falling = self.lowest.keys < self.before.keys;
         if now.keys >= self.lowest.keys {

@@ -1,5 +1,5 @@
-//! The records of one member, and the format of their file: a header of fixed length, then one record per line. Each line has a
-//! checksum and a JSON object.
+//! The records of one member, and the format of their file: a header of fixed length, then one record per line. Each
+//! line has a checksum and a JSON object.
 
 use std::collections::BTreeMap;
 

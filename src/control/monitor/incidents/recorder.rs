@@ -132,7 +132,8 @@ impl Recorder {
         self.last = None;
     }
 
-    /// Must be called first for each observation. Finds out whether the process has stood still, or its clock has jumped.
+    /// Must be called first for each observation. Finds out whether the process has stood still, or its clock has
+    /// jumped.
     pub(crate) fn on_time(&mut self, uptime: Duration, now_ms: u64) {
         let Some((last_uptime, last_ms)) = self.last.replace((uptime, now_ms)) else { return };
         let (passed, name) = (uptime.saturating_sub(last_uptime), self.own_name.clone());
@@ -280,8 +281,8 @@ impl Recorder {
         self.names.extend(started.map(|member| (member.id, member.name.clone())));
     }
 
-    /// Records the changes of the replicated state. After a mass deletion, returns the last revision before it, for which
-    /// [`Self::on_deletion_located`] should be called.
+    /// Records the changes of the replicated state. After a mass deletion, returns the last revision before it, for
+    /// which [`Self::on_deletion_located`] should be called.
     pub(crate) fn on_view(&mut self, view: &View, has_joined: bool, now_ms: u64) -> Option<i64> {
         let keys = view.kv.index.summary(KeyRange::ALL).live_keys as u64;
         let count = KeyCount { time_ms: now_ms, revision: view.kv.revision as u64, keys };

@@ -269,8 +269,8 @@ fn find_total_outages(merged: &[Merged], members: usize) -> Vec<Merged> {
     found.into_values().collect()
 }
 
-/// A member notes only every ten seconds that it is alive, so the others know better when it has crashed. But if they notice it
-/// much later, they were down or had no quorum.
+/// A member notes only every ten seconds that it is alive, so the others know better when it has crashed. But if they
+/// notice it much later, they were down or had no quorum.
 fn correct_crash_time(outage: &mut Record, noticed_ms: u64) {
     if outage.id == "crashed" && noticed_ms <= outage.start_ms.saturating_add(HOUR_INTERVAL as u64 * 1000 + SLACK_MS) {
         outage.start_ms = noticed_ms.min(end_of(outage));

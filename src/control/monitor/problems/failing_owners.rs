@@ -1,5 +1,5 @@
-//! Finds the clients that repeat a mistake, or are denied access. Everybody can read problems, so they name only the owner and the
-//! kind of error. Addresses of users and the names in failed logins are for root.
+//! Finds the clients that repeat a mistake, or are denied access. Everybody can read problems, so they name only the
+//! owner and the kind of error. Addresses of users and the names in failed logins are for root.
 
 use actd_client::admin::problems::Details;
 use actd_kit::actor::CallError;

@@ -1,12 +1,15 @@
 //! Finds out whether this member fails its clients, whatever the cause is.
 //!
-//! It does if, for ten seconds, at least a tenth of its requests and at least five have failed. The API decides which requests
-//! count as failed (`api::outcome`). One bad second, as during an election, can spoil a tenth of ten seconds, too. So the first and
-//! the last bad second must be ten seconds apart. Good seconds between them do not matter, because timeouts come in waves.
+//! It does if, for ten seconds, at least a tenth of its requests and at least five have failed. The API decides which
+//! requests count as failed (`api::outcome`). One bad second, as during an election, can spoil a tenth of ten seconds,
+//! too. So the first and the last bad second must be ten seconds apart. Good seconds between them do not matter,
+//! because timeouts come in waves.
 //!
-//! A process that stands still does not see the requests that fail meanwhile. So repeated freezes count as failures, too.
+//! A process that stands still does not see the requests that fail meanwhile. So repeated freezes count as failures,
+//! too.
 //!
-//! Nothing acts on this problem: if a load made a member unready or moved the leader, the next member would get that load.
+//! Nothing acts on this problem: if a load made a member unready or moved the leader, the next member would get that
+//! load.
 
 use std::{
     collections::VecDeque,
@@ -94,7 +97,8 @@ pub(super) struct Failures {
     freezes: Vec<Duration>,
 }
 
-/// The uptimes of the first and the last observation with many failures. No pause between them was longer than the [`PERIOD`].
+/// The uptimes of the first and the last observation with many failures. No pause between them was longer than the
+/// [`PERIOD`].
 #[derive(Clone, Copy)]
 struct BadTime {
     first: Duration,

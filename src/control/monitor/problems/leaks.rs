@@ -1,7 +1,8 @@
 //! Finds numbers of leases, watchers or connections that are large, and have grown for minutes.
 //!
-//! An owner is named if its own number has grown about as much as the total. Leases have no owner, so for them this is the number
-//! of grants minus revocations. A client whose leases expire as they should has a much higher one, and is not named.
+//! An owner is named if its own number has grown about as much as the total. Leases have no owner, so for them this is
+//! the number of grants minus revocations. A client whose leases expire as they should has a much higher one, and is
+//! not named.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,8 +12,8 @@ use super::Observation;
 use crate::accounts::owners::{Report, highest};
 
 const GROWTH_TIME_MIN: Duration = Duration::from_secs(120);
-/// Members notice the growth of the leases at slightly different times. The leader waits so much longer before it reports them
-/// without an owner, so that the member that knows the owner is first.
+/// Members notice the growth of the leases at slightly different times. The leader waits so much longer before it
+/// reports them without an owner, so that the member that knows the owner is first.
 const UNKNOWN_OWNER_DELAY: Duration = Duration::from_secs(5);
 /// The growth has ended if the number reaches no new peak for this time.
 const PAUSE_MAX: Duration = Duration::from_secs(45);

@@ -1,7 +1,8 @@
-//! Tells a broken link from a member that is down. Each member judges only its own links; `actdctl doctor` puts them together.
+//! Tells a broken link from a member that is down. Each member judges only its own links; `actdctl doctor` puts them
+//! together.
 //!
-//! A link is broken if it does not work although the other member runs. The evidence for that is the kind of the fault, a stream
-//! on which it is heard, or the report of a third member. The guard decides whether the leader hands over.
+//! A link is broken if it does not work although the other member runs. The evidence for that is the kind of the fault,
+//! a stream on which it is heard, or the report of a third member. The guard decides whether the leader hands over.
 
 use std::{collections::BTreeMap, time::Duration};
 

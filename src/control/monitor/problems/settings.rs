@@ -1,6 +1,7 @@
 //! Finds flags that should be equal on all members but are not, and client URLs that should differ but do not.
 //!
-//! Flags differ during each rolling change, so that is a note at first. A value that a member does not report is unknown.
+//! Flags differ during each rolling change, so that is a note at first. A value that a member does not report is
+//! unknown.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Finds members that are connected, but send nothing: their process is frozen, or the network drops their packets. Their
-//! connections time out only after five seconds, which is too late for a report.
+//! Finds members that are connected, but send nothing: their process is frozen, or the network drops their packets.
+//! Their connections time out only after five seconds, which is too late for a report.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +7,8 @@ use actd_client::admin::problems::{MEMBER_AWAY, NO_QUORUM, ProblemKind};
 
 use super::{MemberObservation, Observation};
 
-/// Streams carry a heartbeat every 1.7 s. The third observation without one finds the member, at most 4 s after its last one.
+/// Streams carry a heartbeat every 1.7 s. The third observation without one finds the member, at most 4 s after its
+/// last one.
 const SILENCE_MAX: Duration = Duration::from_millis(2_500);
 /// After a longer time between two observations, this process may have been the one that stood still.
 const INTERVAL_MAX: Duration = Duration::from_secs(2);

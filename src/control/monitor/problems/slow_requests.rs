@@ -1,18 +1,20 @@
-//! Finds out whether requests are slow, and in which [stage](actd_store::request::stages). Each request has measured this itself, and
-//! `actd_server::telemetry::stages` has counted those with a stage above 25 ms.
+//! Finds out whether requests are slow, and in which [stage](actd_store::request::stages). Each request has measured
+//! this itself, and `actd_server::telemetry::stages` has counted those with a stage above 25 ms.
 //!
-//! Writes, reads, lists, watch events and TLS handshakes are judged separately, so that many fast ones of one class hide no other. A
-//! class is slow if at least 20 of it, and over 5 %, were slow in the last minute. That is a note. It is a warning if as many have spent
-//! 100 ms in one stage.
+//! Writes, reads, lists, watch events and TLS handshakes are judged separately, so that many fast ones of one class
+//! hide no other. A class is slow if at least 20 of it, and over 5 %, were slow in the last minute. That is a note. It
+//! is a warning if as many have spent 100 ms in one stage.
 //!
-//! - **One disturbance**, such as an election, does not count: the slow requests must have ended in three different seconds.
-//! - **Clients that wait for each answer** send far fewer requests when these get slow, so the fast ones of the last minute would
-//!   outnumber them for long. Therefore it is also enough if most requests of the last five seconds were slow.
+//! - **One disturbance**, such as an election, does not count: the slow requests must have ended in three different
+//!   seconds.
+//! - **Clients that wait for each answer** send far fewer requests when these get slow, so the fast ones of the last
+//!   minute would outnumber them for long. Therefore it is also enough if most requests of the last five seconds were
+//!   slow.
 //! - **A member that is throttled hard** ends hardly any request. It is slow if it is frozen for most of the time.
 //! - **An outage** begins the minute again, because the times of requests then say nothing about their stages.
 //!
-//! The cause is the [bottleneck](crate::monitor::bottlenecks) on the path of the slowest stage. Trouble that comes and goes makes no
-//! bottleneck, so [`causes`] then explains the stage.
+//! The cause is the [bottleneck](crate::monitor::bottlenecks) on the path of the slowest stage. Trouble that comes and
+//! goes makes no bottleneck, so [`causes`] then explains the stage.
 
 mod causes;
 #[cfg(test)]
@@ -49,7 +51,8 @@ const SLOW_REQUESTS_MIN: f64 = 20.0;
 const SLOW_PERIODS_MIN: usize = 3;
 /// A member that is frozen for this share of the time ends too few requests to count them.
 const STANDSTILL_SHARE: f64 = 0.75;
-/// A client is named if so many of its calls have waited long for it, and together for more than the share of [`LAST_MINUTE`].
+/// A client is named if so many of its calls have waited long for it, and together for more than the share of
+/// [`LAST_MINUTE`].
 const SLOW_TRANSFERS_MIN: usize = 3;
 
 /// What is reported as the problem `slow_requests`.

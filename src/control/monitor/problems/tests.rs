@@ -70,8 +70,8 @@ fn ids(problems: &[Problem]) -> Vec<&str> {
     problems.iter().map(|problem| problem.id.as_str()).collect()
 }
 
-/// Checks that a healthy cluster has no problems, that the change causes exactly `expected` within five seconds, and that
-/// the problem is gone three seconds after its end. Returns the text of the first problem.
+/// Checks that a healthy cluster has no problems, that the change causes exactly `expected` within five seconds, and
+/// that the problem is gone three seconds after its end. Returns the text of the first problem.
 fn check(expected: &[&str], change: impl FnOnce(&mut Observation)) -> String {
     let mut run = Run::default();
     assert_eq!(ids(&run.observe(60, &healthy())), [""; 0]);

@@ -122,7 +122,8 @@ fn is_reported_healthy(member: &MemberStatus) -> bool {
     runs_actd && !is_critical && (is_ready || !member.is_voter())
 }
 
-/// Returns the kind of problem if an error shows that a member runs: it waits, or the flags of this command do not fit it.
+/// Returns the kind of problem if an error shows that a member runs: it waits, or the flags of this command do not fit
+/// it.
 fn problem_of_running_member(cause: Cause) -> Option<&'static ProblemKind> {
     use ConnectionFault::{Certificate, NeedsTls, NotTls, OwnCertificate};
     match cause {

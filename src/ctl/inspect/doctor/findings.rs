@@ -64,7 +64,8 @@ impl Findings {
         self.all.retain(|finding| !is_one_of(&finding.problem, kinds));
     }
 
-    /// Returns the problems as text, the worst first. A problem that usually comes with an earlier one gets one line below it.
+    /// Returns the problems as text, the worst first. A problem that usually comes with an earlier one gets one line
+    /// below it.
     pub(super) fn text(&self) -> String {
         let mut sorted: Vec<_> = self.all.iter().collect();
         sorted.sort_by_key(|finding| finding.problem.rank());

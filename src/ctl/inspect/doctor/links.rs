@@ -1,7 +1,7 @@
 //! Puts the links that the members report together, so that one fault of the network is one finding.
 //!
-//! Only links between members that run count. The member with most broken links is the likely place of a fault, so all of them
-//! become one finding. This repeats with the links that are left.
+//! Only links between members that run count. The member with most broken links is the likely place of a fault, so all
+//! of them become one finding. This repeats with the links that are left.
 
 use actd_client::admin::{
     MemberStatus,
@@ -37,8 +37,8 @@ impl<'a> Broken<'a> {
             .map(|(_, other)| other)
     }
 
-    /// Links are also down for a moment while a member starts, and a report can be a second old. So one of the two ends must
-    /// have noticed a problem.
+    /// Links are also down for a moment while a member starts, and a report can be a second old. So one of the two ends
+    /// must have noticed a problem.
     fn is_certain(&self) -> bool {
         let is_reported = |kinds| [self.from, self.to].iter().any(|end| reports(end, kinds));
         match self.fault.cause {

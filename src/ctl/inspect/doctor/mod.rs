@@ -6,8 +6,8 @@
 //! 3. [`links`] puts together what the members say about the network.
 //! 4. [`symptoms`] says whose clients fail, and makes the finding that explains this critical.
 //!
-//! The exit code is a gate for rolling restarts. So a voter must have passed its health check, or, if this machine does not reach
-//! it, have told another member that it serves.
+//! The exit code is a gate for rolling restarts. So a voter must have passed its health check, or, if this machine does
+//! not reach it, have told another member that it serves.
 
 mod endpoints;
 mod findings;
@@ -145,7 +145,8 @@ fn add_member_problems(members: &[MemberStatus], found: &mut Findings) {
     }
 }
 
-/// The leader reports leaked leases even if only another member knows their client. That member's report is then enough.
+/// The leader reports leaked leases even if only another member knows their client. That member's report is then
+/// enough.
 fn merge_lease_leaks(found: &mut Findings) {
     let knows_client = |problem: &Problem| {
         problem.about_subject(LEASES).filter(|_| problem.is(&POSSIBLE_LEAK)).map(|about| about.owner.is_some())
@@ -157,7 +158,8 @@ fn merge_lease_leaks(found: &mut Findings) {
     }
 }
 
-/// The status of a member may not arrive, for example with a wrong MTU. Its small report still tells the others its worst problem.
+/// The status of a member may not arrive, for example with a wrong MTU. Its small report still tells the others its
+/// worst problem.
 fn add_reported_problems(members: &mut [MemberStatus]) {
     let problems = members.iter().flat_map(|member| &member.problems);
     let reports = Vec::from_iter(problems.filter(|problem| problem.is(&MEMBER_TROUBLE)).cloned());

@@ -1,4 +1,5 @@
-//! Says whose clients are affected, and joins this with the finding that explains it. A symptom without one stays a finding of its own.
+//! Says whose clients are affected, and joins this with the finding that explains it. A symptom without one stays a
+//! finding of its own.
 
 use std::collections::BTreeSet;
 
@@ -104,7 +105,8 @@ fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
     });
 }
 
-/// A voter is also not ready for a moment after its start, so this is critical only with a broken link, or on most voters.
+/// A voter is also not ready for a moment after its start, so this is critical only with a broken link, or on most
+/// voters.
 fn add_unready_voters(members: &[MemberStatus], found: &mut Findings) {
     let mut unexplained = Vec::new();
     for member in members.iter().filter(|member| member.is_voter()) {

@@ -1,4 +1,5 @@
-//! Sends the requests of `doctor`. Each member is asked at its own client URL, because the members may not reach each other.
+//! Sends the requests of `doctor`. Each member is asked at its own client URL, because the members may not reach each
+//! other.
 
 use std::time::Duration;
 
@@ -169,7 +170,8 @@ impl Prober {
         }
     }
 
-    /// Returns a client for an etcd member, and its status. Tries without a login first, because a login needs a quorum.
+    /// Returns a client for an etcd member, and its status. Tries without a login first, because a login needs a
+    /// quorum.
     async fn ask_etcd(&self, endpoint: &str) -> Result<(Client, StatusResponse), Exit> {
         let ask = async |user| {
             let client = self.call.lazy_client(Target { user, ..self.target.at(endpoint) })?;
@@ -208,8 +210,8 @@ impl Prober {
         Some(Port { clock_ahead, versions: admin::parse_answer(&self.call, response.body()).unwrap_or_default() })
     }
 
-    /// Asks a member for the prefixes that the texts of its problems omit while authentication is enabled. Returns nothing
-    /// if the user is not root.
+    /// Asks a member for the prefixes that the texts of its problems omit while authentication is enabled. Returns
+    /// nothing if the user is not root.
     pub(super) async fn keys_behind_problems(&self, endpoint: &str) -> Option<Vec<String>> {
         let target = self.target.at(endpoint);
         let client = self.call.client_of(target.clone()).await.ok()?;

@@ -1,4 +1,5 @@
-//! The wait times and timeouts of a connection's calls. Its socket samples them, and applies backpressure if calls wait too long.
+//! The wait times and timeouts of a connection's calls. Its socket samples them, and applies backpressure if calls wait
+//! too long.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},

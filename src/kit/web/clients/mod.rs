@@ -10,8 +10,8 @@
 //! Responses alone do not reach the limit, because large ones wait for memory first. See `unread.rs`.
 //!
 //! **Connections**: if all are in use, a new one replaces the one that was idle for the longest time. But an address
-//! that has its share takes none from an address that is within its own. A port for health checks never refuses one, see
-//! [`Clients::for_short_requests`].
+//! that has its share takes none from an address that is within its own. A port for health checks never refuses one,
+//! see [`Clients::for_short_requests`].
 //!
 //! A connection with only a few short requests in progress is not counted, so these requests cost nothing here.
 
@@ -155,8 +155,8 @@ impl Clients {
         Self::create(connections_max, memory_max, false)
     }
 
-    /// For listeners whose requests are short and can be repeated. There, a new connection may replace a busy one, because
-    /// requests that never end must not keep health checks out.
+    /// For listeners whose requests are short and can be repeated. There, a new connection may replace a busy one,
+    /// because requests that never end must not keep health checks out.
     pub fn for_short_requests(connections_max: usize, memory_max: usize) -> Self {
         Self::create(connections_max, memory_max, true)
     }
@@ -203,7 +203,8 @@ impl Clients {
         }
     }
 
-    /// Tells the open connections that they end. Then ends their calls, which clients therefore retry on other connections.
+    /// Tells the open connections that they end. Then ends their calls, which clients therefore retry on other
+    /// connections.
     pub async fn send_away(&self, reason: &'static str) {
         let open = Vec::from_iter(self.0.lock_connections().values().cloned());
         for state in &open {

@@ -1,13 +1,14 @@
 //! The memory of responses that their clients have not read, and the closing of connections that read too slowly.
 //!
-//! **A gate counts each byte once**, however many responses share it. That is `answers_unread`, or for very long responses a
-//! gate of the caller. A large response waits at its gate before it is created. Once it exists, it never waits again, so
-//! memory is always released if clients read. Small responses never wait.
+//! **A gate counts each byte once**, however many responses share it. That is `answers_unread`, or for very long
+//! responses a gate of the caller. A large response waits at its gate before it is created. Once it exists, it never
+//! waits again, so memory is always released if clients read. Small responses never wait.
 //!
 //! **A [`Claim`] counts the bytes in full** for each connection that keeps them in memory.
 //!
-//! **Only a caller that waits closes connections**, and only those with claims at its gate. It checks four times a second how much
-//! each has read, over all its streams. Time is counted in checks, so a pause of the server does not make its clients look slow.
+//! **Only a caller that waits closes connections**, and only those with claims at its gate. It checks four times a
+//! second how much each has read, over all its streams. Time is counted in checks, so a pause of the server does not
+//! make its clients look slow.
 
 use std::{
     collections::BTreeMap,
@@ -35,7 +36,8 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Bytes per second that a connection must read. The maximum applies if it holds a quarter of the gate's memory or more.
+/// Bytes per second that a connection must read. The maximum applies if it holds a quarter of the gate's memory or
+/// more.
 const REQUIRED_RATE_MIN: f64 = 65_536.0;
 const REQUIRED_RATE_MAX: f64 = 1_048_576.0;
 /// A response may stay unread for this time, plus the time to read the whole backlog at that rate.
@@ -121,7 +123,8 @@ impl Unread {
         unread
     }
 
-    /// Responses get three quarters of what requests and watchers leave. `connection_bytes` is the memory of all connections.
+    /// Responses get three quarters of what requests and watchers leave. `connection_bytes` is the memory of all
+    /// connections.
     pub(super) fn set_limit(&self, memory_max: usize, connection_bytes: usize) {
         let other_bytes = connection_bytes.saturating_sub(self.unshared_bytes.load(SeqCst));
         let limit = memory_max.saturating_sub(other_bytes) / 4 * 3;
@@ -140,7 +143,8 @@ impl Clients {
         &self.0.unread.gate
     }
 
-    /// Returns how much responses may still use until half of their memory is taken. Whatever can do without stops there.
+    /// Returns how much responses may still use until half of their memory is taken. Whatever can do without stops
+    /// there.
     pub fn spare_response_bytes(&self) -> usize {
         let Usage { used, max } = self.response_gate().byte_usage();
         (max / 2).saturating_sub(used)
@@ -178,7 +182,8 @@ impl Clients {
                 slow.push((state, backlog.bytes));
             }
         }
-        // Close several at once, because shared bytes stay until their last holder is gone. That may save the smaller ones.
+        // Close several at once, because shared bytes stay until their last holder is gone. That may save the smaller
+        // ones.
         let largest = slow.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         for (state, bytes) in slow.into_iter().filter(|(_, bytes)| *bytes >= largest / 2) {
             state.close_holder("responses wait for memory; closed a connection that reads too slowly", bytes);

@@ -1,4 +1,5 @@
-//! Tests for those direct changes of raft-rs's state that no other test would miss. The head of `raft` lists all of them.
+//! Tests for those direct changes of raft-rs's state that no other test would miss. The head of `raft` lists all of
+//! them.
 
 use raft::eraftpb as rs;
 use raftpb::MessageType;

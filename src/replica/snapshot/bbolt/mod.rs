@@ -1,5 +1,5 @@
-//! The file format of bbolt, the storage engine of etcd. Downloaded snapshots have this format, and so have the snapshots that
-//! members send to each other.
+//! The file format of bbolt, the storage engine of etcd. Downloaded snapshots have this format, and so have the
+//! snapshots that members send to each other.
 //!
 //! `format.rs` defines the layout of pages, `writer.rs` writes a file as a stream, and `reader.rs` checks and reads a
 //! file from an untrusted source. This module does not interpret the rows. It does not support nested buckets, because

@@ -2,8 +2,8 @@
 //! length and page number is checked before it is used. Errors name the damaged page.
 //!
 //! The reader needs at most two bits of memory per page of the file, plus the pages on the path from the root to the
-//! current leaf. Damaged keys and values are not detected, because the format has no checksum for them. Downloads have a
-//! checksum for the whole file (`download.rs`).
+//! current leaf. Damaged keys and values are not detected, because the format has no checksum for them. Downloads have
+//! a checksum for the whole file (`download.rs`).
 
 use std::{fs::File, io, os::unix::fs::FileExt};
 

@@ -1,11 +1,11 @@
-//! Serves the dashboard: a page and its scripts. They contain no data and need no permission. The scripts read the admin
-//! API and the JSON gateway, which check permissions themselves.
+//! Serves the dashboard: a page and its scripts. They contain no data and need no permission. The scripts read the
+//! admin API and the JSON gateway, which check permissions themselves.
 //!
 //! The scripts are ES modules, served as they are. `main.mjs` is the entry point. `tests/dashboard` checks their types
 //! and tests the modules that do not need a browser.
 //!
-//! `uplot` has unchanged files of the chart library uPlot. To update it, change its version in `tests/dashboard/package.json`,
-//! and copy the files from `node_modules`.
+//! `uplot` has unchanged files of the chart library uPlot. To update it, change its version in
+//! `tests/dashboard/package.json`, and copy the files from `node_modules`.
 
 use actd_kit::web::{self, Response};
 use http::{HeaderValue, header};

@@ -153,7 +153,8 @@ fn uploader_wiring(target: Target, rule: KeepRule, local: &Arc<LocalMember>) -> 
     }
 }
 
-/// The uploader and the file move to a thread for each job, and come back. The actor starts only one such job at a time.
+/// The uploader and the file move to a thread for each job, and come back. The actor starts only one such job at a
+/// time.
 struct Effects {
     local: Arc<LocalMember>,
     member: Arc<uploader::Wiring>,

@@ -1,5 +1,5 @@
-//! Connects the actors of other crates with this member, and carries out their effects. `compactor` and `v2` are so small that
-//! their cores are here, too.
+//! Connects the actors of other crates with this member, and carries out their effects. `compactor` and `v2` are so
+//! small that their cores are here, too.
 
 pub(crate) mod accounts;
 pub(super) mod applier;

@@ -55,8 +55,8 @@ pub(crate) struct RunningMonitor {
 }
 
 impl RunningMonitor {
-    /// Stops the monitor, and saves what it knows. Must be called before the connections to other members are closed, or the
-    /// monitor would record their loss.
+    /// Stops the monitor, and saves what it knows. Must be called before the connections to other members are closed,
+    /// or the monitor would record their loss.
     pub(crate) async fn stop(self, node: &Node, deadline: Instant) {
         let Self { member_dir, actor, history_file, incidents_file, incidents_worker } = self;
         stop_actor(&actor, Control::Stop, deadline).await;

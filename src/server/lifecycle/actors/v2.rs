@@ -1,5 +1,5 @@
-//! The actor `v2` deletes expired keys of the v2 API while this member leads. It has no senders, and does not wake until
-//! such a key is written.
+//! The actor `v2` deletes expired keys of the v2 API while this member leads. It has no senders, and does not wake
+//! until such a key is written.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,12 +1,12 @@
-//! The first start of a member with `--initial-cluster-state=auto`, or of a standby: asks the other members and the backup,
-//! and then joins the cluster or creates it. `cluster::first_start` makes the decisions.
+//! The first start of a member with `--initial-cluster-state=auto`, or of a standby: asks the other members and the
+//! backup, and then joins the cluster or creates it. `cluster::first_start` makes the decisions.
 //!
-//! **After `member remove` or `member leave`**, a restart does not join again, because a service manager would otherwise undo
-//! the operator's decision. The member waits for one of these:
+//! **After `member remove` or `member leave`**, a restart does not join again, because a service manager would
+//! otherwise undo the operator's decision. The member waits for one of these:
 //! - An operator adds it, or empties its data directory.
 //! - With `--discovery-kubernetes`: the StatefulSet has a place for its pod.
-//! - With `--pod-uid`: it runs in another pod than the one in which it has last served. That need not be the pod that has
-//!   learned of the removal.
+//! - With `--pod-uid`: it runs in another pod than the one in which it has last served. That need not be the pod that
+//!   has learned of the removal.
 //!
 //! It never creates a cluster with that directory, because the last member of the earlier one may have lost its data.
 
@@ -213,8 +213,8 @@ const WAS_REMOVED: &str = "it was removed from its cluster; to let it join again
 const NO_CLUSTER_AFTER_REMOVAL: &str = "it has left its cluster, and no member of that cluster responds with data; start them. To give up their data and create a new cluster, stop this member and empty its data directory";
 const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json responds; to leave that cluster, stop this member and empty its data directory";
 
-/// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because further
-/// members have called or were listed meanwhile.
+/// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because
+/// further members have called or were listed meanwhile.
 async fn fill_survey(
     config: &Config,
     client: &Client,
@@ -243,8 +243,8 @@ async fn fill_survey(
     Ok(!file.remember(config, urls)?)
 }
 
-/// Returns `given`, or with `--discovery-kubernetes` the pods of the StatefulSet. A fixed list would miss the members that
-/// `kubectl scale` has added, and a member without data could create a second cluster beside them.
+/// Returns `given`, or with `--discovery-kubernetes` the pods of the StatefulSet. A fixed list would miss the members
+/// that `kubectl scale` has added, and a member without data could create a second cluster beside them.
 async fn current_members(config: &Config, given: &InitialCluster, waiting: &Waiting) -> anyhow::Result<InitialCluster> {
     if !config.discovery_kubernetes {
         return Ok(given.clone());
@@ -289,8 +289,8 @@ async fn confirmed_view(client: &Client, url: &str) -> Option<RunningCluster> {
 }
 
 /// Asks the cluster that has a quorum to add this member as a learner. A member with a `standby_file` already knows
-/// that it was replaced. It retries after errors, because no operator watches its start. One that `stays_out` joins only
-/// if an operator has added it.
+/// that it was replaced. It retries after errors, because no operator watches its start. One that `stays_out` joins
+/// only if an operator has added it.
 async fn join_running(
     config: &Config,
     Starting { client, root, .. }: &Starting,

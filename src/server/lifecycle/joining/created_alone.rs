@@ -1,5 +1,6 @@
-//! The files of a member that has created an empty cluster alone, perhaps only because it has lost its data. The rule for when
-//! it stops is in `cluster::identity`. The decision of the operator is a file, too, so it needs neither a login nor a quorum.
+//! The files of a member that has created an empty cluster alone, perhaps only because it has lost its data. The rule
+//! for when it stops is in `cluster::identity`. The decision of the operator is a file, too, so it needs neither a
+//! login nor a quorum.
 
 use std::{path::Path, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -19,7 +20,8 @@ const LISTEN_TIME: Duration = Duration::from_millis(500);
 /// Time in which members that have called can elect a leader, and so show their quorum.
 const ELECTION_TIMEOUTS: u32 = 6;
 
-/// Gives an earlier cluster time to call before this member serves clients. `is_new` is true at the member's first start.
+/// Gives an earlier cluster time to call before this member serves clients. `is_new` is true at the member's first
+/// start.
 pub(crate) async fn listen(config: &Config, is_new: bool, membership: &RunningMembership) {
     if is_new && config.peer_tls.verifies_clients() {
         tokio::time::sleep(LISTEN_TIME).await;

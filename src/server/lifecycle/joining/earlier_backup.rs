@@ -1,6 +1,6 @@
-//! Looks at `--backup-url` before a cluster is created. A backup there shows that the cluster has existed, and that all its
-//! members have lost their data. Its cluster id does not matter, because a restore changes it, and so does another number of
-//! pods in Kubernetes.
+//! Looks at `--backup-url` before a cluster is created. A backup there shows that the cluster has existed, and that all
+//! its members have lost their data. Its cluster id does not matter, because a restore changes it, and so does another
+//! number of pods in Kubernetes.
 
 use std::time::{Duration, Instant};
 

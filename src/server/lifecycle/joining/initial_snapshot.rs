@@ -1,5 +1,6 @@
-//! `--initial-snapshot`: a new cluster begins with the data of a snapshot. A member restores it only when it would otherwise
-//! create an empty cluster. So with `--initial-cluster-state=auto`, a member that has lost its data joins the others instead.
+//! `--initial-snapshot`: a new cluster begins with the data of a snapshot. A member restores it only when it would
+//! otherwise create an empty cluster. So with `--initial-cluster-state=auto`, a member that has lost its data joins the
+//! others instead.
 
 use std::{
     fs::{self, File},
@@ -31,8 +32,8 @@ pub(crate) fn find(config: &Config) -> anyhow::Result<Option<&str>> {
     Ok(None)
 }
 
-/// Returns the token of a new cluster. It contains the end of the snapshot's digest, so that members with another snapshot, with
-/// none, or with the data of the earlier cluster have another cluster id.
+/// Returns the token of a new cluster. It contains the end of the snapshot's digest, so that members with another
+/// snapshot, with none, or with the data of the earlier cluster have another cluster id.
 pub(crate) fn cluster_token(config: &Config) -> String {
     let (token, mut digest) = (&config.initial_cluster_token, [0; 8]);
     let read = |file: File| file.read_exact_at(&mut digest, file.metadata()?.len().saturating_sub(8));
@@ -42,7 +43,8 @@ pub(crate) fn cluster_token(config: &Config) -> String {
     }
 }
 
-/// Replaces the empty directory `member` by one with the data of `snapshot`. If this is interrupted, the next start repeats it.
+/// Replaces the empty directory `member` by one with the data of `snapshot`. If this is interrupted, the next start
+/// repeats it.
 pub(crate) fn restore(config: &Config, snapshot: &str, initial: InitialLog, stores: StoreDir) -> anyhow::Result<()> {
     ensure!(config.wal_dir.is_empty(), "--wal-dir is not supported; use `actdctl snapshot restore`");
     ensure!(verify_digest(&File::open(snapshot)?)?, "it has no digest, so it is incomplete or a copied database");

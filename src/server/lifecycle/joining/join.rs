@@ -176,8 +176,8 @@ async fn create_cluster(config: &Config, client: &Client, initial: &InitialClust
     Ok(InitialLog::of_initial_member(own_id, cluster, Identity::default()))
 }
 
-/// Waits at the first start after a restore while members from before the restore run. They have the same ids, and their
-/// leader would write its log over the restored data.
+/// Waits at the first start after a restore while members from before the restore run. They have the same ids, and
+/// their leader would write its log over the restored data.
 pub(crate) async fn wait_for_earlier_members(Starting { client, waiting, .. }: &Starting, ids: Ids, members: &Members) {
     let others = || members.iter().filter(|member| member.id != ids.member).flat_map(|member| &member.peer_urls);
     let mut log_limiter = LogRateLimiter::default();

@@ -1,5 +1,5 @@
-//! How a member without data creates a cluster or joins one, and how it returns after it was replaced. This runs before there
-//! are actors. The rules are in [`actd_store::cluster`].
+//! How a member without data creates a cluster or joins one, and how it returns after it was replaced. This runs before
+//! there are actors. The rules are in [`actd_store::cluster`].
 
 pub(super) mod auto_join;
 pub(super) mod created_alone;

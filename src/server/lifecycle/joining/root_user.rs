@@ -1,9 +1,10 @@
 //! What a member does with `--auth-root-password-file`.
 //!
 //! - It enables authentication at its start, so that a new cluster never serves clients without a login.
-//! - It joins through the client port of the others if their peer port refuses it, because it has no certificate or because
-//!   they run etcd. It logs in as root, and makes the calls of `member remove`, `add` and `promote`. Anybody can claim to be a member,
-//!   so only the hosts in `--initial-cluster` and the pods of its StatefulSet get the password.
+//! - It joins through the client port of the others if their peer port refuses it, because it has no certificate or
+//!   because they run etcd. It logs in as root, and makes the calls of `member remove`, `add` and `promote`. Anybody
+//!   can claim to be a member, so only the hosts in `--initial-cluster` and the pods of its StatefulSet get the
+//!   password.
 
 use std::time::Duration;
 

@@ -21,8 +21,8 @@ use crate::lifecycle::{End, RETRY_PAUSE, start::data::Ids};
 /// Time limit for asking the others why this member was removed.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The content of the file that makes a replaced member a standby, whatever its flags are. The file is beside the directory
-/// `member`, so that it stays when the old data is moved aside.
+/// The content of the file that makes a replaced member a standby, whatever its flags are. The file is beside the
+/// directory `member`, so that it stays when the old data is moved aside.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StandbyFile {
     pub cluster_id: u64,
@@ -57,8 +57,8 @@ pub(crate) fn set_old_data_aside(config: &Config) -> anyhow::Result<()> {
     StandbyFile { has_old_data: false, ..file }.write(config)
 }
 
-/// Carries out the steps that [`RemovalInquiry`] chooses for a removed member. `members` is this member's own list. At a first
-/// start it may be empty, so the members at `peer_urls` are asked, too.
+/// Carries out the steps that [`RemovalInquiry`] chooses for a removed member. `members` is this member's own list. At
+/// a first start it may be empty, so the members at `peer_urls` are asked, too.
 pub(crate) async fn after_removal(
     config: &Config,
     client: &Client,

@@ -48,7 +48,8 @@ pub(crate) struct OpenedData {
     pub apply_settings: apply::Settings,
     /// The directory of the stores. It is locked, so that no other process can open them.
     pub stores: StoreDir,
-    /// The ids and peer URLs of the members at the first start of this member. Empty once its own member list contains it.
+    /// The ids and peer URLs of the members at the first start of this member. Empty once its own member list contains
+    /// it.
     pub first_peers: BTreeMap<u64, Vec<String>>,
     pub has_created_alone: bool,
 }
@@ -111,7 +112,8 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
         if has_created_alone {
             created_alone::record(config)?;
         }
-        // A member that restarts before it has the member list must still reach the others, to learn if they have removed it.
+        // A member that restarts before it has the member list must still reach the others, to learn if they have
+        // removed it.
         let peers = initial.initial_members.iter().map(|member| (member.id, &member.peer_urls));
         json_file::write(&peers_path, &peers.collect::<BTreeMap<_, _>>())?;
         identity_file::write(&config.member_path(), &initial.identity)?;
@@ -123,7 +125,8 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     FirstStartFile::delete(config)?;
     starting.waiting.set("it opens its data");
 
-    // IMPORTANT: after an error, these values are dropped before `stores`, so the store is closed while it is still locked.
+    // IMPORTANT: after an error, these values are dropped before `stores`, so the store is closed while it is still
+    // locked.
     let ReadData { ids, log, storage, apply_settings, apply_core } =
         read(config, options, &stores, store_options, had_store)?;
     let members = apply_core.members();
@@ -176,8 +179,8 @@ fn lock_directory(config: &Config) -> anyhow::Result<StoreDir> {
     Ok(StoreDir::open(data_dir)?)
 }
 
-/// Reads the log and the store, and checks that they match. Opening the store completes an interrupted installation of a
-/// snapshot, and creates an empty store at the first start.
+/// Reads the log and the store, and checks that they match. Opening the store completes an interrupted installation of
+/// a snapshot, and creates an empty store at the first start.
 fn read(
     config: &Config,
     options: wal::Options,
@@ -223,7 +226,8 @@ fn read(
     let applied = apply_core.applied_index().max(storage.load().last_applied());
     stores.check_progress(apply_core.view().progress())?;
     log.check_contains(applied)?;
-    // The log may come from a process with more memory, and the entries that are applied next may need all that there is.
+    // The log may come from a process with more memory, and the entries that are applied next may need all that there
+    // is.
     log.release_entries(apply_core.applied_index(), buffer_bytes(CATCH_UP_BYTES_MAX));
     replay_log(log.recovered(), &mut apply_core, applied).with_context(|| {
         let hint = match Path::new(&config.data_dir).join("member/snap/db").exists() {
@@ -264,8 +268,8 @@ fn first_request_id(log: &wal::Recovered, applied: u64) -> Option<u64> {
     })
 }
 
-/// Opens the log for writing, which truncates a torn end, and carries out `plan`. A request of `actdctl recover` is read only
-/// now, because it must match the end of the opened log.
+/// Opens the log for writing, which truncates a torn end, and carries out `plan`. A request of `actdctl recover` is
+/// read only now, because it must match the end of the opened log.
 fn write(
     config: &Config,
     plan: Plan,
@@ -282,8 +286,8 @@ fn write(
         identity.first_revision = apply_core.view().kv.revision;
         identity_file::write(&config.member_path(), identity)?;
     }
-    // After a crash, a checkpoint may contain the first request although its identity was not saved. The applier does not
-    // report that request again.
+    // After a crash, a checkpoint may contain the first request although its identity was not saved. The applier does
+    // not report that request again.
     if identity.random == 0
         && let Some(found) = first_request_id(&recovered_log, applied).and_then(|id| identity.after_first_request(id))
     {
@@ -298,7 +302,8 @@ fn write(
     };
     recovery_file::delete_unaccepted(&config.member_path())?;
     if let Some(request) = recovery_file::accepted(&config.member_path(), member_id, log.last_index())? {
-        // The whole log is kept: this member may have stored an acknowledged write without learning that it is committed.
+        // The whole log is kept: this member may have stored an acknowledged write without learning that it is
+        // committed.
         recovered_log.hard_state.commit = Some(log.last_index());
         let changes = |members: &Members| match members.get(member_id) {
             Some(_) => Ok(request.changes(members)),
@@ -340,8 +345,8 @@ fn write(
     Ok((log, recovered))
 }
 
-/// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take long.
-/// Reads only the log if there is no store yet, or if the log decides which of two stores is used.
+/// Reads the log, opens the store and reads its saved key index, all at the same time, because each of them can take
+/// long. Reads only the log if there is no store yet, or if the log decides which of two stores is used.
 fn read_in_parallel(
     options: wal::Options,
     stores: &StoreDir,
@@ -376,8 +381,9 @@ enum StoreMismatch {
     StoreOlder { applied: u64, begin: u64 },
 }
 
-/// Checks that the log matches the store, and applies the entries after the store's last checkpoint up to `last_applied`.
-/// The member is then where it was before a crash, although the log may not say that all these entries are committed.
+/// Checks that the log matches the store, and applies the entries after the store's last checkpoint up to
+/// `last_applied`. The member is then where it was before a crash, although the log may not say that all these entries
+/// are committed.
 fn replay_log(log: &wal::Recovered, core: &mut apply::Applier, last_applied: u64) -> anyhow::Result<()> {
     let (begin, (last, _), stored) = (log.snapshot.index(), last_entry(log), core.applied_index());
     let applied = last_applied.max(stored);
@@ -396,8 +402,8 @@ fn replay_log(log: &wal::Recovered, core: &mut apply::Applier, last_applied: u64
 }
 
 /// Turns this member's data into a cluster of one: drops uncommitted entries, then appends `changes`, which remove all
-/// other members, and marks them as committed. They are durable when this function returns. Returns the number of dropped
-/// entries, and the ids of the members before the changes.
+/// other members, and marks them as committed. They are durable when this function returns. Returns the number of
+/// dropped entries, and the ids of the members before the changes.
 fn force_new_cluster(
     log: &mut Wal,
     recovered_log: &mut wal::Recovered,

@@ -20,8 +20,8 @@ const RUNTIMES_IN_RESERVED: u64 = 4;
 const DESCRIPTORS_PER_RUNTIME: u64 = 5;
 /// Minimum number of client connections, even if the process may open only a few files.
 const CLIENTS_MIN: u64 = 16;
-/// A sixteenth of the clients' connections, within these bounds, is reserved for the metrics listeners, which must respond
-/// even when all other connections are in use. They never get more than a quarter.
+/// A sixteenth of the clients' connections, within these bounds, is reserved for the metrics listeners, which must
+/// respond even when all other connections are in use. They never get more than a quarter.
 const METRICS_CONNECTIONS_MIN: usize = 16;
 const METRICS_CONNECTIONS_MAX: usize = 256;
 

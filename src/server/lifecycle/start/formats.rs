@@ -1,5 +1,5 @@
-//! Refuses a data directory with files of a newer release, before anything in it is changed. The formats are described in
-//! `config/manual/formats.md`.
+//! Refuses a data directory with files of a newer release, before anything in it is changed. The formats are described
+//! in `config/manual/formats.md`.
 
 use std::{
     fs::{self, File},
@@ -10,7 +10,8 @@ use std::{
 use actd_control::membership::json_file::FORMAT;
 use anyhow::bail;
 
-/// These files name their version in their first bytes, as `"format": 1` or `actd NAME 1`. A member can do without the first four.
+/// These files name their version in their first bytes, as `"format": 1` or `actd NAME 1`. A member can do without the
+/// first four.
 const SMALL_FILES: [&str; 12] = [
     "member/history",
     "member/incidents",

@@ -13,7 +13,8 @@ use actd_store::storage::layout::has_store;
 
 use crate::lifecycle::actors::accounts::read_limits_file;
 
-/// Reads files, so it may block. `requested_certificate` is the file that this member shows to the others, if they ask for one.
+/// Reads files, so it may block. `requested_certificate` is the file that this member shows to the others, if they ask
+/// for one.
 pub(crate) fn find_obstacles(config: &Config, requested_certificate: Option<&str>) -> Vec<Details> {
     let mut found = Vec::new();
     let mut add =

@@ -29,8 +29,8 @@ pub(crate) fn defragment_at_start(node: &Node, config: &Config) {
     }
 }
 
-/// Waits briefly until the actors of a new sole member have created their first files. Test frameworks delete the data directory
-/// right after the line that says that the member is ready. That fails if a new file appears meanwhile.
+/// Waits briefly until the actors of a new sole member have created their first files. Test frameworks delete the data
+/// directory right after the line that says that the member is ready. That fails if a new file appears meanwhile.
 pub(crate) async fn wait_for_first_files(config: &Config) {
     const TIMEOUT: Duration = Duration::from_secs(1);
     let dir = config.member_path();

@@ -1,9 +1,9 @@
-//! Answers health checks from the moment the ports are bound until the member has its actors: while it imports or opens its
-//! data, and while it waits for other members or for an operator.
+//! Answers health checks from the moment the ports are bound until the member has its actors: while it imports or opens
+//! its data, and while it waits for other members or for an operator.
 //!
-//! `/livez` succeeds, because a restart would not help. `/readyz`, `/health` and the pages of the tools fail, and say what the
-//! member waits for. Other connections are passed on unread when the member serves, so gRPC clients only wait (G-14).
-//! With TLS, the path is known only after the handshake, so other HTTPS requests get the answer of `/readyz`.
+//! `/livez` succeeds, because a restart would not help. `/readyz`, `/health` and the pages of the tools fail, and say
+//! what the member waits for. Other connections are passed on unread when the member serves, so gRPC clients only wait
+//! (G-14). With TLS, the path is known only after the handshake, so other HTTPS requests get the answer of `/readyz`.
 //!
 //! Each port has a thread, because opening the data blocks the main one. Unix sockets are not served.
 
@@ -142,9 +142,11 @@ impl EarlyPort {
     }
 }
 
-/// Looks at the first bytes of a connection without reading them. With TLS, they show only whether the client uses gRPC.
+/// Looks at the first bytes of a connection without reading them. With TLS, they show only whether the client uses
+/// gRPC.
 async fn may_be_health_check(socket: &TcpStream) -> bool {
-    /// The extension of a TLS handshake that offers only HTTP/2, and the protocol that older gRPC libraries offer with it.
+    /// The extension of a TLS handshake that offers only HTTP/2, and the protocol that older gRPC libraries offer with
+    /// it.
     const GRPC_MARKS: [&[u8]; 2] = [b"\x00\x10\x00\x05\x00\x03\x02h2", b"\x08grpc-exp"];
     let mut bytes = [0; 4096];
     loop {

@@ -1,7 +1,9 @@
-//! Keeps the rows of a list while a compaction passes it. The length of its message is already sent, so it cannot begin again.
+//! Keeps the rows of a list while a compaction passes it. The length of its message is already sent, so it cannot begin
+//! again.
 //!
-//! Until then, the list keeps nothing. The applier offers the view and the rows from before each compaction ([`NextCompaction`]). A task
-//! waits for that, also while the client reads nothing, and narrows the offer to the pieces of the store that this list needs.
+//! Until then, the list keeps nothing. The applier offers the view and the rows from before each compaction
+//! ([`NextCompaction`]). A task waits for that, also while the client reads nothing, and narrows the offer to the
+//! pieces of the store that this list needs.
 //!
 //! The rows are dropped, and the list then fails as compacted:
 //!

@@ -1,14 +1,15 @@
-//! A long range in key order, which is read chunk by chunk, as fast as its client takes them. A slow client blocks nobody, and
-//! needs little memory.
+//! A long range in key order, which is read chunk by chunk, as fast as its client takes them. A slow client blocks
+//! nobody, and needs little memory.
 //!
-//! **Memory.** A chunk has up to 1 MiB. While the gate `answers_unread` is half full, it has only 32 KiB, so that slow lists go on,
-//! and leave the other half to gets and events. The HTTP/2 library asks for the next chunk before it has sent all of the previous
-//! one, so up to two are in memory.
+//! **Memory.** A chunk has up to 1 MiB. While the gate `answers_unread` is half full, it has only 32 KiB, so that slow
+//! lists go on, and leave the other half to gets and events. The HTTP/2 library asks for the next chunk before it has
+//! sent all of the previous one, so up to two are in memory.
 //!
-//! **Time.** The gate `lists` admits only a few chunks at a time, so that many lists leave time for short requests. Owners take
-//! turns there, by the rows that they visit and the bytes that they hold. A large chunk keeps its permit until it has been sent, but
-//! only for [`SEND_TIME_MAX`], because a slow client needs little time of the server. Among the lists of one owner and prefix,
-//! that with the fewest bytes left goes first. So a list that has begun is finished before an equal one begins.
+//! **Time.** The gate `lists` admits only a few chunks at a time, so that many lists leave time for short requests.
+//! Owners take turns there, by the rows that they visit and the bytes that they hold. A large chunk keeps its permit
+//! until it has been sent, but only for [`SEND_TIME_MAX`], because a slow client needs little time of the server. Among
+//! the lists of one owner and prefix, that with the fewest bytes left goes first. So a list that has begun is finished
+//! before an equal one begins.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -109,7 +110,8 @@ impl List {
             let next_compaction = local.view.next_compaction();
             let view = newest_view(&local, &caller, KeyRequest::Range(&request))?;
             let keys_max = if delivery == Delivery::Stream { FIRST_PART_KEYS_MAX } else { usize::MAX };
-            // The length and the first chunk come from one view. It is newer than `view` if a compaction came in between.
+            // The length and the first chunk come from one view. It is newer than `view` if a compaction came in
+            // between.
             let read = |view: &View| {
                 let mut cursor = RangeCursor::new(&view.kv, &*local.storage, &request)?;
                 let header = local.header_of(view);
@@ -229,7 +231,8 @@ impl Form {
 }
 
 impl Turn {
-    /// Waits until the caller may read a chunk, for which it visits about `rows` rows. `cost_left` is for the rest of its list.
+    /// Waits until the caller may read a chunk, for which it visits about `rows` rows. `cost_left` is for the rest of
+    /// its list.
     async fn wait(
         local: &LocalMember,
         caller: &Caller,
@@ -257,7 +260,8 @@ impl Turn {
     }
 }
 
-/// Returns the source under which a read waits at the gate `lists`. `cost_left` is the size of its remaining rows, each with [`ROW_COST`].
+/// Returns the source under which a read waits at the gate `lists`. `cost_left` is the size of its remaining rows, each
+/// with [`ROW_COST`].
 pub(super) fn source(caller: &Caller, cost_left: usize) -> Source {
     Source { steps_left: u32::try_from(1 + cost_left / CHUNK_BYTES).unwrap_or(u32::MAX), ..caller.source() }
 }
@@ -272,8 +276,8 @@ fn release_when_sent(list_permit: Permit) -> oneshot::Sender<Infallible> {
     sender
 }
 
-/// Returns the maximum number of keys for the next message of a stream, so that its size is near `target_bytes`. The previous one
-/// had up to `keys` keys and a size of `bytes` (KV-34).
+/// Returns the maximum number of keys for the next message of a stream, so that its size is near `target_bytes`. The
+/// previous one had up to `keys` keys and a size of `bytes` (KV-34).
 fn next_part_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
     if bytes < target_bytes / 2 {
         keys.saturating_mul(2)

@@ -1,7 +1,8 @@
-//! The one path of all reads of keys: ranges, range streams and read-only transactions, for gRPC, the gateway, locks and elections.
+//! The one path of all reads of keys: ranges, range streams and read-only transactions, for gRPC, the gateway, locks
+//! and elections.
 //!
-//! 1. The read is checked, waits for the budgets of its owner and prefixes, and gets a view (`views.rs`). The caller's permission is
-//!    checked with that view.
+//! 1. The read is checked, waits for the budgets of its owner and prefixes, and gets a view (`views.rs`). The caller's
+//!    permission is checked with that view.
 //! 2. It runs on the caller's thread, within [`SHORT_READ`] and with the rows that are in memory. Most reads end here.
 //! 3. Otherwise that attempt has shown what the read needs. The actor `reader` then runs it:
 //!
@@ -12,16 +13,19 @@
 //! | visits many keys for a few rows, as a lock does | `searches`; then `lists`, if these rows are on the disk | `Short` |
 //! | is any other long one | `searches` for its size, then `answers_whole` and `lists`; it is refused if it cannot fit | `Whole` |
 //!
-//! A large response also waits for its owner's budget of bytes, and a short one of that size for memory at `answers_unread`.
+//! A large response also waits for its owner's budget of bytes, and a short one of that size for memory at
+//! `answers_unread`.
 //!
-//! **A read that waits holds no view**, because that would keep old parts of the index in memory for as long as its client likes.
-//! Each later attempt takes the newest view, which is as good for a linearizable read, and checks the permission again.
+//! **A read that waits holds no view**, because that would keep old parts of the index in memory for as long as its
+//! client likes. Each later attempt takes the newest view, which is as good for a linearizable read, and checks the
+//! permission again.
 //!
-//! - **A compaction** deletes rows of the view: the read is repeated with the newest view. A list that has begun keeps its rows ([`kept_rows`]),
-//!   but a stream fails.
-//! - **Users or roles change** after a read has got its view: it returns what the caller was allowed to see then. Only a stream
-//!   fails at its end, as in etcd (KV-31).
-//! - **The caller gives up**: the read leaves its queue. If it has begun, its permits are released when its thread is done.
+//! - **A compaction** deletes rows of the view: the read is repeated with the newest view. A list that has begun keeps
+//!   its rows ([`kept_rows`]), but a stream fails.
+//! - **Users or roles change** after a read has got its view: it returns what the caller was allowed to see then. Only
+//!   a stream fails at its end, as in etcd (KV-31).
+//! - **The caller gives up**: the read leaves its queue. If it has begun, its permits are released when its thread is
+//!   done.
 
 mod kept_rows;
 pub(super) mod list;
@@ -66,8 +70,8 @@ pub(crate) const SHORT_READ: ReadLimits = ReadLimits { keys: 1_000, bytes: 256 <
 const FIRST_PART_KEYS_MAX: usize = 10;
 /// A range with at least this number of rows counts as a list.
 const LIST_ROWS_MIN: usize = 100;
-/// A sorted range with such a limit, as of a lock or a queue, probably has a small response. It first tries without an estimate, and
-/// so does not wait for the memory of long responses.
+/// A sorted range with such a limit, as of a lock or a queue, probably has a small response. It first tries without an
+/// estimate, and so does not wait for the memory of long responses.
 const FEW_ROWS_MAX: i64 = 16;
 /// At the gates `searches` and `lists`, a visited row counts as this number of bytes.
 const ROW_COST: usize = 128;
@@ -158,7 +162,8 @@ impl Keys {
     /// Counts a read whose rows are complete.
     fn finish<Q: Query>(&self, caller: &Caller, query: &Q, found: Found<Q::Response>) -> Q::Response {
         let local = &self.local;
-        // Like etcd, count each compare as a range, and count a transaction only if it has more than one compare or range.
+        // Like etcd, count each compare as a range, and count a transaction only if it has more than one compare or
+        // range.
         local.metrics.store.ranges.increment(found.lookups);
         if found.lookups > 1 {
             local.metrics.store.txns.increment(1);
@@ -197,8 +202,8 @@ fn newest_view(local: &LocalMember, caller: &Caller, request: KeyRequest<'_>) ->
     Ok(view)
 }
 
-/// Like [`LocalMember::read`], for a view with which the caller's permission was checked. The outer error means that the read had to be
-/// repeated with a newer view, in which the caller lacks it.
+/// Like [`LocalMember::read`], for a view with which the caller's permission was checked. The outer error means that
+/// the read had to be repeated with a newer view, in which the caller lacks it.
 fn read_permitted<T>(
     local: &LocalMember,
     caller: &Caller,
@@ -386,7 +391,8 @@ impl<Q: Query> Read<Q> {
         }
     }
 
-    /// Waits at the gate for this kind of read, and runs `job` on the reader. `cost` is charged to the caller's fair share.
+    /// Waits at the gate for this kind of read, and runs `job` on the reader. `cost` is charged to the caller's fair
+    /// share.
     async fn on_reader<T: Send + 'static>(
         self: &Arc<Self>,
         kind: ReadKind,

@@ -43,7 +43,8 @@ impl Cleanup {
         create_revision.map(|revision| withdraw(local.clone(), caller.clone(), name.clone(), *lease, revision)).into()
     }
 
-    /// For a call that is canceled in its first transaction. If it has only adopted the key, an earlier call withdraws it.
+    /// For a call that is canceled in its first transaction. If it has only adopted the key, an earlier call withdraws
+    /// it.
     pub(super) fn after_late_response(self) -> OnLateResponse {
         Box::new(move |response| {
             if let Response::Txn(txn) = response

@@ -11,19 +11,21 @@
 //!
 //! # Clients that give up and call again
 //!
-//! All calls with the same lease share one key. The first one creates it, and the others *adopt* it. A call that fails or is
-//! canceled must delete the key, or it would block everybody. But this cleanup can reach the log at any later time, when
-//! another call with the same lease has won. Two rules keep it from deleting the key of a holder:
+//! All calls with the same lease share one key. The first one creates it, and the others *adopt* it. A call that fails
+//! or is canceled must delete the key, or it would block everybody. But this cleanup can reach the log at any later
+//! time, when another call with the same lease has won. Two rules keep it from deleting the key of a holder:
 //!
 //! 1. A call that adopts a key puts it again, with the same value.
-//! 2. A cleanup deletes only the key with the create revision that its own call was told, and only if its version is 1 or
-//!    an older key exists. One transaction checks this and deletes.
+//! 2. A cleanup deletes only the key with the create revision that its own call was told, and only if its version is 1
+//!    or an older key exists. One transaction checks this and deletes.
 //!
 //! If the version is 1, only the abandoned call has put the key, so no other call can have won with it. If an older key
-//! exists, no call has won yet, because older keys never come back. A call that still waits then finds its key missing, and
-//! fails with [`Error::KeyDeleted`]. It must not compete again by itself, because its client may have given up, too.
+//! exists, no call has won yet, because older keys never come back. A call that still waits then finds its key missing,
+//! and fails with [`Error::KeyDeleted`]. It must not compete again by itself, because its client may have given up,
+//! too.
 //!
-//! The mod revision cannot replace rule 2: the transaction of the abandoned call can be applied after that of the winner.
+//! The mod revision cannot replace rule 2: the transaction of the abandoned call can be applied after that of the
+//! winner.
 //!
 //! | case | the key |
 //! |---|---|
@@ -35,8 +37,9 @@
 //!
 //! etcd ignores both rules, so beside it a lock can have two holders.
 //!
-//! `Unlock` and `Resign` can be late, too. They delete only the mod revision that they have seen before their call ended.
-//! By rule 1, the next call with the same lease changes it. This cannot help while the member believes that the client still waits.
+//! `Unlock` and `Resign` can be late, too. They delete only the mod revision that they have seen before their call
+//! ended. By rule 1, the next call with the same lease changes it. This cannot help while the member believes that the
+//! client still waits.
 
 mod cleanup;
 mod election;
@@ -63,8 +66,8 @@ use crate::admission::Class;
 /// Time to live, in seconds, of the lease that the server grants if the request has none. The server never renews this
 /// lease (LE-2).
 const LEASE_TTL: i64 = 60;
-/// How often `Unlock` and `Resign` compare the mod revision. Without a limit, they would never delete a key that is written
-/// all the time.
+/// How often `Unlock` and `Resign` compare the mod revision. Without a limit, they would never delete a key that is
+/// written all the time.
 const GUARDED_RELEASES_MAX: usize = 3;
 
 /// Why a lock or election call failed.

@@ -125,8 +125,8 @@ fn some_absent_voters_are_never_replaced() {
     assert_eq!(cluster.decide(&[(4, 0, GONE)]), None, "it has never started");
 }
 
-/// Returns the decisions about the voter 3, which responds but stores nothing. Each observation has its stalled ticks, the
-/// progress of snapshots, and their failures.
+/// Returns the decisions about the voter 3, which responds but stores nothing. Each observation has its stalled ticks,
+/// the progress of snapshots, and their failures.
 fn decide_about_stalled<const N: usize>(replace_after_ms: u64, seen: [(u64, u64, u64); N]) -> [Option<String>; N] {
     let (cluster, mut repair) = (Cluster::new(3, &[STANDBY]), Repair::new(100, 10, replace_after_ms));
     seen.map(|(stalled_ticks, snapshot_progress, snapshot_failures)| {

@@ -3,15 +3,16 @@
 use super::{FjallStorage, tables::row_key};
 use crate::storage::{Error, RowWriter, Space};
 
-/// Rows that cannot be read. Each bound is the key of the nearest intact row, or else the first or last key of the piece.
+/// Rows that cannot be read. Each bound is the key of the nearest intact row, or else the first or last key of the
+/// piece.
 pub struct Gap {
     pub from: Vec<u8>,
     pub to: Vec<u8>,
 }
 
 impl FjallStorage {
-    /// Passes the intact rows of `Bucket::Key` on disk to `write`, in ascending order. Fails if the disk reports an error,
-    /// because another try may then succeed.
+    /// Passes the intact rows of `Bucket::Key` on disk to `write`, in ascending order. Fails if the disk reports an
+    /// error, because another try may then succeed.
     pub fn read_intact_rows(&self, write: RowWriter<'_>) -> Result<Vec<Gap>, Error> {
         let tables = self.files.tables(Space::Pieces);
         let mut gaps = Vec::new();

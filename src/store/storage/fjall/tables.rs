@@ -1,6 +1,7 @@
 //! Reads the rows of a piece or manifest through the handles of its tables.
 //!
-//! A read through the keyspace would take the lock of the engine's list of tables, which each write holds over five syncs.
+//! A read through the keyspace would take the lock of the engine's list of tables, which each write holds over five
+//! syncs.
 
 use std::{
     collections::BTreeMap,
@@ -178,7 +179,8 @@ impl RowFile for Tables {
         // A table hides its rows from lower sequence numbers. The hash is for filters, and our tables have none.
         let found = table.get(&engine_key, SeqNo::MAX, 0).map_err(|e| self.read_error(table, e))?;
         let Some(row) = found else { return Ok(None) };
-        // Such a value is at least half of its block. If it is not cached, a slice wastes little memory, so do not copy it.
+        // Such a value is at least half of its block. If it is not cached, a slice wastes little memory, so do not copy
+        // it.
         let is_cached = self.reads.would_cache(&key, row.value.len(), fetch);
         let value = if !is_cached && row.value.len() >= BLOCK_BYTES as usize {
             Bytes::from_owner(row.value)
@@ -223,8 +225,8 @@ fn weight(value_bytes: usize) -> u64 {
 
 fn value_cache(bytes: u64) -> Option<Cache<Key, Bytes, ValueWeighter>> {
     let mut options = OptionsBuilder::new();
-    // A value that is larger than its shard is never cached, and a value can have up to 2 MiB. Half of the cache is for new
-    // entries, because most rows are read soon after they were written.
+    // A value that is larger than its shard is never cached, and a value can have up to 2 MiB. Half of the cache is for
+    // new entries, because most rows are read soon after they were written.
     options.shards((bytes >> 22).clamp(1, 32) as usize).hot_allocation(0.5);
     let options = options.estimated_items_capacity(bytes as usize / 512).weight_capacity(bytes).build().ok()?;
     (bytes > 0).then(|| Cache::with_options(options, ValueWeighter, Default::default(), Default::default()))

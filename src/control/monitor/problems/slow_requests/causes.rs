@@ -1,5 +1,5 @@
-//! Explains a slow stage for which there is no bottleneck. A cause is named only with evidence of its own, such as slow syncs or late
-//! probes. Otherwise the text says what the stage is, and where to look next.
+//! Explains a slow stage for which there is no bottleneck. A cause is named only with evidence of its own, such as slow
+//! syncs or late probes. Otherwise the text says what the stage is, and where to look next.
 
 use actd_client::admin::problems::{Cause, DISK_SLOW};
 use actd_kit::actor::stopwatch;
@@ -14,7 +14,8 @@ use crate::monitor::{
 const LONG_WAIT: f64 = stopwatch::LONG_WAIT.as_secs_f64();
 /// Another member's freezes or slow syncs explain late acknowledgements if they take this share of the time.
 const STALL_SHARE_MIN: f64 = 0.02;
-/// Syncs explain the stage `wal` if one takes this share of it. A write waits for the sync in progress, and then for its own.
+/// Syncs explain the stage `wal` if one takes this share of it. A write waits for the sync in progress, and then for
+/// its own.
 const SYNC_SHARE_MIN: f64 = 0.3;
 /// An owner with this share of the slow handshakes is named.
 const MAIN_SHARE: f64 = 0.6;

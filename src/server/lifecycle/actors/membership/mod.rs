@@ -84,7 +84,8 @@ impl RunningMembership {
         self.sender.control(Control::Joined);
     }
 
-    /// Waits until the member must end. After [`End::Removed`], `standby::after_removal` may still find that it was replaced.
+    /// Waits until the member must end. After [`End::Removed`], `standby::after_removal` may still find that it was
+    /// replaced.
     pub(crate) async fn end(&self) -> End {
         if matches!(self.final_state.wait().await, State::Removed { .. }) { End::Removed } else { End::Restart }
     }
