@@ -514,6 +514,47 @@ fn steps_in_the_architecture_page_refer_to_existing_functions() {
     }
 }
 
+/// The table of actors in `src/ARCHITECTURE.md` leads to their code. The seven main ones have the same layout, in a
+/// folder with the name that they have in metrics.
+#[test]
+fn the_architecture_page_has_the_paths_of_the_actors() {
+    let main_actors = [
+        ("peer", "peer", "Peer"),
+        ("raft", "raft", "Raft"),
+        ("WAL writer", "wal", "WalWriter"),
+        ("snapshotter", "snapshotter", "Snapshotter"),
+        ("applier", "apply", "Applier"),
+        ("lease expirer", "lease_expirer", "LeaseExpirer"),
+        ("watch hub", "watch_hub", "WatchHub"),
+    ];
+    let page = read_file("src/ARCHITECTURE.md");
+    let table = page.split("\n| actor | path |").nth(1).expect("the page has the table");
+    let rows: Vec<Vec<&str>> = (table.lines().skip(2))
+        .take_while(|line| line.starts_with('|'))
+        .map(|line| line.split('|').skip(1).map(|cell| cell.trim().trim_matches('`')).collect())
+        .collect();
+    assert!(rows.len() > main_actors.len(), "{rows:?}");
+    for row in &rows {
+        assert!(root().join(row[1]).exists(), "{} has moved", row[1]);
+    }
+    let actors_in_metrics = read_file("src/kit/actor/placement.rs");
+    for (row, (name, kind, core)) in rows.iter().zip(main_actors) {
+        let folder = row[1];
+        assert_eq!(row[0], name);
+        assert!(folder.ends_with(&format!("/{kind}")), "{folder}");
+        assert!(actors_in_metrics.contains(&format!("kind: \"{kind}\"")), "metrics have no actor {kind}");
+        assert!(read_file(&format!("{folder}/core.rs")).contains(&format!("struct {core} {{")), "{folder}");
+        for file in ["mod.rs", "messages.rs", "actor.rs"] {
+            assert!(root().join(folder).join(file).exists(), "{folder} has no {file}");
+        }
+    }
+}
+
+#[test]
+fn no_type_is_just_called_core() {
+    assert_eq!(find_words(&["src"], &["struct Core ", "struct Core<"], &[]), [""; 0]);
+}
+
 #[test]
 fn the_architecture_page_is_short() {
     let page = read_file("src/ARCHITECTURE.md");
