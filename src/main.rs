@@ -87,10 +87,8 @@ fn main() -> ExitCode {
         ));
     }
     // The readable text format shows only settings that differ from their defaults.
-    let settings = match log.is_text() {
-        true => config::flags::changed_values(&config),
-        false => config::flags::logged_values(&config),
-    };
+    let settings =
+        if log.is_text() { config::flags::changed_values(&config) } else { config::flags::logged_values(&config) };
     let build =
         [("release", env!("CARGO_PKG_VERSION")), ("commit", config::ACTD_COMMIT), ("build", config::ACTD_BUILD)];
     log.log_settings(build.map(|(name, value)| (name, value.into())).into_iter().chain(settings));

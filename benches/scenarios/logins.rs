@@ -103,10 +103,7 @@ impl Round {
         }
         let latencies = writers.join_all().await.into_iter().sum();
         while let Some(login) = logins.try_join_next() {
-            match login.expect("the client does not panic") {
-                true => self.succeeded += 1,
-                false => self.refused += 1,
-            }
+            if login.expect("the client does not panic") { self.succeeded += 1 } else { self.refused += 1 }
         }
         latencies
     }

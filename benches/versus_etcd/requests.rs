@@ -103,9 +103,12 @@ fn puts_at_rates(options: &Options, rates: &[usize]) -> Vec<Vec<Measurement>> {
     connections.iter().for_each(|connections| put_all_keys(connections, options));
     let mut overloaded = vec![false; clusters.len()];
     let mut measure = |rate: &usize| {
-        let totals = measure_rounds(options, &clusters, |i| match overloaded[i] {
-            true => Latencies::default(),
-            false => open_loop(&connections[i], *rate, &calls, options.round_time),
+        let totals = measure_rounds(options, &clusters, |i| {
+            if overloaded[i] {
+                Latencies::default()
+            } else {
+                open_loop(&connections[i], *rate, &calls, options.round_time)
+            }
         });
         for (overloaded, total) in overloaded.iter_mut().zip(&totals) {
             *overloaded |= total.latencies.percentile_ms(50) > OVERLOADED_MILLIS;

@@ -37,9 +37,10 @@ fn flag_of(field: &Arg) -> Arg {
         [] if field.is_required_set() || is_switch(field) => flag.default_value(zero),
         defaults => flag.default_values(defaults),
     };
-    match is_switch(field) {
-        true => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
-        false => flag.num_args(1).allow_hyphen_values(true),
+    if is_switch(field) {
+        flag.num_args(0..=1).require_equals(true).default_missing_value("true")
+    } else {
+        flag.num_args(1).allow_hyphen_values(true)
     }
 }
 

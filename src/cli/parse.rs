@@ -128,9 +128,8 @@ fn split_command_path(root: &'static Command, args: &[OsString]) -> (Vec<&'stati
         let is_short = !arg.starts_with("--");
         let is_short_with_value = is_short && name.len() > 1; // as in `-wjson`
         let has_value = arg.contains('=') || is_short_with_value;
-        let is_named = |flag: &Arg| match is_short {
-            true => flag.get_short().is_some_and(|c| name == c.to_string()),
-            false => flags::name(flag) == name,
+        let is_named = |flag: &Arg| {
+            if is_short { flag.get_short().is_some_and(|c| name == c.to_string()) } else { flags::name(flag) == name }
         };
         let flag = shared_flags(&path).into_iter().chain(path[path.len() - 1].own_flags(&[])).find(is_named);
         // An unknown flag belongs to a command that comes later in `args`. Assume that the flag has a value.

@@ -30,9 +30,10 @@ impl Barrier {
     /// holds the barrier already.
     pub async fn hold(&self) -> Result<(), Error> {
         let txn = TxnRequest::when([Compare::is_missing(&self.key)]).then(PutRequest::new(&self.key, ""));
-        match self.client.txn(txn).await?.succeeded {
-            true => Ok(()),
-            false => Err(Status::already_exists("the barrier is held already").into()),
+        if self.client.txn(txn).await?.succeeded {
+            Ok(())
+        } else {
+            Err(Status::already_exists("the barrier is held already").into())
         }
     }
 

@@ -108,10 +108,11 @@ fn parse_document(text: &str) -> Result<Value, Error> {
         duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
         legacy_octal_numbers: true,
     };
-    let document: Value = match text.trim().is_empty() {
-        true => Value::Null,
-        false => serde_saphyr::from_str_with_options(text, options)
-            .map_err(|error| Error::Format(format!("error converting YAML to JSON: {error}")))?,
+    let document: Value = if text.trim().is_empty() {
+        Value::Null
+    } else {
+        serde_saphyr::from_str_with_options(text, options)
+            .map_err(|error| Error::Format(format!("error converting YAML to JSON: {error}")))?
     };
     if !matches!(document, Value::Object(_) | Value::Null) {
         return Err(Error::Format(format!(

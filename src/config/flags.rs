@@ -139,11 +139,16 @@ impl Kind {
     pub fn set(&self, config: &mut Config, text: &str) -> Result<(), String> {
         match self {
             Kind::Text(field_of) => *field_of(config) = text.to_owned(),
-            Kind::Choice { words, quotes_value, field_of } => match words.contains(&text) {
-                true => *field_of(config) = text.to_owned(),
-                false if *quotes_value => return Err(format!("invalid value {text:?}")),
-                false => return Err("invalid value".to_owned()),
-            },
+            Kind::Choice { words, quotes_value, field_of } => {
+                if !words.contains(&text) {
+                    return Err(if *quotes_value {
+                        format!("invalid value {text:?}")
+                    } else {
+                        "invalid value".to_owned()
+                    });
+                }
+                *field_of(config) = text.to_owned();
+            }
             Kind::Bool(field_of) => *field_of(config) = syntax::parse_bool(text).ok_or(PARSE_ERROR)?,
             Kind::Uint(field_of) => *field_of(config) = syntax::parse_uint(text, u64::MAX)?,
             Kind::Uint32(field_of) => {

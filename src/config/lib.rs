@@ -265,10 +265,7 @@ impl Config {
 
     /// Directory of the write-ahead log.
     pub fn wal_path(&self) -> PathBuf {
-        match self.wal_dir.is_empty() {
-            true => self.member_path().join("wal"),
-            false => PathBuf::from(&self.wal_dir),
-        }
+        if self.wal_dir.is_empty() { self.member_path().join("wal") } else { PathBuf::from(&self.wal_dir) }
     }
 
     /// Returns the limit on the memory for clients. A default that is too small for the largest request is raised.

@@ -216,9 +216,10 @@ impl Admin {
                 Err(reason) => answers.missing.push(MissingMember { name, reason }),
             }
         }
-        match answers.members.is_empty() {
-            true => Err(Exit::failed(format!("no member answers\n{}", answers.missing_text().trim_end()))),
-            false => Ok(answers),
+        if answers.members.is_empty() {
+            Err(Exit::failed(format!("no member answers\n{}", answers.missing_text().trim_end())))
+        } else {
+            Ok(answers)
         }
     }
 

@@ -214,16 +214,15 @@ impl Call {
     /// cluster's member list instead.
     pub(crate) async fn clients(&self, all_members: bool) -> Result<Vec<(String, Client)>, Exit> {
         let target = self.target().await?;
-        let endpoints = match all_members {
-            true => {
-                let client = self.client_of(target.clone()).await?.with_timeout(self.timeout());
-                let members = client.member_list(Default::default()).await.map_err(|status| {
-                    let text = error_text(&status);
-                    Exit::failed(format!("failed to fetch endpoints from etcd cluster member list: {text}"))
-                })?;
-                members.members.into_iter().flat_map(|member| member.client_urls).collect()
-            }
-            false => self.listed_endpoints(),
+        let endpoints = if all_members {
+            let client = self.client_of(target.clone()).await?.with_timeout(self.timeout());
+            let members = client.member_list(Default::default()).await.map_err(|status| {
+                let text = error_text(&status);
+                Exit::failed(format!("failed to fetch endpoints from etcd cluster member list: {text}"))
+            })?;
+            members.members.into_iter().flat_map(|member| member.client_urls).collect()
+        } else {
+            self.listed_endpoints()
         };
         let client_at =
             |endpoint: &str| Ok::<_, Exit>(self.lazy_client(target.at(endpoint))?.with_timeout(self.timeout()));

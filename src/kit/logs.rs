@@ -172,9 +172,10 @@ impl Output {
     }
 
     fn of_file(mut file: File) -> io::Result<Output> {
-        match file.metadata().is_ok_and(|metadata| metadata.is_file()) {
-            true => FileWriter::start(move |line, _| file.write_all(line)).map(Output::File),
-            false => Ok(Output::Stream(Stream::new(file))),
+        if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+            FileWriter::start(move |line, _| file.write_all(line)).map(Output::File)
+        } else {
+            Ok(Output::Stream(Stream::new(file)))
         }
     }
 

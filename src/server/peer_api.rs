@@ -121,9 +121,10 @@ impl MemberEndpoints {
 
     /// Fails if clients must log in, because a new member gets all data. This member may lag, so it asks a quorum.
     async fn check_join_without_certificate(&self) -> Result<(), Error> {
-        match self.node.local.linearizable_view(&Caller::MEMBER).await?.auth.is_enabled() {
-            true => Err(Invalid::MemberWithoutCertificate.into()),
-            false => Ok(()),
+        if self.node.local.linearizable_view(&Caller::MEMBER).await?.auth.is_enabled() {
+            Err(Invalid::MemberWithoutCertificate.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -150,9 +151,10 @@ impl MemberEndpoints {
         let Some((revision, slowly)) = parse_hash_request(body) else {
             return text_error(StatusCode::BAD_REQUEST, "error unmarshalling request");
         };
-        let hashed = match slowly {
-            true => self.node.maintenance.hash_kv_slowly(revision).await,
-            false => self.node.maintenance.hash_kv_at(&self.node.local.limits().member_hashes, revision).await,
+        let hashed = if slowly {
+            self.node.maintenance.hash_kv_slowly(revision).await
+        } else {
+            self.node.maintenance.hash_kv_at(&self.node.local.limits().member_hashes, revision).await
         };
         match hashed {
             Ok((view, hash_kv)) => {

@@ -61,9 +61,10 @@ async fn overload(server: &Server, has_ended: impl Fn() -> bool) -> Results {
     let greedy = async || {
         let (mut client, mut successes) = (Client::connect_from(server, OTHER_ADDRESS).await, 0);
         while !has_ended() {
-            match succeeds(txn.clone(), async |request| client.kv.txn(request).await).await {
-                true => successes += usize::from(!has_ended()),
-                false => tokio::time::sleep(Duration::from_millis(100)).await,
+            if succeeds(txn.clone(), async |request| client.kv.txn(request).await).await {
+                successes += usize::from(!has_ended())
+            } else {
+                tokio::time::sleep(Duration::from_millis(100)).await
             }
         }
         successes
@@ -73,9 +74,10 @@ async fn overload(server: &Server, has_ended: impl Fn() -> bool) -> Results {
         let mut results = Results::default();
         for is_write in [true, false].into_iter().cycle().take_while(|_| !has_ended()) {
             let began = Instant::now();
-            let has_succeeded = match is_write {
-                true => succeeds(put("quiet", ""), async |request| client.kv.put(request).await).await,
-                false => succeeds(get("quiet"), async |request| client.kv.range(request).await).await,
+            let has_succeeded = if is_write {
+                succeeds(put("quiet", ""), async |request| client.kv.put(request).await).await
+            } else {
+                succeeds(get("quiet"), async |request| client.kv.range(request).await).await
             };
             results.quiet_failures += usize::from(!has_succeeded);
             results.longest_quiet_request = results.longest_quiet_request.max(began.elapsed());

@@ -48,9 +48,10 @@ fn watch_everything(servers: &[Server]) -> mpsc::Receiver<Event> {
 /// Ends the member that ships the backup, and starts it again when another one has taken over.
 fn replace_shipper(servers: &mut [Server], is_killed: bool) {
     let shipper = shipping_member(servers);
-    match is_killed {
-        true => servers[shipper].kill(),
-        false => _ = servers[shipper].terminate(),
+    if is_killed {
+        servers[shipper].kill();
+    } else {
+        servers[shipper].terminate();
     }
     let ended_at = current_second() as f64;
     let has_uploaded = |server: &Server| server.metric("actd_backup_newest_timestamp_seconds") > Some(ended_at);

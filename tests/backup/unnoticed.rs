@@ -263,12 +263,11 @@ fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
 
     let output = place.run(&format!("restore --at=@{second} --data-dir={}/restored", place.dir.path().display()));
     // On a slow machine, another member may have taken over in time.
-    let flag = match output.status.success() {
-        true => format!("--at=@{second}"),
-        false => {
-            assert!(failure(output).contains(&format!("restore --revision={revision} from after it")));
-            format!("--revision={revision}")
-        }
+    let flag = if output.status.success() {
+        format!("--at=@{second}")
+    } else {
+        assert!(failure(output).contains(&format!("restore --revision={revision} from after it")));
+        format!("--revision={revision}")
     };
     assert_eq!(run_on(&place.restore(&flag), "user list"), "");
 }

@@ -236,9 +236,12 @@ async fn keep_writing(endpoint: String, writes: Arc<Mutex<Vec<Write>>>) {
 /// Returns by how much the state at `revision` is too old or too new for `second`.
 fn time_error(writes: &[Write], second: u64, revision: i64) -> Duration {
     let time = Duration::from_secs(second);
-    let error = |write: &Write| match write.revision > revision {
-        true => time.saturating_sub(write.acknowledged_at),
-        false => write.sent_at.saturating_sub(time),
+    let error = |write: &Write| {
+        if write.revision > revision {
+            time.saturating_sub(write.acknowledged_at)
+        } else {
+            write.sent_at.saturating_sub(time)
+        }
     };
     writes.iter().map(error).max().unwrap_or_default()
 }

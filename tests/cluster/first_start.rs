@@ -16,9 +16,12 @@ const SPLIT: &str = "Two clusters with different data have the same ID";
 
 /// Waits until the member `i` logs that it waits because of `reason`. Fails if it serves instead.
 async fn expect_waiting(site: &mut Site, i: usize, reason: &str) {
-    let has_logged = eventually_async(async || match site.members[i].log().contains(reason) {
-        true => Ok(true),
-        false => site.read(i).await.map(|_| false).map_err(|_| format!("m{i} does not log {reason:?}")),
+    let has_logged = eventually_async(async || {
+        if site.members[i].log().contains(reason) {
+            Ok(true)
+        } else {
+            site.read(i).await.map(|_| false).map_err(|_| format!("m{i} does not log {reason:?}"))
+        }
     });
     let has_logged = has_logged.await;
     assert!(!site.check().await.contains(&i) && has_logged, "m{i} serves, but should wait");

@@ -18,12 +18,13 @@ impl CpuQuota {
     /// Lets `server` run for `cores × period` in each `period`. Needs root, and cgroup v1 or v2.
     pub fn start(server: &Server, cores: f64, period: Duration) -> io::Result<Self> {
         let (quota, period) = (period.mul_f64(cores).as_micros(), period.as_micros());
-        let (root, settings) = match Path::new("/sys/fs/cgroup/cpu").exists() {
-            true => (
+        let (root, settings) = if Path::new("/sys/fs/cgroup/cpu").exists() {
+            (
                 "/sys/fs/cgroup/cpu",
                 vec![("cpu.cfs_period_us", period.to_string()), ("cpu.cfs_quota_us", quota.to_string())],
-            ),
-            false => ("/sys/fs/cgroup", vec![("cpu.max", format!("{quota} {period}"))]),
+            )
+        } else {
+            ("/sys/fs/cgroup", vec![("cpu.max", format!("{quota} {period}"))])
         };
         let this = Self { group: Path::new(root).join(format!("actd-test-{}", server.pid())), pid: server.pid() };
         fs::create_dir(&this.group)?;

@@ -449,11 +449,15 @@ fn errors_are_reported_in_the_order_of_etcd() {
     ];
     let base = ["--enable-distributed-tracing".to_owned()];
     for fixed_count in 0..errors.len() {
-        let args = errors.iter().enumerate().filter_map(|(i, (flag, bad, good, _))| match i < fixed_count {
-            // If the valid value is empty, the flag is omitted.
-            true if good.is_empty() => None,
-            true => Some(format!("--{flag}={good}")),
-            false => Some(format!("--{flag}={bad}")),
+        let args = errors.iter().enumerate().filter_map(|(i, (flag, bad, good, _))| {
+            if i < fixed_count && good.is_empty() {
+                // If the valid value is empty, the flag is omitted.
+                None
+            } else if i < fixed_count {
+                Some(format!("--{flag}={good}"))
+            } else {
+                Some(format!("--{flag}={bad}"))
+            }
         });
         let args: Vec<String> = base.iter().cloned().chain(args).collect();
         let error = expect_refusal(&args.iter().map(String::as_str).collect::<Vec<_>>(), &[], None);

@@ -277,9 +277,10 @@ fn leave_responses_unread() {
     let before = resident_bytes(server.pid());
     let _http = Vec::from_iter(http_routes().iter().map(|request| Stranger::http(port, request, 2, b"{}")));
     for (path, is_stream) in grpc_routes() {
-        let stranger = match is_stream {
-            true => Stranger::grpc(port).call(3_000, &encode_call(&path), &SYMBOL_REQUEST.repeat(5), 0),
-            false => Stranger::grpc(port).call(10, &encode_call(&path), SYMBOL_REQUEST, END_STREAM),
+        let stranger = if is_stream {
+            Stranger::grpc(port).call(3_000, &encode_call(&path), &SYMBOL_REQUEST.repeat(5), 0)
+        } else {
+            Stranger::grpc(port).call(10, &encode_call(&path), SYMBOL_REQUEST, END_STREAM)
         };
         let mut stranger = [stranger];
         wait_for_any(&path, &mut stranger, |stranger| stranger.has_ended || stranger.answered_calls == stranger.calls);

@@ -57,16 +57,13 @@ impl ServerWithOutput {
             .envs(env.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        let (child, mut reader): (Child, Box<dyn Read + Send>) = match on_terminal {
-            true => {
-                let (ours, theirs) = open_terminal();
-                (command.stderr(theirs).spawn().expect("the server starts"), Box::new(ours))
-            }
-            false => {
-                let mut child = command.stderr(Stdio::piped()).spawn().expect("the server starts");
-                let stderr = child.stderr.take().expect("stderr is piped");
-                (child, Box::new(stderr))
-            }
+        let (child, mut reader): (Child, Box<dyn Read + Send>) = if on_terminal {
+            let (ours, theirs) = open_terminal();
+            (command.stderr(theirs).spawn().expect("the server starts"), Box::new(ours))
+        } else {
+            let mut child = command.stderr(Stdio::piped()).spawn().expect("the server starts");
+            let stderr = child.stderr.take().expect("stderr is piped");
+            (child, Box::new(stderr))
         };
         let output = Arc::new(Mutex::new(Vec::new()));
         let shared = output.clone();

@@ -185,9 +185,10 @@ fn a_wrong_index_is_noticed_by_a_read_and_by_a_compaction() {
         server.restart();
         runtime().block_on(async {
             let mut client = Client::connect(&server).await;
-            match compacts {
-                true => drop(client.compact(3, false).await),
-                false => drop(client.range(get("/public/motd")).await.expect_err("the read fails")),
+            if compacts {
+                drop(client.compact(3, false).await)
+            } else {
+                drop(client.range(get("/public/motd")).await.expect_err("the read fails"))
             }
         });
         eventually("the member ends", || common::http_get(server.client_port, "/version").is_none());

@@ -188,11 +188,14 @@ impl World {
 
     pub fn check_deletions(&mut self) {
         let deletions = std::mem::take(&mut bucket().deletions);
+        let is_thinned = self.flags.contains_key("backup-keep");
         // A step of a clock ages the backup by one interval, and so does the step back.
-        let age_min = match self.flags.contains_key("backup-keep") {
-            true if self.had_wrong_clock => secs(8),
-            true => secs(25),
-            false => Duration::MAX,
+        let age_min = if is_thinned && self.had_wrong_clock {
+            secs(8)
+        } else if is_thinned {
+            secs(25)
+        } else {
+            Duration::MAX
         };
         for Deletion { name, age, is_from_other_site } in deletions {
             // A member that stops can upload changes that are old already. So can one that has waited for its clock to

@@ -172,9 +172,10 @@ fn build(old: &Path, inode_of: &mut dyn FnMut(FileId, bool) -> Inode, is_synced:
                 file.set_len(content.len).unwrap();
             }
         }
-        match is_synced {
-            true => on_sync(path),
-            false => _ = lock(&ORIGINALS).insert(own_id(&fs::metadata(path).unwrap()), id),
+        if is_synced {
+            on_sync(path);
+        } else {
+            lock(&ORIGINALS).insert(own_id(&fs::metadata(path).unwrap()), id);
         }
     }
     let new = Disk::empty().dir;

@@ -255,9 +255,12 @@ fn list(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn table_bytes(dir: &Path) -> u64 {
-    let bytes = |path: &PathBuf| match path.is_dir() {
-        true => table_bytes(path),
-        false => fs::metadata(path).ok().filter(|_| dir.ends_with("tables")).map_or(0, |file| file.len()),
+    let bytes = |path: &PathBuf| {
+        if path.is_dir() {
+            table_bytes(path)
+        } else {
+            fs::metadata(path).ok().filter(|_| dir.ends_with("tables")).map_or(0, |file| file.len())
+        }
     };
     list(dir).iter().map(bytes).sum()
 }

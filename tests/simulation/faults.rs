@@ -127,10 +127,7 @@ impl World {
             }
         }
         for (end, machine, fault) in std::mem::take(&mut self.faults.active) {
-            match now() >= end {
-                true => self.end_fault(machine, fault),
-                false => self.faults.active.push((end, machine, fault)),
-            }
+            if now() >= end { self.end_fault(machine, fault) } else { self.faults.active.push((end, machine, fault)) }
         }
     }
 

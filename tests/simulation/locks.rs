@@ -90,18 +90,16 @@ async fn compete(name: &'static str, lease: i64) -> bool {
     let (own_name, is_election) = (name.clone(), name == ELECTION);
     // A member may learn late that its client has given up.
     let cancel_delay = if chance(30) { time_between(ms(0), ms(500)) } else { Duration::ZERO };
-    let attempt =
-        call(choose_member(), &User::ROOT, patience + cancel_delay, async move |node, caller| match is_election {
-            true => {
-                let request = CampaignRequest { name: own_name, lease, value: lease.to_string().into() };
-                let leader = node.recipes.campaign(caller, request).await?.leader;
-                Ok::<_, Error>((leader.as_ref().unwrap().key.clone(), None, leader))
-            }
-            false => {
-                let response = node.recipes.lock(caller, LockRequest { name: own_name, lease }).await?;
-                Ok((response.key, Some(response.header.unwrap().revision), None))
-            }
-        });
+    let attempt = call(choose_member(), &User::ROOT, patience + cancel_delay, async move |node, caller| {
+        if is_election {
+            let request = CampaignRequest { name: own_name, lease, value: lease.to_string().into() };
+            let leader = node.recipes.campaign(caller, request).await?.leader;
+            Ok::<_, Error>((leader.as_ref().unwrap().key.clone(), None, leader))
+        } else {
+            let response = node.recipes.lock(caller, LockRequest { name: own_name, lease }).await?;
+            Ok((response.key, Some(response.header.unwrap().revision), None))
+        }
+    });
     let mut attempt = Box::pin(attempt);
     let answer = tokio::select! {
         biased;

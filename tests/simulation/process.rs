@@ -233,9 +233,10 @@ impl Machine for CurrentMachine {
     }
 
     fn connect(&self, host_port: &str) -> BoxFuture<'static, io::Result<Box<dyn sim::Connection>>> {
-        match has_ended() {
-            true => std::future::pending().boxed(),
-            false => network::connect(current().expect("a process runs"), crate::pods::resolve(host_port)).boxed(),
+        if has_ended() {
+            std::future::pending().boxed()
+        } else {
+            network::connect(current().expect("a process runs"), crate::pods::resolve(host_port)).boxed()
         }
     }
 

@@ -97,9 +97,10 @@ impl Connection {
             None => while self.read_chunk(&mut body)? > 0 {},
         }
         let body = String::from_utf8_lossy(&body).into_owned();
-        match head.first().is_some_and(|status| status.starts_with("HTTP/1.1 2")) {
-            true => Ok(body),
-            false => Err(io::Error::other(format!("{head:?} {body}"))),
+        if head.first().is_some_and(|status| status.starts_with("HTTP/1.1 2")) {
+            Ok(body)
+        } else {
+            Err(io::Error::other(format!("{head:?} {body}")))
         }
     }
 

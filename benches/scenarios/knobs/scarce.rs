@@ -19,9 +19,10 @@ impl WriteLimit {
     pub fn new(path: &Path, per_second: usize) -> Option<Self> {
         let device = fs::metadata(path).ok()?.dev();
         let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-        let (root, controller, file, limit) = match Path::new("/sys/fs/cgroup/blkio").exists() {
-            true => ("/sys/fs/cgroup/blkio", ":blkio:", "blkio.throttle.write_iops_device", per_second.to_string()),
-            false => ("/sys/fs/cgroup", "0::", "io.max", format!("wiops={per_second}")),
+        let (root, controller, file, limit) = if Path::new("/sys/fs/cgroup/blkio").exists() {
+            ("/sys/fs/cgroup/blkio", ":blkio:", "blkio.throttle.write_iops_device", per_second.to_string())
+        } else {
+            ("/sys/fs/cgroup", "0::", "io.max", format!("wiops={per_second}"))
         };
         let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
         let previous = format!("{root}{}", groups.lines().find_map(|line| line.split_once(controller))?.1);

@@ -88,9 +88,10 @@ impl Search<'_> {
     fn search(&mut self, mut rate: usize, trial: Trial) -> usize {
         let (mut passed, mut failed) = (None, None);
         loop {
-            match block_on(self.passes(rate, trial)) {
-                true => passed = Some(rate),
-                false => failed = Some(rate),
+            if block_on(self.passes(rate, trial)) {
+                passed = Some(rate)
+            } else {
+                failed = Some(rate)
             }
             rate = match (passed, failed) {
                 (Some(low), Some(high)) if high as f64 <= PRECISION * low as f64 => return low,

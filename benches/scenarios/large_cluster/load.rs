@@ -240,9 +240,10 @@ impl Load {
     async fn write_if(&self, key: String, revision: i64, write: RequestOp) -> i64 {
         let unchanged = compare(key.clone(), Equal, ModRevision(revision));
         let response = self.txn(&key, conditional_txn([unchanged], [write], [get(key.clone()).op()])).await;
-        match response.succeeded {
-            true => response.header.expect("a header").revision,
-            false => records(&range_of(&response.responses[0]).kvs).first().map_or(0, |kv| kv.mod_revision),
+        if response.succeeded {
+            response.header.expect("a header").revision
+        } else {
+            records(&range_of(&response.responses[0]).kvs).first().map_or(0, |kv| kv.mod_revision)
         }
     }
 

@@ -276,9 +276,10 @@ impl Problem {
         };
         let fill_part = |part: &str| {
             let command = |about| Vec::from_iter(part.split(' ').map(|word| fill_word(word, about))).join(" ");
-            match part.contains(MEMBER_FLAG) {
-                true => Vec::from_iter(self.all_about().map(command)).join("` and `"),
-                false => part.to_owned(),
+            if part.contains(MEMBER_FLAG) {
+                Vec::from_iter(self.all_about().map(command)).join("` and `")
+            } else {
+                part.to_owned()
             }
         };
         self.advice = Vec::from_iter(self.advice.split('`').map(fill_part)).join("`");
@@ -328,9 +329,10 @@ impl Problem {
 }
 
 pub(super) fn quote_for_shell(word: &str) -> String {
-    match word.chars().all(|c| c.is_alphanumeric() || "-_.:/@".contains(c)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+    if word.chars().all(|c| c.is_alphanumeric() || "-_.:/@".contains(c)) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 

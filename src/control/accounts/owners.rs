@@ -460,9 +460,10 @@ pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
     let text = format!("{} reads {rows_read:.0} keys and {} a second", owner.name, format_bytes(sent_bytes as u64));
     // A budget for bytes admits many lists at once, and then none for some time. One for requests spreads them out, but
     // would hit the owner's small requests, too.
-    let limit = match bytes(owner) > requests * LIST_BYTES_MIN {
-        true => quarter_of_requests(requests),
-        false => quarter_of_bytes(sent_bytes),
+    let limit = if bytes(owner) > requests * LIST_BYTES_MIN {
+        quarter_of_requests(requests)
+    } else {
+        quarter_of_bytes(sent_bytes)
     };
     Some(greedy(reports, owner, text, limit))
 }

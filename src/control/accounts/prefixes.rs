@@ -343,10 +343,7 @@ impl Prefixes {
         let describe = |Listed { prefix, is_public, .. }: &Listed| {
             let limit = prefix.limits.reached(now)?;
             let is_shown = shows_keys || *is_public;
-            let text = match is_shown {
-                true => prefix.describe(limit),
-                false => format!("a prefix has reached {limit}"),
-            };
+            let text = if is_shown { prefix.describe(limit) } else { format!("a prefix has reached {limit}") };
             let owner = prefix.last_refused.load_full()?;
             let details = Details::new(format!("{text} (last refused: {owner})"));
             Some(details.owner(Some(&owner)).prefix(is_shown.then_some(&prefix.name)))

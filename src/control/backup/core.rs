@@ -156,12 +156,15 @@ impl Backup {
         let others = host.peers().into_iter().map(|peer| {
             let answer = answers.iter().find(|(id, _)| *id == peer.rank.member_id).map(|(_, state)| *state);
             let is_newly_connected = turn.now < peer.connected_since + FIRST_REPORT_DELAY;
-            let state = match is_newly_connected {
+            let state = if is_newly_connected && uptime < FIRST_REPORT_DELAY {
                 // Otherwise all members of a new cluster would write a base.
-                true if uptime < FIRST_REPORT_DELAY => ShipperState::Ready,
-                true => ShipperState::Unable,
-                false if asked.contains(&peer.rank.member_id) => answer.unwrap_or(ShipperState::Unable),
-                false => peer.state,
+                ShipperState::Ready
+            } else if is_newly_connected {
+                ShipperState::Unable
+            } else if asked.contains(&peer.rank.member_id) {
+                answer.unwrap_or(ShipperState::Unable)
+            } else {
+                peer.state
             };
             (peer.rank, state)
         });
@@ -179,17 +182,19 @@ impl Backup {
         });
         let is_shipping = self.shipper.is_shipping;
         if self.wiring.own.is_recording.swap(is_shipping, Relaxed) != is_shipping {
-            match is_shipping {
-                true => tracing::info!(url = self.wiring.state.url, "this member ships the backup"),
-                false => tracing::info!("another member ships the backup from now on"),
+            if is_shipping {
+                tracing::info!(url = self.wiring.state.url, "this member ships the backup")
+            } else {
+                tracing::info!("another member ships the backup from now on")
             }
         }
-        let found = match is_shipping {
-            true => vec![
+        let found = if is_shipping {
+            vec![
                 (&BACKUP_LATE, self.problem(turn.now)),
                 (&BACKUP_SHARED, self.rival.map(|series| format!("it writes to the series {series}"))),
-            ],
-            false => vec![(&BACKUP_NOT_VISIBLE, self.look_for_newest(turn))],
+            ]
+        } else {
+            vec![(&BACKUP_NOT_VISIBLE, self.look_for_newest(turn))]
         };
         let problems = found.into_iter().filter_map(|(kind, details)| Some((kind, details?))).collect();
         let newest = self.newest.map(|object| object.name());

@@ -96,9 +96,10 @@ impl Rounds {
             let confirmed_age = turn.now.saturating_duration_since(self.start + self.check.confirmed_at());
             backup.sender.control(messages::Tick { is_current, confirmed_age });
         }
-        match self.began.is_alone {
-            true => turn.at_next_tick(self.interval(), Message::Tick),
-            false => turn.after((self.next_tick + ROUND_DELAY).saturating_duration_since(turn.now), Message::Tick),
+        if self.began.is_alone {
+            turn.at_next_tick(self.interval(), Message::Tick)
+        } else {
+            turn.after((self.next_tick + ROUND_DELAY).saturating_duration_since(turn.now), Message::Tick)
         }
     }
 }

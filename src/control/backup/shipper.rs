@@ -87,15 +87,16 @@ impl Shipper {
         let is_able = now.is_current && now.is_healthy && !now.lacks_key;
         // A member that is unable leaves the backup to any other.
         let mut preferred = now.others.iter().filter(|(rank, _)| *rank < now.rank || !is_able).map(|(_, state)| *state);
-        self.is_shipping = match self.is_shipping {
-            _ if now.lacks_key => false,
+        self.is_shipping = if now.lacks_key {
+            false
+        } else if self.is_shipping {
             // Continue until another member has really taken over.
-            true => preferred.all(|state| state != ShipperState::Shipping),
+            preferred.all(|state| state != ShipperState::Shipping)
+        } else {
             // If no member is current, changes without their times are better than none.
-            false => {
-                let may_start = is_able || (now.is_healthy && self.has_unshipped_changes);
-                may_start && preferred.all(|state| state == ShipperState::Unable)
-            }
+
+            let may_start = is_able || (now.is_healthy && self.has_unshipped_changes);
+            may_start && preferred.all(|state| state == ShipperState::Unable)
         };
         // Without changes, only a failure shows that the target is away.
         let is_done = |index| index <= now.uploaded_index && !now.has_failed;
@@ -107,10 +108,12 @@ impl Shipper {
         // The cluster may have writes that this member knows nothing of.
         let complete_until = self.pending.map_or(now.confirmed_at, |pending| pending.at.min(now.confirmed_at));
         self.delay = Some(now.uptime - complete_until).filter(|delay| self.is_shipping && *delay >= DELAY_MAX);
-        match self.is_shipping {
-            _ if !is_able || self.delay.is_some() => ShipperState::Unable,
-            true if now.uploaded_index > 0 => ShipperState::Shipping,
-            _ => ShipperState::Ready,
+        if !is_able || self.delay.is_some() {
+            ShipperState::Unable
+        } else if self.is_shipping && now.uploaded_index > 0 {
+            ShipperState::Shipping
+        } else {
+            ShipperState::Ready
         }
     }
 }

@@ -303,10 +303,12 @@ impl Wiring {
         let recent = since + 1..=current_second() + self.rule.base_interval();
         let is_good = bases.iter().any(|base| recent.contains(&base.to_second))
             && (sim::has(Bug::BackupGapIgnored) || self.is_restorable(newest, &bases, is_usable)?);
-        Ok(match is_good {
-            true => BaseCheck::Good,
-            false if bases.is_empty() => BaseCheck::NoBase,
-            false => BaseCheck::Outdated,
+        Ok(if is_good {
+            BaseCheck::Good
+        } else if bases.is_empty() {
+            BaseCheck::NoBase
+        } else {
+            BaseCheck::Outdated
         })
     }
 

@@ -112,10 +112,12 @@ impl SlowLeader {
         let commit = std::mem::replace(&mut self.commit, now.commit);
         let hangs = applier_delay(now) >= STORE_SYNC_TIME_MAX;
         self.broken_link.observe(now);
-        let worst = match self.speed.log_ms.map(Duration::from_millis) > Some(SYNC_TIME_MAX) {
-            _ if hangs => Obstacle::DamagedStore,
-            true => Obstacle::SlowDisk,
-            false => Obstacle::None,
+        let worst = if hangs {
+            Obstacle::DamagedStore
+        } else if self.speed.log_ms.map(Duration::from_millis) > Some(SYNC_TIME_MAX) {
+            Obstacle::SlowDisk
+        } else {
+            Obstacle::None
         };
         let able: Vec<_> = candidates(now, commit, worst).collect();
         if let Some(hand_over) = self.work_around_link(now, &able, must_wait) {

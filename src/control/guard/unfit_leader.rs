@@ -44,12 +44,15 @@ impl UnfitLeader {
             return Some(HandOver { to: best.id, cause: ChangeCause::DiskStalled });
         }
         let is_damaged = now.is_store_damaged && now.uptime >= self.paused_until;
-        let (worst, cause, reason) = match now.leader == now.own_id {
-            true if now.is_disk_full => (Obstacle::DamagedStore, ChangeCause::DiskFull, "the disk is almost full"),
+        let is_leader = now.leader == now.own_id;
+        let (worst, cause, reason) = if is_leader && now.is_disk_full {
+            (Obstacle::DamagedStore, ChangeCause::DiskFull, "the disk is almost full")
+        } else if is_leader && is_damaged {
             // The causes are part of the format of incidents, so this one has no name. The damage is an incident
             // itself.
-            true if is_damaged => (Obstacle::SlowDisk, ChangeCause::Transfer, "this member's store is damaged"),
-            _ => return None,
+            (Obstacle::SlowDisk, ChangeCause::Transfer, "this member's store is damaged")
+        } else {
+            return None;
         };
         let best = candidates(now, commit, worst).next()?;
         tracing::warn!(to = best.name, "transferring leadership, because {reason}");

@@ -157,9 +157,12 @@ impl MembershipCore {
     pub(super) fn on_members_read(&mut self, members: Option<&Members>, turn: &mut Turn<Self>) {
         let (Survey { term, reports }, unknown) = (std::mem::take(&mut self.survey), Identity::default());
         let chosen = members.filter(|_| self.wiring.raft_status.read().term == term).and_then(|members| {
-            let reported = members.iter().map(|member| match member.id == self.settings.member_id {
-                true => Some(unknown.clone()),
-                false => reports.get(&member.id)?.identity.clone(),
+            let reported = members.iter().map(|member| {
+                if member.id == self.settings.member_id {
+                    Some(unknown.clone())
+                } else {
+                    reports.get(&member.id)?.identity.clone()
+                }
             });
             Identity::of_older_cluster(self.settings.spare_identity, &reported.collect::<Vec<_>>())
         });

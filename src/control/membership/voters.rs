@@ -27,9 +27,10 @@ impl MembershipCore {
     pub(super) fn check_pods(&mut self, turn: &mut Turn<Self>) {
         let is_away = |id| id != self.settings.member_id && self.wiring.connections.connected_since(id).is_none();
         let has_absent_member = self.wiring.view.load().members.iter().any(|member| is_away(member.id));
-        match has_absent_member {
-            true => turn.run(Effect::RemoveDeadPods, EFFECT_TIMEOUT, Message::PodsChecked(Err(Timeout.into()))),
-            false => self.on_pods_checked(Ok(None), turn),
+        if has_absent_member {
+            turn.run(Effect::RemoveDeadPods, EFFECT_TIMEOUT, Message::PodsChecked(Err(Timeout.into())))
+        } else {
+            self.on_pods_checked(Ok(None), turn)
         }
     }
 

@@ -91,10 +91,11 @@ impl Actor for Monitor {
             self.forget_problems(Vec::new());
         }
         for timer in [Timer::Load, Timer::Counters, Timer::Minute] {
-            match self.is_restarted {
+            if self.is_restarted {
                 // A panic may repeat, and must not keep the thread busy.
-                true => turn.after(QUIET_INTERVAL, Message::Timer(timer)),
-                false => on_timer(timer, &self.recorder, turn),
+                turn.after(QUIET_INTERVAL, Message::Timer(timer))
+            } else {
+                on_timer(timer, &self.recorder, turn)
             }
         }
         await_period_end(turn);

@@ -161,12 +161,13 @@ impl Backup {
             }
         }
         self.catalog = Series::group(own.into_values().flatten().collect(), &self.ancestry);
-        match self.catalog.is_empty() {
-            true => Err(Exit::failed(format!(
+        if self.catalog.is_empty() {
+            Err(Exit::failed(format!(
                 "the backup at {} has no series of this cluster; name another one with --series",
                 self.url
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -211,9 +212,10 @@ impl Backup {
                 |object: &Object| *object == damaged || !self.is_chosen && self.ancestry.is_suspect(object);
             self.catalog.iter_mut().for_each(|series| remove_objects(series, is_removed));
             let Some(other) = catalog::plan(&self.catalog, goal).ok().filter(has_same_end) else {
-                let advice = match damaged.is_base {
-                    true => "`actdctl backup list` shows other bases".to_owned(),
-                    false => format!("to restore the state before it, use --at={}", format_second(damaged.from_second)),
+                let advice = if damaged.is_base {
+                    "`actdctl backup list` shows other bases".to_owned()
+                } else {
+                    format!("to restore the state before it, use --at={}", format_second(damaged.from_second))
                 };
                 return Err(Exit::failed(format!("{error}, and no other object replaces it; {advice}")));
             };
@@ -472,9 +474,10 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
         problems.push(format!("the member {member_id:x} had wrong data, and has written objects until {until}"));
     }
     if problems.is_empty() {
-        let result = match checked.len() == objects.len() {
-            true => format!("The backup at {url} is intact"),
-            false => format!("The other series at {url} are intact"),
+        let result = if checked.len() == objects.len() {
+            format!("The backup at {url} is intact")
+        } else {
+            format!("The other series at {url} are intact")
         };
         let count = checked.len();
         let size = format_bytes(total_bytes(checked));

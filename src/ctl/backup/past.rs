@@ -170,9 +170,12 @@ impl<'a> History<'a> {
         // Another cluster may answer at a listed URL, for example at the default one on localhost.
         let cluster_id = format!("{:x}", list.header.map_or(0, |header| header.cluster_id));
         let listing = RevisionAt { cluster_id, ..RevisionAt::default() };
-        others.retain(|other| match given.is_empty() {
-            true => is_same_cluster(&listing, &other.body),
-            false => given.iter().any(|given| is_same_cluster(&given.body, &other.body)),
+        others.retain(|other| {
+            if given.is_empty() {
+                is_same_cluster(&listing, &other.body)
+            } else {
+                given.iter().any(|given| is_same_cluster(&given.body, &other.body))
+            }
         });
         given.append(&mut others);
         Ok(given)
@@ -521,9 +524,10 @@ async fn write_all(
             // Find out which keys were changed. The server may also have lower limits for transactions.
             Ok(false) | Err(actd_client::Error::Other(_)) => {
                 for single in batch.chunks(1) {
-                    match write_together(client, single).await? {
-                        true => *written += 1,
-                        false => conflicts.push(single[0].key.clone()),
+                    if write_together(client, single).await? {
+                        *written += 1
+                    } else {
+                        conflicts.push(single[0].key.clone())
                     }
                 }
             }

@@ -189,17 +189,20 @@ fn judge_results(latencies: &[Duration], elapsed_seconds: f64, rate: f64, errors
     let throughput_ok = throughput / rate > THROUGHPUT_SHARE_MIN;
     let (latency_ok, deviation_ok) = (slowest <= LATENCY_MAX, deviation <= DEVIATION_SECONDS_MAX);
     let mut text = errors.to_owned();
-    text += &match throughput_ok {
-        true => format!("PASS: Throughput is {shown_throughput} writes/s\n"),
-        false => format!("FAIL: Throughput too low: {shown_throughput} writes/s\n"),
+    text += &if throughput_ok {
+        format!("PASS: Throughput is {shown_throughput} writes/s\n")
+    } else {
+        format!("FAIL: Throughput too low: {shown_throughput} writes/s\n")
     };
-    text += &match latency_ok {
-        true => format!("PASS: Slowest request took {:.6}s\n", slowest.as_secs_f64()),
-        false => format!("Slowest request took too long: {:.6}s\n", slowest.as_secs_f64()),
+    text += &if latency_ok {
+        format!("PASS: Slowest request took {:.6}s\n", slowest.as_secs_f64())
+    } else {
+        format!("Slowest request took too long: {:.6}s\n", slowest.as_secs_f64())
     };
-    text += &match deviation_ok {
-        true => format!("PASS: Stddev is {deviation:.6}s\n"),
-        false => format!("Stddev too high: {deviation:.6}s\n"),
+    text += &if deviation_ok {
+        format!("PASS: Stddev is {deviation:.6}s\n")
+    } else {
+        format!("Stddev too high: {deviation:.6}s\n")
     };
     let passed = errors.is_empty() && throughput_ok && latency_ok && deviation_ok;
     text += if passed { "PASS\n" } else { "FAIL\n" };

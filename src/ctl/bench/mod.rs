@@ -506,10 +506,12 @@ async fn range(call: Call, flags: RangeFlags) -> Result<(), Exit> {
     let job = move |client: Client, _| {
         let request = request.clone();
         async move {
-            match use_stream {
-                _ if paginate => read_pages(&client, request, drop).await,
-                true => client.range_stream(request).await.map(drop),
-                false => client.range(request).await.map(drop),
+            if paginate {
+                read_pages(&client, request, drop).await
+            } else if use_stream {
+                client.range_stream(request).await.map(drop)
+            } else {
+                client.range(request).await.map(drop)
             }
         }
     };

@@ -143,10 +143,7 @@ async fn health(call: Call, flags: ClusterFlag) -> Result<(), Exit> {
         }
         Format::Protobuf => return Err(output.format.unsupported()),
     }
-    match found.iter().all(|health| health.error.is_empty()) {
-        true => Ok(()),
-        false => Err(Exit::failed("unhealthy cluster")),
-    }
+    if found.iter().all(|health| health.error.is_empty()) { Ok(()) } else { Err(Exit::failed("unhealthy cluster")) }
 }
 
 fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
@@ -201,10 +198,12 @@ fn short_status_table(found: &[(String, StatusResponse)]) -> String {
     headings.extend(has_errors.then_some("errors"));
     let row = |(endpoint, status): &(String, StatusResponse)| {
         let id = status.header.as_ref().map_or(0, |header| header.member_id);
-        let role = match status.is_learner {
-            _ if id == status.leader => "leader",
-            true => "learner",
-            false => "follower",
+        let role = if id == status.leader {
+            "leader"
+        } else if status.is_learner {
+            "learner"
+        } else {
+            "follower"
         };
         let mut row = vec![
             endpoint.clone(),

@@ -157,16 +157,16 @@ impl Remains {
         let width = self.members.iter().map(|member| member.name.len()).max().unwrap_or(0);
         let line = |member: &MemberStatus| {
             let role = if member.is_voter() { "voter" } else { &member.role };
-            let state = match member.answers {
-                false => match member.data_fault {
+            let state = if !member.answers {
+                match member.data_fault {
                     Some(DataFault::Missing) => "has no data yet".to_owned(),
                     Some(DataFault::OfOtherCluster) => "has the data of another cluster".to_owned(),
                     _ => "does not answer".to_owned(),
-                },
-                true if runs_etcd(member) && member.last_index == 0 => {
-                    "runs etcd, and does not tell its state".to_owned()
                 }
-                true => format!("has revision {} and log entry {}", member.revision, member.last_index),
+            } else if runs_etcd(member) && member.last_index == 0 {
+                "runs etcd, and does not tell its state".to_owned()
+            } else {
+                format!("has revision {} and log entry {}", member.revision, member.last_index)
             };
             format!("{:width$}  {role:7}  {state}\n", member.name)
         };
@@ -290,10 +290,12 @@ impl Survey {
         let header = status.header?;
         let members = members.into_iter().map(|member| {
             let is_self = member.id == header.member_id;
-            let role = match member.is_learner {
-                true => "learner",
-                false if member.id == status.leader => "leader",
-                false => "follower",
+            let role = if member.is_learner {
+                "learner"
+            } else if member.id == status.leader {
+                "leader"
+            } else {
+                "follower"
             };
             MemberStatus {
                 id: hex(member.id),
@@ -454,9 +456,10 @@ mod tests {
 
     /// Returns the answer of the member `name`, which reaches none of the others.
     fn answer(members: &[(&str, &str)], name: &str, last_term: u64, last_index: u64) -> Vec<MemberStatus> {
-        let status = |(other, role): &(&str, &str)| match *other == name {
-            false => silent(other, role),
-            true => {
+        let status = |(other, role): &(&str, &str)| {
+            if *other != name {
+                silent(other, role)
+            } else {
                 let release = "1".to_owned();
                 MemberStatus { is_self: true, answers: true, release, last_term, last_index, ..silent(other, role) }
             }

@@ -162,10 +162,11 @@ impl Visitor for StatusBuilder {
                     .ok_or_else(|| Error::Damaged(format!("invalid row in the bucket \"key\": {key:02x?}")))?;
                 self.status.revision = revision.main;
                 let kv = <KeyValue as prost::Message>::decode(value).map_err(|e| Error::Damaged(e.to_string()))?;
-                match is_tombstone {
-                    true => _ = self.keys.remove(&kv.key),
+                if is_tombstone {
+                    self.keys.remove(&kv.key);
+                } else {
                     // Copy the key. A reference would keep the whole page of the database in memory.
-                    false => _ = self.keys.insert(Bytes::copy_from_slice(&kv.key)),
+                    self.keys.insert(Bytes::copy_from_slice(&kv.key));
                 }
             }
             b"meta" if key == "storageVersion" => self.status.version = String::from_utf8_lossy(&value).into_owned(),

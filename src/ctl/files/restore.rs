@@ -119,11 +119,10 @@ pub(crate) fn check_is_free(data_dir: &Path) -> Result<(), Exit> {
         Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == RESTORE_DIR)),
         Err(e) => e.kind() == io::ErrorKind::NotFound,
     };
-    match is_free {
-        true => Ok(()),
-        false => {
-            Err(Exit::failed(format!("data-dir {:?} not empty or could not be read", data_dir.display().to_string())))
-        }
+    if is_free {
+        Ok(())
+    } else {
+        Err(Exit::failed(format!("data-dir {:?} not empty or could not be read", data_dir.display().to_string())))
     }
 }
 

@@ -188,9 +188,12 @@ fn names_unknown_member(entry: &Entry, members: &Members) -> bool {
 fn drop_keys_of_ended_leases(store: &FjallStorage) -> anyhow::Result<usize> {
     let leases = Leases::load(store, 0)?;
     let mut keys = BTreeSet::new();
-    for_each_record(store, |_, record| match record.lease != 0 && !leases.exists(record.lease) {
-        true => _ = keys.insert(record.key.to_vec()),
-        false => _ = keys.remove(&record.key[..]),
+    for_each_record(store, |_, record| {
+        if record.lease != 0 && !leases.exists(record.lease) {
+            keys.insert(record.key.to_vec());
+        } else {
+            keys.remove(&record.key[..]);
+        }
     })?;
     drop_rows(store, |_, key| keys.contains(key))?;
     Ok(keys.len())

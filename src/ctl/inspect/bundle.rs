@@ -87,9 +87,12 @@ async fn bundle(call: Call) -> Result<(), Exit> {
             }
         }
     }
-    let describe = |(member, (files, reason)): (&String, &(Vec<&str>, String))| match files.len() == PAGES.len() {
-        true => format!("{member} is missing: {reason}"),
-        false => format!("{member} has not sent {}: {reason}", files.join(", ")),
+    let describe = |(member, (files, reason)): (&String, &(Vec<&str>, String))| {
+        if files.len() == PAGES.len() {
+            format!("{member} is missing: {reason}")
+        } else {
+            format!("{member} has not sent {}: {reason}", files.join(", "))
+        }
     };
     let missing: Vec<_> = missing.iter().map(describe).collect();
     let missing_lines: String = missing.iter().map(|line| format!("{line}\n")).collect();

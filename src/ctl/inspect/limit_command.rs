@@ -130,9 +130,12 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
 fn changed_lines(change: &LimitChange, changed: &BTreeMap<String, ChangedValue>) -> String {
     let LimitChange { kind, name, .. } = change;
     let name = printable(name);
-    let line = |(key, ChangedValue { old, new }): (&String, &ChangedValue)| match old == new {
-        true => change.values.contains_key(key).then(|| format!("{kind} {name}: {key} stays {new}\n")),
-        false => Some(format!("{kind} {name}: {key} is {new} (was {old})\n")),
+    let line = |(key, ChangedValue { old, new }): (&String, &ChangedValue)| {
+        if old == new {
+            change.values.contains_key(key).then(|| format!("{kind} {name}: {key} stays {new}\n"))
+        } else {
+            Some(format!("{kind} {name}: {key} is {new} (was {old})\n"))
+        }
     };
     let lines: String = changed.iter().filter_map(line).collect();
     if lines.is_empty() { format!("{kind} {name}: no value changes\n") } else { lines }
@@ -218,9 +221,10 @@ fn limits_table(answers: &Answers<LimitReport>) -> String {
         ]
     };
     let headings = ["limit", "key", "value", "default", "source", "in force on", "by", "at", "ends in"];
-    let shown = match values.is_empty() {
-        true => "All limits have their defaults.\n".to_owned(),
-        false => table::render(&headings, &values.values().map(row).collect::<Vec<_>>()),
+    let shown = if values.is_empty() {
+        "All limits have their defaults.\n".to_owned()
+    } else {
+        table::render(&headings, &values.values().map(row).collect::<Vec<_>>())
     };
     shown + &notes + &answers.missing_text()
 }

@@ -271,10 +271,7 @@ pub(crate) fn append_put(output: &Output, out: &mut Vec<u8>, response: &PutRespo
 
 pub(crate) fn append_range(output: &Output, out: &mut Vec<u8>, response: &RangeResponse, only_values: bool) {
     for kv in response.kvs.iter().map(decoded) {
-        match only_values {
-            true => output.append_line(out, &kv.value),
-            false => output.append_kv(out, &kv),
-        }
+        if only_values { output.append_line(out, &kv.value) } else { output.append_kv(out, &kv) }
     }
 }
 

@@ -162,9 +162,10 @@ impl Mirror {
     fn mirrored_op(&self, event: &Event) -> RequestOp {
         let kv = event.kv.clone().unwrap_or_default();
         let key = self.mirrored_key(&kv.key).into();
-        match event.is_delete() {
-            true => DeleteRangeRequest { key, ..Default::default() }.into(),
-            false => PutRequest { key, value: kv.value, ..Default::default() }.into(),
+        if event.is_delete() {
+            DeleteRangeRequest { key, ..Default::default() }.into()
+        } else {
+            PutRequest { key, value: kv.value, ..Default::default() }.into()
         }
     }
 }

@@ -154,9 +154,10 @@ impl Rate {
 
     /// Returns how long the next request must wait.
     fn wait(&self, now: Duration) -> Duration {
-        match self.is_unlimited() {
-            true => Duration::ZERO,
-            false => Duration::from_nanos(self.paid_at.load(Relaxed)).saturating_sub(now + BURST),
+        if self.is_unlimited() {
+            Duration::ZERO
+        } else {
+            Duration::from_nanos(self.paid_at.load(Relaxed)).saturating_sub(now + BURST)
         }
     }
 

@@ -67,11 +67,16 @@ impl Stopwatch {
         }
         let now = self.nanos(now());
         let is_last_reason = |running: u64| running & ALL_REASONS == bit;
-        let change = |running: u64| match is_set {
-            true if running == 0 => Some(now << REASON_BITS | bit),
-            true => Some(running | bit),
-            false if is_last_reason(running) => Some(0),
-            false => Some(running & !bit),
+        let change = |running: u64| {
+            if is_set && running == 0 {
+                Some(now << REASON_BITS | bit)
+            } else if is_set {
+                Some(running | bit)
+            } else if is_last_reason(running) {
+                Some(0)
+            } else {
+                Some(running & !bit)
+            }
         };
         let (Ok(before) | Err(before)) = self.running.fetch_update(SeqCst, SeqCst, change);
         if !is_set && is_last_reason(before) {

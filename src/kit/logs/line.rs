@@ -95,10 +95,8 @@ impl Line {
 
     fn text(&self, now: Duration, colors: bool) -> String {
         const MESSAGE_WIDTH: usize = 44;
-        let paint = |color: &str, text: &str| match colors {
-            true => format!("\x1b[{color}m{text}\x1b[0m"),
-            false => text.to_owned(),
-        };
+        let paint =
+            |color: &str, text: &str| if colors { format!("\x1b[{color}m{text}\x1b[0m") } else { text.to_owned() };
         let time = local_time(now);
         let (hour, minute, second) = time.time().as_hms();
         let time = format!("{hour:02}:{minute:02}:{second:02}.{:03}", time.millisecond());

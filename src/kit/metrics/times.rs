@@ -130,9 +130,10 @@ impl MetricFamily {
 
 /// Escapes the value of a label. Some values come from clients, for example their names.
 fn escape(text: &str) -> Cow<'_, str> {
-    match text.contains(['\\', '"', '\n']) {
-        true => text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n").into(),
-        false => text.into(),
+    if text.contains(['\\', '"', '\n']) {
+        text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n").into()
+    } else {
+        text.into()
     }
 }
 
@@ -147,10 +148,12 @@ impl Metric for MetricFamily {
             return;
         }
         let Self { name, help, .. } = self;
-        let kind = match name.ends_with("_total") {
-            _ if !self.buckets.is_empty() => "histogram",
-            true => "counter",
-            false => "summary",
+        let kind = if !self.buckets.is_empty() {
+            "histogram"
+        } else if name.ends_with("_total") {
+            "counter"
+        } else {
+            "summary"
         };
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for (labels, histogram) in &*histograms {

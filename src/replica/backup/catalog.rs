@@ -104,9 +104,10 @@ impl Object {
         let Self {
             series, from_index, to: Position { index, revision, epoch }, from_second, to_second, member_id, ..
         } = self;
-        let dir = match self.is_base {
-            true => "bases".to_owned(),
-            false => format!("changes/{}", to_second - to_second % DIRECTORY_SECONDS),
+        let dir = if self.is_base {
+            "bases".to_owned()
+        } else {
+            format!("changes/{}", to_second - to_second % DIRECTORY_SECONDS)
         };
         let epoch = if *epoch == 0 { String::new() } else { format!("-{epoch:x}") };
         format!("{series}/{dir}/{from_index}-{index}-{revision}-{from_second}-{to_second}-{member_id:x}{epoch}")
@@ -545,9 +546,10 @@ pub fn check_no_rival(catalog: &[Series], series: &Series) -> Result<(), Error> 
     if rivals.is_empty() {
         return Ok(());
     }
-    let origin = match rivals.iter().all(|other| other.lineage.has_common_ancestor(&series.lineage)) {
-        true => "they have a common past, as after a disk was copied or replaced by an old one",
-        false => "several clusters use this URL, or a cluster was created again",
+    let origin = if rivals.iter().all(|other| other.lineage.has_common_ancestor(&series.lineage)) {
+        "they have a common past, as after a disk was copied or replaced by an old one"
+    } else {
+        "several clusters use this URL, or a cluster was created again"
     };
     let line = |series: &Series| {
         let end = format_second(series.last_second());
@@ -632,11 +634,10 @@ fn explain_missing(catalog: &[Series], newest: &Series, goal: Goal) -> String {
             let before = spans.iter().map(|span| span.last).filter(|last| *last < second).max();
             let after = spans.iter().map(|span| span.first).filter(|first| *first > second).min();
             let nearest: Vec<_> = before.into_iter().chain(after).map(format_second).collect();
-            let advice = match nearest.is_empty() {
-                true => {
-                    format!("it has no complete second yet, but you can restore --revision={}", newest.last_revision())
-                }
-                false => format!("the nearest available time is {}", nearest.join(" or ")),
+            let advice = if nearest.is_empty() {
+                format!("it has no complete second yet, but you can restore --revision={}", newest.last_revision())
+            } else {
+                format!("the nearest available time is {}", nearest.join(" or "))
             };
             format!("the backup does not contain {}; {advice}", format_second(second))
         }

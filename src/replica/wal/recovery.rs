@@ -102,9 +102,10 @@ pub(super) fn recover(disk: &dyn Disk, dir: &Path) -> Result<OpenedLog> {
     let Some((metadata, metadata_bytes)) = second_pass.metadata else {
         return Err(Error::Incomplete { reason: "there is no metadata record".to_owned() });
     };
-    let (end, crc) = match first_pass.log_end.has_records {
-        true => (first_pass.log_end.offset, first_pass.log_end.crc),
-        false => (0, first_pass.log_end.crc_before_segment),
+    let (end, crc) = if first_pass.log_end.has_records {
+        (first_pass.log_end.offset, first_pass.log_end.crc)
+    } else {
+        (0, first_pass.log_end.crc_before_segment)
     };
     Ok(OpenedLog {
         has_unusable_snapshots: snapshots.len() < snapshot_count,

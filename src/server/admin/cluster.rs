@@ -85,11 +85,14 @@ fn listed_status(node: &Node, member: &Member) -> MemberStatus {
 }
 
 pub(super) fn role(node: &Node, member: &Member, leader: u64) -> String {
-    let role = match member.is_learner {
-        _ if member.id == leader => "leader",
-        true if node.local.is_standby(member) => "standby",
-        true => "learner",
-        false => "follower",
+    let role = if member.id == leader {
+        "leader"
+    } else if node.local.is_standby(member) {
+        "standby"
+    } else if member.is_learner {
+        "learner"
+    } else {
+        "follower"
     };
     role.to_owned()
 }

@@ -67,9 +67,10 @@ fn check_joined(node: &Node) -> Result<(), Refusal> {
     // A member publishes its client URLs through the log, so it has applied all earlier entries when it sees them.
     let (view, own_id) = (node.local.view().load(), node.local.settings().member_id);
     let has_caught_up = view.members.get(own_id).is_some_and(|own| !own.client_urls.is_empty());
-    match has_caught_up || node.has_joined.initialized() {
-        true => Ok(()),
-        false => Err((StatusCode::SERVICE_UNAVAILABLE, NOT_JOINED.to_owned())),
+    if has_caught_up || node.has_joined.initialized() {
+        Ok(())
+    } else {
+        Err((StatusCode::SERVICE_UNAVAILABLE, NOT_JOINED.to_owned()))
     }
 }
 

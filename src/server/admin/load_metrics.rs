@@ -187,9 +187,12 @@ impl<K: Ord, const N: usize> Selection<K, N> {
     /// `total` has the sums over all keys that have ever existed.
     fn update(&mut self, mut candidates: Vec<Candidate<K, N>>, total: [u64; N], places: usize) {
         let before = std::mem::take(&mut self.chosen);
-        let rank = |candidate: &Candidate<K, N>| match before.contains_key(&candidate.key) {
-            true => EVICTION_FACTOR * candidate.weight + f64::MIN_POSITIVE,
-            false => candidate.weight,
+        let rank = |candidate: &Candidate<K, N>| {
+            if before.contains_key(&candidate.key) {
+                EVICTION_FACTOR * candidate.weight + f64::MIN_POSITIVE
+            } else {
+                candidate.weight
+            }
         };
         candidates.sort_by(|a, b| rank(b).total_cmp(&rank(a)));
         self.chosen = candidates.into_iter().take(places).map(|chosen| (chosen.key, chosen.counters)).collect();

@@ -131,9 +131,10 @@ impl IncomingCall {
     fn grpc<C: codec::Codec>(&self, codec: C) -> Grpc<C> {
         let grpc =
             Grpc::new(codec).max_decoding_message_size(self.receive_bytes_max).max_encoding_message_size(usize::MAX);
-        match self.allows_gzip {
-            true => grpc.accept_compressed(CompressionEncoding::Gzip).send_compressed(CompressionEncoding::Gzip),
-            false => grpc,
+        if self.allows_gzip {
+            grpc.accept_compressed(CompressionEncoding::Gzip).send_compressed(CompressionEncoding::Gzip)
+        } else {
+            grpc
         }
     }
 }

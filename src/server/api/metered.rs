@@ -93,9 +93,10 @@ impl MessageCounter {
     /// Returns how many bytes of the current message have arrived, including its head.
     fn partial_bytes(&self) -> usize {
         let [_, length @ ..] = self.head;
-        match self.head_bytes == self.head.len() {
-            true => self.head_bytes + u32::from_be_bytes(length) as usize - self.missing_bytes,
-            false => self.head_bytes,
+        if self.head_bytes == self.head.len() {
+            self.head_bytes + u32::from_be_bytes(length) as usize - self.missing_bytes
+        } else {
+            self.head_bytes
         }
     }
 

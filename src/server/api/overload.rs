@@ -74,9 +74,10 @@ pub(super) fn explain_rate_limit(status: &Status, budget: &str) -> Status {
 fn space_details(node: &Node) -> HashMap<String, String> {
     let size = node.local.view().load().store_bytes();
     let quota = node.local.settings().quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
-    let reason = match node.local.guard_state().lacks_space() {
-        true => "the disks of this member or of too many others are almost full; when there is space, writes go on",
-        false => "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE",
+    let reason = if node.local.guard_state().lacks_space() {
+        "the disks of this member or of too many others are almost full; when there is space, writes go on"
+    } else {
+        "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE"
     };
     HashMap::from([
         ("reason".to_owned(), reason.to_owned()),

@@ -235,9 +235,10 @@ pub(crate) fn from_tonic_error(error: &Status, decode_error: &str, limit: usize)
             Some(Status::internal("grpc: compressed flag set with identity or empty encoding"))
         }
         (Code::Internal, text) if text.contains("failed to decode Protobuf message") => {
-            let why = match text.contains("invalid string value") {
-                true => "string field contains invalid UTF-8",
-                false => "proto: cannot parse invalid wire-format data",
+            let why = if text.contains("invalid string value") {
+                "string field contains invalid UTF-8"
+            } else {
+                "proto: cannot parse invalid wire-format data"
             };
             Some(Status::internal(format!("{decode_error}: {why}")))
         }

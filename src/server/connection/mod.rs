@@ -168,9 +168,10 @@ impl Connection {
 
     /// Called after `received` further bytes. Returns how much of an incomplete WebSocket message has arrived.
     pub(crate) fn partial_message_bytes(&self, received: usize) -> usize {
-        match self.0.is_websocket.load(Relaxed) {
-            true => self.0.partial_message_bytes.fetch_add(received, Relaxed) + received,
-            false => 0,
+        if self.0.is_websocket.load(Relaxed) {
+            self.0.partial_message_bytes.fetch_add(received, Relaxed) + received
+        } else {
+            0
         }
     }
 }

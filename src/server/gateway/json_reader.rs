@@ -146,9 +146,10 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<bool, E> {
-        match value.fract() == 0.0 {
-            true => self.write_integer(value as i128, Unexpected::Float(value)),
-            false => Err(E::invalid_value(Unexpected::Float(value), &self)),
+        if value.fract() == 0.0 {
+            self.write_integer(value as i128, Unexpected::Float(value))
+        } else {
+            Err(E::invalid_value(Unexpected::Float(value), &self))
         }
     }
 

@@ -86,9 +86,10 @@ where
             memory.resize(objects.pending.capacity() + next.as_ref().map_or(0, BytesMut::len));
             if let Some(json) = next {
                 let is_small = json.len() <= SMALL_BYTES;
-                let message = match json.len() <= SHORT_JSON_BYTES {
-                    true => encode(&message_type, &json)?,
-                    false => encode_on_other_thread(message_type.clone(), json).await?,
+                let message = if json.len() <= SHORT_JSON_BYTES {
+                    encode(&message_type, &json)?
+                } else {
+                    encode_on_other_thread(message_type.clone(), json).await?
                 };
                 if !is_small {
                     // The rest shares its buffer with the object, and would keep it as long as the stream is idle.
@@ -138,9 +139,10 @@ impl ObjectSplitter {
                 self.searched_bytes += 1;
                 continue;
             }
-            let found = match self.is_in_string {
-                true => rest.iter().position(|byte| matches!(byte, b'"' | b'\\')),
-                false => rest.iter().position(|byte| matches!(byte, b'"' | b'{' | b'}' | b'[' | b']')),
+            let found = if self.is_in_string {
+                rest.iter().position(|byte| matches!(byte, b'"' | b'\\'))
+            } else {
+                rest.iter().position(|byte| matches!(byte, b'"' | b'{' | b'}' | b'[' | b']'))
             };
             self.searched_bytes += found.map_or(rest.len(), |position| position + 1);
             match found.map(|position| rest[position]) {

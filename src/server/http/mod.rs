@@ -78,9 +78,10 @@ pub(crate) async fn respond(
         // This port often needs no certificate, so it must not tell whether a password or a token is right.
         request.headers_mut().remove(http::header::AUTHORIZATION);
         request.headers_mut().remove(headers::TOKEN);
-        return match is_about_actors {
-            true => actors::respond(handler, endpoints, &request, body).await.map(Body::new),
-            false => admin::respond(handler, admin, endpoints, &request, body).await.map(Body::new),
+        return if is_about_actors {
+            actors::respond(handler, endpoints, &request, body).await.map(Body::new)
+        } else {
+            admin::respond(handler, admin, endpoints, &request, body).await.map(Body::new)
         };
     }
     if let Some(rejection) = allow_lists.reject_host(&request) {

@@ -163,10 +163,12 @@ fn newest_changes(index: &Index, range: KeyRange<'_>, newest: i64, limit: usize)
     };
     let change = |KeyChange { revision, is_delete, key }| {
         let is_new = || index.get(&key, revision.main).is_some_and(|meta| meta.created == revision.main);
-        let kind = match is_delete {
-            true => ChangeKind::Deleted,
-            false if is_new() => ChangeKind::Created,
-            false => ChangeKind::Changed,
+        let kind = if is_delete {
+            ChangeKind::Deleted
+        } else if is_new() {
+            ChangeKind::Created
+        } else {
+            ChangeKind::Changed
         };
         Change { revision: revision.main, key, kind, author: None }
     };

@@ -195,12 +195,11 @@ impl Leases {
         // its client that a lease was granted or revoked (H-38, H-41). If this wait times out, the renewal fails. With
         // `fast_lease_keep_alive`, it fails only if the lease is unknown.
         let is_fast = self.local.settings.fast_lease_keep_alive;
-        let applied = match is_fast && self.local.view.load().leases.contains(id) {
-            true => {
-                self.wait_briefly_until_applied().await;
-                Ok(())
-            }
-            false => self.wait_until_applied().await,
+        let applied = if is_fast && self.local.view.load().leases.contains(id) {
+            self.wait_briefly_until_applied().await;
+            Ok(())
+        } else {
+            self.wait_until_applied().await
         };
         if !is_fast {
             applied.clone()?;
@@ -332,9 +331,10 @@ impl Leases {
     /// Like [`Self::lease_time_to_live`], but checks no permissions.
     async fn time_to_live_unchecked(&self, id: i64, with_keys: bool) -> Result<LeaseTimeToLiveResponse, Error> {
         let try_here = |_| async move {
-            match self.local.raft_status.read().is_leader {
-                true => self.time_to_live_here(id, with_keys).await,
-                false => Err(request::Error::NotLeader.into()),
+            if self.local.raft_status.read().is_leader {
+                self.time_to_live_here(id, with_keys).await
+            } else {
+                Err(request::Error::NotLeader.into())
             }
         };
         let forward = |url: String, time_left| async move {

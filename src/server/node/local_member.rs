@@ -236,9 +236,10 @@ impl LocalMember {
     /// Returns whether `member` is a learner that takes the place of a lost voter, as far as this member knows.
     pub fn is_standby(&self, member: &Member) -> bool {
         member.is_learner
-            && match member.id == self.settings.member_id {
-                true => self.settings.is_standby,
-                false => self.member_connections.report(member.id).is_standby,
+            && if member.id == self.settings.member_id {
+                self.settings.is_standby
+            } else {
+                self.member_connections.report(member.id).is_standby
             }
     }
 

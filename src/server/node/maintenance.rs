@@ -51,9 +51,10 @@ pub struct Maintenance {
 
 impl Maintenance {
     pub async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, Error> {
-        match request.action == AlarmAction::Get as i32 {
-            true => self.local.require_user(caller).await?,
-            false => self.local.require_root(caller).await?,
+        if request.action == AlarmAction::Get as i32 {
+            self.local.require_user(caller).await?
+        } else {
+            self.local.require_root(caller).await?
         }
         if AlarmAction::try_from(request.action).is_err() {
             return Err(request::Error::UnknownAlarmAction(request.action).into());

@@ -57,9 +57,10 @@ impl Membership {
     pub async fn member_list(&self, caller: &Caller, request: MemberListRequest) -> Result<MemberListResponse, Error> {
         self.local.reject_invalid_token(caller)?;
         budgets::wait(budgets::take_of_owner(&self.local, caller, 0)?).await;
-        let view = match request.linearizable {
-            true => self.local.linearizable_view(caller).await?,
-            false => self.local.view.load_full(),
+        let view = if request.linearizable {
+            self.local.linearizable_view(caller).await?
+        } else {
+            self.local.view.load_full()
         };
         self.local.require_user(caller).await?;
         Ok(MemberListResponse { header: self.member_header(), members: view.members.list() })
@@ -76,20 +77,17 @@ impl Membership {
 
     async fn check_and_add(&self, caller: &Caller, member: Member) -> Result<Members, Error> {
         self.check_reconfig(|voters| voters.may_add(member.is_learner))?;
-        let change = match member.is_learner {
-            true => {
-                let members = &self.local.linearizable_view(caller).await?.members;
-                // Check for duplicate URLs before the learner limit, in the same order as the applier.
-                if members.with_any_url(&member.peer_urls).is_some() {
-                    return Err(Refusal::PeerUrlExists.into());
-                }
-                let limit = self.learner_limit(members, &[], false);
-                limit.add(member, members).ok_or_else(|| no_place(limit))?
+        let change = if member.is_learner {
+            let members = &self.local.linearizable_view(caller).await?.members;
+            // Check for duplicate URLs before the learner limit, in the same order as the applier.
+            if members.with_any_url(&member.peer_urls).is_some() {
+                return Err(Refusal::PeerUrlExists.into());
             }
-            false => {
-                self.check_disks(|voters| voters.may_add(false)).await?;
-                Change::Add(member)
-            }
+            let limit = self.learner_limit(members, &[], false);
+            limit.add(member, members).ok_or_else(|| no_place(limit))?
+        } else {
+            self.check_disks(|voters| voters.may_add(false)).await?;
+            Change::Add(member)
         };
         self.local.change_members(caller, change).await
     }
@@ -269,9 +267,10 @@ impl Membership {
         let raft = self.local.raft_status.read();
         let leader_runs_actd = raft.is_leader || reports.get(&raft.leader).is_some_and(|leader| leader.runs_actd());
         let will_promote = |id| {
-            let is_ready = match id == self.local.settings.member_id {
-                true => self.local.settings.is_standby && !self.local.is_disk_full(),
-                false => reports.get(&id).is_some_and(|report| report.is_standby && can_store(report)),
+            let is_ready = if id == self.local.settings.member_id {
+                self.local.settings.is_standby && !self.local.is_disk_full()
+            } else {
+                reports.get(&id).is_some_and(|report| report.is_standby && can_store(report))
             };
             is_ready && leader_runs_actd
         };

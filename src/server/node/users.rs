@@ -272,10 +272,11 @@ impl Users {
     ) -> Result<AuthRoleGetResponse, Error> {
         let view = self.local.checked_view(caller, false, |access| access.check_role_get(&role)).await?;
         let stored_role = view.auth.role(&role).ok_or(auth::Error::RoleNotFound)?;
-        let perm = match role == ROOT {
+        let perm = if role == ROOT {
             // The role `root` has all permissions, even if none were granted to it.
-            true => vec![Permission { perm_type: Type::Readwrite as i32, key: "".into(), range_end: "\0".into() }],
-            false => stored_role.key_permission.clone(),
+            vec![Permission { perm_type: Type::Readwrite as i32, key: "".into(), range_end: "\0".into() }]
+        } else {
+            stored_role.key_permission.clone()
         };
         Ok(AuthRoleGetResponse { header: Some(self.local.header_of(&view)), perm })
     }

@@ -124,15 +124,15 @@ async fn connect_from(own_address: IpAddr, member: &str) -> io::Result<TcpStream
     let text = "a client of another machine cannot use this loopback address; use another address of the member";
     let mut result = Err(io::Error::new(ErrorKind::Unsupported, text));
     for address in names::resolve(member).await? {
-        result = match address.ip().is_loopback() && is_remote_client {
-            false => TcpStream::connect(address).await,
+        result = if !address.ip().is_loopback() || !is_remote_client {
+            TcpStream::connect(address).await
+        } else if address.is_ipv4() != own_address.is_ipv4() {
             // An IPv6 address cannot connect to an IPv4 address.
-            true if address.is_ipv4() != own_address.is_ipv4() => continue,
-            true => {
-                let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-                socket.bind((own_address, 0).into()).map_err(|e| io::Error::new(ErrorKind::Unsupported, e))?;
-                socket.connect(address).await
-            }
+            continue;
+        } else {
+            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            socket.bind((own_address, 0).into()).map_err(|e| io::Error::new(ErrorKind::Unsupported, e))?;
+            socket.connect(address).await
         };
         if result.is_ok() {
             break;

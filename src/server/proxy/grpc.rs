@@ -354,11 +354,10 @@ fn acceptor(flags: &Flags) -> Result<Option<Arc<Acceptor>>, Exit> {
             actd_kit::web::self_signed(&Path::new(dir).join("fixtures/proxy"), &[host], years).map_err(failed)?;
         (settings.cert_file, settings.key_file) = (self_signed.cert_file, self_signed.key_file);
     }
-    match settings.has_certificate() {
-        true => {
-            Acceptor::new(&settings, ListenerKind::Clients).map(|acceptor| Some(Arc::new(acceptor))).map_err(failed)
-        }
-        false => Ok(None),
+    if settings.has_certificate() {
+        Acceptor::new(&settings, ListenerKind::Clients).map(|acceptor| Some(Arc::new(acceptor))).map_err(failed)
+    } else {
+        Ok(None)
     }
 }
 

@@ -224,9 +224,10 @@ pub(crate) async fn respond(
     let mut response = match *method {
         Method::GET if key_request.wait && !key_request.quorum => return watch(handler, request, &key_request),
         Method::GET | Method::HEAD => {
-            let view = match key_request.quorum && *method == Method::GET {
-                true => node.local.linearizable_view(&handler.caller).await.map_err(to_v2_error)?,
-                false => node.local.view().load_full(),
+            let view = if key_request.quorum && *method == Method::GET {
+                node.local.linearizable_view(&handler.caller).await.map_err(to_v2_error)?
+            } else {
+                node.local.view().load_full()
             };
             let (keys, recursive) = (view.v2.clone(), key_request.recursive);
             let memory = node.local.limits().free_memory.clone();

@@ -162,9 +162,10 @@ impl Auth {
             return Err(Error::UserExists);
         }
         let options = add.options.unwrap_or_default();
-        let password = match options.no_password {
-            true => Bytes::new(),
-            false => password::stored_hash(&add.password, &add.hashed_password, request_id)?,
+        let password = if options.no_password {
+            Bytes::new()
+        } else {
+            password::stored_hash(&add.password, &add.hashed_password, request_id)?
         };
         let name = text::to_bytes(&add.name);
         self.put_user(User { name, password, roles: Vec::new(), options: Some(options) }, batch);
@@ -189,9 +190,10 @@ impl Auth {
         batch: &mut WriteBatch,
     ) -> Result<(), Error> {
         let user = self.user(&change.name).ok_or(Error::UserNotFound)?.clone();
-        let password = match user.options.is_some_and(|options| options.no_password) {
-            true => Bytes::new(),
-            false => password::stored_hash(&change.password, &change.hashed_password, request_id)?,
+        let password = if user.options.is_some_and(|options| options.no_password) {
+            Bytes::new()
+        } else {
+            password::stored_hash(&change.password, &change.hashed_password, request_id)?
         };
         self.put_user(User { password, ..user }, batch);
         self.bump_revision(batch);

@@ -104,10 +104,7 @@ impl InitialCluster {
     /// Checks that there is a member `name`, and that no URL is used twice.
     pub fn check_name_and_urls(&self, name: &str) -> Result<(), Error> {
         self.require_urls_of(name)?;
-        match self.has_duplicate_url() {
-            true => Err(Error::DuplicateUrl(self.to_string())),
-            false => Ok(()),
-        }
+        if self.has_duplicate_url() { Err(Error::DuplicateUrl(self.to_string())) } else { Ok(()) }
     }
 
     pub fn has_duplicate_url(&self) -> bool {

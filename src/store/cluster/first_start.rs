@@ -228,9 +228,12 @@ impl FirstStart {
         if same_id().any(|cluster| cluster.has_served(member_id)) {
             return None;
         }
-        let has_own_token = |Identity { founders, .. }: &Identity| match founders.is_empty() {
-            true => sim::has(Bug::EmptyMemberJoinsRestore),
-            false => founders.contains(&self.token) || sim::has(Bug::OutdatedAnswerGivesOldId),
+        let has_own_token = |Identity { founders, .. }: &Identity| {
+            if founders.is_empty() {
+                sim::has(Bug::EmptyMemberJoinsRestore)
+            } else {
+                founders.contains(&self.token) || sim::has(Bug::OutdatedAnswerGivesOldId)
+            }
         };
         same_id().map(|cluster| cluster.identity.clone()).find(has_own_token)
     }

@@ -66,10 +66,11 @@ impl LearnerLimit {
 
     /// Returns the change that adds `learner`, or `None` if the limit is reached and the appliers cannot check it.
     pub fn add(&self, learner: Member, members: &Members) -> Option<Change> {
-        match self.is_marked {
+        if self.is_marked {
             // The appliers check the limit.
-            true => Some(Change::AddWithLimit { learner, learners_max: self.max }),
-            false => (members.learner_count() < self.max).then_some(Change::Add(learner)),
+            Some(Change::AddWithLimit { learner, learners_max: self.max })
+        } else {
+            (members.learner_count() < self.max).then_some(Change::Add(learner))
         }
     }
 }

@@ -170,13 +170,14 @@ fn leases_agree_with_a_simple_model() {
             match rng.random_range(0..10) {
                 0 | 1 => {
                     let ttl = rng.random_range(-1..100);
-                    let expected = match model.contains_key(&id) {
-                        _ if id == 0 => Err(Error::NotFound),
-                        true => Err(Error::Exists),
-                        false => {
-                            model.insert(id, (ttl.max(2), 0));
-                            Ok(ttl.max(2))
-                        }
+                    let is_known = model.contains_key(&id);
+                    let expected = if id == 0 {
+                        Err(Error::NotFound)
+                    } else if is_known {
+                        Err(Error::Exists)
+                    } else {
+                        model.insert(id, (ttl.max(2), 0));
+                        Ok(ttl.max(2))
                     };
                     assert_eq!(leases.grant(id, ttl, &mut batch), expected, "seed {seed} step {step}");
                 }

@@ -283,9 +283,10 @@ fn required_room(bytes: u64) -> u64 {
 pub(super) fn check_room(files: &dyn Files, bytes: u64) -> Result<(), Error> {
     let needed = required_room(bytes);
     let free = files.free_bytes();
-    match needed <= free {
-        true => Ok(()),
-        false => Err(Error::Refused(format!("No space left on the disk: {needed} bytes are needed, {free} are free"))),
+    if needed <= free {
+        Ok(())
+    } else {
+        Err(Error::Refused(format!("No space left on the disk: {needed} bytes are needed, {free} are free")))
     }
 }
 

@@ -239,9 +239,10 @@ impl Store {
         std::iter::from_fn(move || {
             loop {
                 // Begin with the first child, or after the previous child and everything in it.
-                let mut range = match last == *dir {
-                    true => self.nodes.range((Excluded(last.clone()), Unbounded)),
-                    false => self.nodes.range(last.subtree_end()..),
+                let mut range = if last == *dir {
+                    self.nodes.range((Excluded(last.clone()), Unbounded))
+                } else {
+                    self.nodes.range(last.subtree_end()..)
                 };
                 let (path, node) = range.next().filter(|(path, _)| path.is_below(dir))?;
                 last = path.clone();

@@ -304,9 +304,10 @@ impl StoreWriterCore {
 
     fn start_next_step(&mut self, turn: &mut Turn<Self>) {
         let now = turn.now;
-        let effect = match self.is_rewrite_next {
-            true => self.next_rewrite_step(now).or_else(|| self.next_checkpoint_step(now)),
-            false => self.next_checkpoint_step(now).or_else(|| self.next_rewrite_step(now)),
+        let effect = if self.is_rewrite_next {
+            self.next_rewrite_step(now).or_else(|| self.next_checkpoint_step(now))
+        } else {
+            self.next_checkpoint_step(now).or_else(|| self.next_rewrite_step(now))
         };
         let Some(effect) = effect else { return };
         self.is_rewrite_next = !matches!(effect, Effect::WriteRewrite(_));

@@ -166,9 +166,10 @@ impl Recorder {
         let mut current = self.problems_of_others(problems, now);
         for (problem, (age, strength)) in problems {
             let Some(kind) = problem.kind().filter(|kind| kind.scope != Scope::Summary) else { continue };
-            let (member, owner) = match kind.scope == Scope::Cluster {
-                true => (0, String::new()),
-                false => (self.own_id, format!("{}: ", self.own_name)),
+            let (member, owner) = if kind.scope == Scope::Cluster {
+                (0, String::new())
+            } else {
+                (self.own_id, format!("{}: ", self.own_name))
             };
             let public_text = (kind.names != Names::Nothing).then(|| format!("{owner}{}", kind.title));
             let start_ms = now_ms.saturating_sub(age.as_millis() as u64);

@@ -311,10 +311,14 @@ fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, s
     let has_more_than_share = |state: &State| counts[&state.source] > share;
     let is_idle = |state: &State| state.calls.load(Relaxed) == 0;
     let is_below_share = counts[&source] < share;
-    let is_closable = |state: &State| match is_idle(state) {
-        // A client that pauses between two calls looks idle, too. An address that has its share must not throw it out.
-        true => is_below_share || has_more_than_share(state) || state.source == source,
-        false => is_below_share && has_more_than_share(state),
+    let is_closable = |state: &State| {
+        if is_idle(state) {
+            // A client that pauses between two calls looks idle, too. An address that has its share must not throw it
+            // out.
+            is_below_share || has_more_than_share(state) || state.source == source
+        } else {
+            is_below_share && has_more_than_share(state)
+        }
     };
     let order = |state: &State| CloseOrder {
         is_busy: !is_idle(state),
@@ -511,10 +515,7 @@ impl Client {
     /// Adds a task that serves the connection. It is aborted when the connection must be closed.
     pub fn add_task(&self, task: AbortHandle) {
         let mut tasks = self.0.lock_tasks();
-        match self.0.is_closing.load(SeqCst) {
-            true => task.abort(),
-            false => tasks.push(task),
-        }
+        if self.0.is_closing.load(SeqCst) { task.abort() } else { tasks.push(task) }
     }
 
     /// Returns whether the connection must end as soon as its requests have ended. `waker` wakes the calling task when

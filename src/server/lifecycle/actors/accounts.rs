@@ -157,9 +157,12 @@ impl ServerEnvironment {
 
     fn limit_actors(&self) {
         let members = self.local.view().load().members.clone();
-        let for_registry = |(setting, value): (Setting, u64)| match setting.is_of_one_peer() {
-            true => Some((Setting { name: find_peer(&setting.name, &members)?, ..setting }, value)),
-            false => Some((setting, value)),
+        let for_registry = |(setting, value): (Setting, u64)| {
+            if setting.is_of_one_peer() {
+                Some((Setting { name: find_peer(&setting.name, &members)?, ..setting }, value))
+            } else {
+                Some((setting, value))
+            }
         };
         let values = self.local.accounts().budgets.limits().values();
         self.registry.set_limits(values.into_iter().filter_map(for_registry).collect());

@@ -186,9 +186,12 @@ impl Environment<Backup> for Effects {
             }
             Effect::LookUp(object) => {
                 let target = self.member.target.clone();
-                let look_up = move || match target.exists(&object).map_err(|e| e.to_string())? {
-                    true => Ok(()),
-                    false => Err(format!("it lacks the objects of the member {:x}", object.member_id)),
+                let look_up = move || {
+                    if target.exists(&object).map_err(|e| e.to_string())? {
+                        Ok(())
+                    } else {
+                        Err(format!("it lacks the objects of the member {:x}", object.member_id))
+                    }
                 };
                 Message::LookedUp(
                     jobs::run_on_thread("backup-lookup", look_up).await.unwrap_or_else(|e| Err(e.to_string())),
@@ -238,9 +241,12 @@ impl Host for ReplicaHost {
     }
 
     fn clock_state(&self) -> ClockState {
-        let difference = |id| match id == self.0.settings().member_id {
-            true => Some(Duration::ZERO),
-            false => Some(self.0.connected_since(id).and(self.0.member_connections().latency(id).clock)?.difference()),
+        let difference = |id| {
+            if id == self.0.settings().member_id {
+                Some(Duration::ZERO)
+            } else {
+                Some(self.0.connected_since(id).and(self.0.member_connections().latency(id).clock)?.difference())
+            }
         };
         let view = self.0.view().load();
         let voters = view.members.iter().filter(|member| !member.is_learner);

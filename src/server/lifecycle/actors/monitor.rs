@@ -115,9 +115,12 @@ pub(crate) fn start(
 fn watched_files(config: &Config) -> WatchedFiles {
     let tls = [(&config.client_tls, "client"), (&config.peer_tls, "peer")];
     let is_set = |file: &String| !file.is_empty();
-    let certificate_files = tls.iter().flat_map(|(tls, dir)| match tls.has_certificate() || !tls.auto_tls {
-        true => vec![tls.cert_file.clone(), tls.client_cert_file.clone()],
-        false => vec![self_signed_dir(config, dir).join("cert.pem").display().to_string()],
+    let certificate_files = tls.iter().flat_map(|(tls, dir)| {
+        if tls.has_certificate() || !tls.auto_tls {
+            vec![tls.cert_file.clone(), tls.client_cert_file.clone()]
+        } else {
+            vec![self_signed_dir(config, dir).join("cert.pem").display().to_string()]
+        }
     });
     WatchedFiles {
         certificate_files: certificate_files.filter(is_set).collect(),
@@ -267,11 +270,10 @@ fn observe(node: &Node) -> Observation {
     let links = local.member_connections().links();
     let members = view.members.iter().map(|member| {
         let is_self = member.id == local.settings().member_id;
-        let report = match is_self {
-            true => {
-                MemberReport { flags: local.settings().common_flags.clone(), ..MemberReport::new(false, Vec::new()) }
-            }
-            false => local.member_connections().report(member.id),
+        let report = if is_self {
+            MemberReport { flags: local.settings().common_flags.clone(), ..MemberReport::new(false, Vec::new()) }
+        } else {
+            local.member_connections().report(member.id)
         };
         let latency = local.member_connections().latency(member.id);
         let signs_of_life = local.member_connections().signs_of_life(member.id);
@@ -280,9 +282,10 @@ fn observe(node: &Node) -> Observation {
             client_urls: member.client_urls.clone(),
             peer_urls: member.peer_urls.clone(),
             has_started: member.is_started(),
-            name: match member.name.is_empty() {
-                true => format!("the new member at {}", member.peer_urls.join(" and ")),
-                false => member.name.clone(),
+            name: if member.name.is_empty() {
+                format!("the new member at {}", member.peer_urls.join(" and "))
+            } else {
+                member.name.clone()
             },
             is_learner: member.is_learner,
             is_standby: local.is_standby(member),

@@ -357,16 +357,13 @@ async fn join_running(
             return Ok(Attempt::Failed(reason.to_owned()));
         }
         Err(Error::Unsupported { url }) => {
-            let remedy = match as_standby {
-                true => {
-                    "run `actdctl member add --learner` for this member first. If it replaces a voter, run `member remove` before \
-                     that, and `member promote` afterwards"
-                }
-                false => {
-                    "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
-                     member that has never run needs --initial-cluster-state=new instead. If the cluster was \
-                     restored, restore this member from the same snapshot"
-                }
+            let remedy = if as_standby {
+                "run `actdctl member add --learner` for this member first. If it replaces a voter, run `member remove` before \
+                 that, and `member promote` afterwards"
+            } else {
+                "run `actdctl member add`, and start this member with --initial-cluster-state=existing; an initial \
+                 member that has never run needs --initial-cluster-state=new instead. If the cluster was \
+                 restored, restore this member from the same snapshot"
             };
             let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");
             if !was_replaced {

@@ -230,11 +230,10 @@ fn read(
     // is.
     log.release_entries(apply_core.applied_index(), buffer_bytes(CATCH_UP_BYTES_MAX));
     replay_log(log.recovered(), &mut apply_core, applied).with_context(|| {
-        let hint = match Path::new(&config.data_dir).join("member/snap/db").exists() {
-            true => {
-                "; if etcd has used this data directory meanwhile, move member/store away to import etcd's data again"
-            }
-            false => "",
+        let hint = if Path::new(&config.data_dir).join("member/snap/db").exists() {
+            "; if etcd has used this data directory meanwhile, move member/store away to import etcd's data again"
+        } else {
+            ""
         };
         format!("{} does not match the store{hint}", config.wal_path().display())
     })?;

@@ -33,9 +33,10 @@ pub(crate) fn check(data_dir: &Path) -> anyhow::Result<()> {
     let stores = stores.map(|store| (store.path().join("format"), actd_store::storage::FORMAT_VERSION, false));
     for (path, known, may_be_deleted) in stores.chain(small) {
         if let Some(version) = version_of(&path).filter(|version| *version > known) {
-            let way_out = match may_be_deleted {
-                true => "delete this file, which only serves diagnosis",
-                false => "save a snapshot with it, and restore this snapshot with the older release",
+            let way_out = if may_be_deleted {
+                "delete this file, which only serves diagnosis"
+            } else {
+                "save a snapshot with it, and restore this snapshot with the older release"
             };
             bail!(
                 "{} has format {version}, but this release of actd knows only format {known}; nothing was changed. Start \

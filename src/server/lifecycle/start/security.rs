@@ -39,9 +39,12 @@ impl Security {
                  another authority in --peer-trusted-ca-file"
             );
         }
-        let acceptor = |settings: &tls::Settings, port| match settings.has_certificate() {
-            true => Acceptor::new(settings, port).map(|acceptor| Some(Arc::new(acceptor))),
-            false => Ok(None),
+        let acceptor = |settings: &tls::Settings, port| {
+            if settings.has_certificate() {
+                Acceptor::new(settings, port).map(|acceptor| Some(Arc::new(acceptor)))
+            } else {
+                Ok(None)
+            }
         };
         let configures_trust = !peers.trusted_ca_file.is_empty() || !peers.server_name.is_empty();
         Ok(Self {

@@ -174,10 +174,7 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
         adapts_timeout: !config.timing_is_set,
         pre_vote: config.pre_vote,
         apply_lag_max: APPLY_LAG_MAX,
-        revoke_lag_max: match config.feature_gates.enabled("PriorityRequest") {
-            true => REVOKE_LAG_MAX,
-            false => APPLY_LAG_MAX,
-        },
+        revoke_lag_max: if config.feature_gates.enabled("PriorityRequest") { REVOKE_LAG_MAX } else { APPLY_LAG_MAX },
         catch_up_entries: config.snapshot_catchup_entries,
         catch_up_bytes: buffer_bytes(CATCH_UP_BYTES_MAX),
         backlog_bytes_max: sim::constant("backlog_bytes", buffer_bytes(BACKLOG_BYTES_MAX)),
@@ -190,9 +187,10 @@ pub(crate) fn raft_core(config: &Config, ids: Ids, recovered: Recovered) -> anyh
 pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
     raft::ClockSettings {
         heartbeat: Duration::from_millis(config.heartbeat_interval_ms),
-        first_election_advance: match config.initial_election_tick_advance {
-            true => config.election_ticks().saturating_sub(2),
-            false => 0,
+        first_election_advance: if config.initial_election_tick_advance {
+            config.election_ticks().saturating_sub(2)
+        } else {
+            0
         },
     }
 }

@@ -17,9 +17,10 @@ impl Recipes {
         let LockRequest { name, lease } = request;
         let lease = self.lease_or_new(caller, lease).await?;
         let (candidate, cleanup) = self.compete(caller, &name, lease, Bytes::new()).await?;
-        let header = match candidate.is_first {
-            true => candidate.header,
-            false => self.wait_until_first(caller, &name, &candidate, &cleanup).await?,
+        let header = if candidate.is_first {
+            candidate.header
+        } else {
+            self.wait_until_first(caller, &name, &candidate, &cleanup).await?
         };
         cleanup.keep_key();
         Ok(LockResponse { header, key: candidate.record.key })
@@ -29,10 +30,11 @@ impl Recipes {
     pub async fn unlock(&self, caller: &Caller, request: UnlockRequest) -> Result<UnlockResponse, Error> {
         let UnlockRequest { key } = request;
         let may_read = self.keys.local.check_permission(caller, |access| access.check_read(&key, &[])).await.is_ok();
-        let header = match may_read {
-            true => self.release(caller, &key, None).await?,
+        let header = if may_read {
+            self.release(caller, &key, None).await?
+        } else {
             // As in etcd, the permission to write is enough. A compare would need more.
-            false => self.keys.delete_range(caller, DeleteRangeRequest::from(key)).await?.collect(caller).await?.header,
+            self.keys.delete_range(caller, DeleteRangeRequest::from(key)).await?.collect(caller).await?.header
         };
         Ok(UnlockResponse { header })
     }
