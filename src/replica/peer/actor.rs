@@ -28,7 +28,8 @@ impl Actor for Peer {
     type Control = Control;
     type Effect = Effect;
 
-    /// The core limits its effects itself. This limit is high, so that a stream never waits behind outdated effects.
+    /// The core limits its effects itself. This limit is high, so that a new stream never waits behind outdated
+    /// effects, which still run although the core will ignore their results.
     const EFFECTS_MAX: usize = 1024;
     const HANDLES_RESULTS_WHILE_PAUSED: bool = true;
 
@@ -84,7 +85,8 @@ pub(super) struct Effects {
     idle_for_probes: IdleConnections,
 }
 
-/// The connections that are open between two requests. There are at most as many as requests have run at the same time.
+/// A pool of idle connections, for reuse by the next request. It never has more connections than requests have run at
+/// the same time.
 #[derive(Default)]
 pub(super) struct IdleConnections {
     connections: RefCell<Vec<(Url, Connection)>>,
@@ -123,7 +125,8 @@ impl Environment<Peer> for Effects {
         let outcome = match task {
             Task::Dial(kind, url) => Outcome::Dialled(target.dial(kind, &url).await.map(Box::new)),
             Task::Read(kind, bytes) => {
-                // In a task of its own, a received chunk does not make actix poll all other effects.
+                // Read the stream in a task of its own. Otherwise each received chunk would make actix poll all other
+                // effects.
                 let read = exit_on_panic("peer stream", target.clone().read(kind, bytes));
                 let ended = run_on(&Handle::current(), read).await;
                 Outcome::StreamEnded(ended.unwrap_or_else(Failure::other))

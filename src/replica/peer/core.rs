@@ -1,8 +1,8 @@
 //! The core of a peer actor: all decisions about the connections to one other member.
 //!
 //! It owns the member's URLs, the two streams that this member [dials](dialling), the two that the other member has
-//! dialled, the [posts and the one transfer](sending), and the [probes](probing). It publishes all that others need as
-//! one [`PeerState`].
+//! dialled, the [POST requests and the snapshot transfer](sending), and the [probes](probing). It publishes all that
+//! others need as one [`PeerState`].
 //!
 //! Each effect has a number. The core remembers the numbers that it waits for, and ignores all other results.
 //!
@@ -10,13 +10,14 @@
 //! |---|---|
 //! | dial | a change of the URLs |
 //! | probe | a new stream, which may come from a new process |
-//! | post | a new stream. Raft still learns that the message may be lost, but the member stays connected |
+//! | POST request | a new stream. Raft still learns that the message may be lost, but the member stays connected |
 //! | snapshot | a newer snapshot, which also cancels it |
 //!
 //! Effects begin after the turn. So the process id of a stream is published before its first message is read.
 //!
-//! A pause stops only the messages with entries. Results and timers are still handled. Otherwise the old process
-//! id would stay, and a restarted member would be refused as a copy.
+//! Pausing this actor stops only the messages with entries. Results of effects and timers are still handled. Otherwise
+//! the actor would keep the other member's old process id after that member restarts, and would refuse the new process
+//! as a second one with the same member id.
 
 mod dialling;
 mod probing;
@@ -57,8 +58,8 @@ use super::{
     wire,
 };
 
-/// Changes of the watched prefixes are collected for this long. An API server that starts creates many watchers in a
-/// row.
+/// Changes of the watched prefixes are collected for this long before they are announced to the other member. A
+/// Kubernetes API server that starts creates many watchers in a row, and one announcement covers them.
 const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(50);
 const KINDS: [StreamKind; 2] = [StreamKind::Append, StreamKind::Message];
 
@@ -85,7 +86,8 @@ pub(super) struct Peer {
     diallers: [Dialler; 2],
     /// The streams on which this member sends, in the order of [`KINDS`].
     accepted: [Option<StreamQueue>; 2],
-    /// Whether the port of the last stream has refused a connection.
+    /// Whether the URL of the last open stream has refused a connection since. This suggests that the member has
+    /// crashed.
     is_refused: bool,
     posts: Posts,
     transfer: Option<Transfer>,
@@ -136,7 +138,8 @@ impl Peer {
         self.last_number += 1;
         let number = self.last_number;
         let timed_out = Failure::new(LinkCause::TimedOut, "no answer");
-        // Only probes have a timeout as a whole. The connections of the other effects have one for each step.
+        // Only probes have an overall timeout. The other effects rely on the timeouts of their connection's single
+        // steps.
         let (timeout, on_timeout) = match task {
             Task::Probe(_) => (probing::PROBE_INTERVAL, Outcome::Probed(Err(timed_out))),
             Task::ProbeLarge(_) => (probing::LARGE_PROBE_INTERVAL, Outcome::ProbedLarge(LargeProbe::Unknown)),
@@ -159,7 +162,8 @@ impl Peer {
     }
 
     pub(super) fn set_urls(&mut self, urls: Vec<Url>, now: Instant) {
-        // Each new member list repeats the URLs. That must not undo the switch to a URL that works.
+        // Ignore unchanged URLs, which each new member list repeats. Setting them again would restore their order, and
+        // undo the switch to a URL that works.
         if urls == self.listed_urls {
             return;
         }
@@ -171,7 +175,7 @@ impl Peer {
         self.has_changed = true;
     }
 
-    /// Switches to the next URL, unless that has happened since `url` was chosen.
+    /// Switches to the member's next URL after `url` has failed. Does nothing if `url` is no longer the current one.
     fn on_url_failed(&mut self, url: &Url) {
         if self.state.urls.first() == Some(url) {
             self.state.urls.rotate_left(1);
@@ -221,7 +225,8 @@ impl Peer {
             self.has_lost_messages = true;
         }
         if kind == StreamKind::Message {
-            // The stream may come from a new process, which knows no prefixes yet. etcd does not understand hints.
+            // The stream may come from a new process, so announce all watched prefixes again. Announce none to etcd,
+            // which does not understand hints.
             self.announced = if is_actd { Some(Vec::new()) } else { None };
             self.announce(now);
         }
@@ -241,8 +246,8 @@ impl Peer {
         self.has_changed = true;
     }
 
-    /// Reports a crash if the member's port refuses connections and its own streams have closed. While they are open,
-    /// the refusal more likely comes from a proxy or a firewall.
+    /// Reports a crash if the member's port refuses connections, and the streams that the member has dialled have
+    /// closed. While those streams are open, the refusal more likely comes from a proxy or a firewall.
     fn report_if_crashed(&self) {
         let has_open_stream = self.accepted.iter().any(Option::is_some) && !sim::has(Bug::RefusalAloneIsCrash);
         if self.is_refused && !has_open_stream {
@@ -320,7 +325,7 @@ impl Peer {
             // The open stream shows that connections work, but not that large messages pass.
             return reported.filter(|fault| fault.cause == LinkCause::LargeMessages);
         }
-        // After a failed probe, the report may be old.
+        // Use the reported cause only if the last probe was answered. Otherwise the report may be old.
         let has_answered_last_probe = self.state.latency.clock.is_some();
         if has_answered_last_probe && reported.is_some() {
             return reported;
@@ -378,7 +383,8 @@ impl Peer {
     pub(super) fn due_at(&self) -> Option<Instant> {
         let transfer_at = self.transfer.as_ref().and_then(Transfer::due_at);
         let timer_at = earliest([transfer_at, self.announce_at]);
-        // Without a URL, dials and probes stay due but cannot start. The actor would wake without pause.
+        // Without a URL, dials and probes stay due but cannot start. Leave them out, or the actor would wake in a busy
+        // loop.
         if self.state.urls.is_empty() {
             return timer_at;
         }

@@ -32,8 +32,8 @@ pub(super) fn mailbox(name: &'static str) -> (PeerSender, PeerMailbox) {
     Mailbox::new(name, MAILBOX_MESSAGES_MAX, buffer_bytes(MAILBOX_BYTES_MAX))
 }
 
-/// The data lane.
-// Nearly all messages are the large ones, so a box would only add an allocation.
+/// The messages of the mailbox's data lane, which is limited in number and size.
+// Nearly all messages are the large variant, `Send`, so boxing it would only add an allocation.
 #[allow(clippy::large_enum_variant)]
 pub(super) enum Message {
     /// A raft message with entries, or a `MsgSnap`. With `MsgSnap`, raft requests that a database snapshot is sent.
@@ -77,7 +77,8 @@ pub(super) enum Control {
     },
     /// The connection of an accepted stream was closed.
     StreamClosed(StreamKind),
-    /// In a probe, the other member has said this about its own peer URLs.
+    /// In a probe, the other member has reported whether it is the process that answers at its own peer URLs. `None` if
+    /// it has reported no fault.
     AddressReported(Option<AddressFault>),
     /// The other member wants hints for these prefixes.
     PrefixesAnnounced(Vec<PrefixId>),
@@ -142,7 +143,7 @@ pub(super) enum LargeProbe {
     Passed,
     /// The connection was open, but no byte arrived for some seconds.
     Stalled,
-    /// It failed in a way that says nothing about large messages.
+    /// The probe failed in a way that says nothing about large messages.
     Unknown,
 }
 

@@ -6,15 +6,27 @@
 //!
 //! ```text
 //! peers        owns the list of connections; the applier and `membership` send it messages
-//!   └─ peer    owns one member's URLs, streams, posts and snapshot transfer, and its report, round trip and process id
+//!   └─ peer    owns one member's URLs, streams, POST requests, snapshot transfer, report, round trip and process id
 //! ```
 //!
 //! **Ownership.** Both actors run on raft's thread. Only the core of a peer writes its state. Received messages go to
 //! raft without passing the actor. `raft` interprets the messages, and `snapshotter` reads and writes the databases.
 //!
-//! **Mailbox.** Raft fills the data lane of each peer actor, up to 4,096 messages or 64 MiB. Messages without entries
-//! use the control lane, which has no limit, and overtake the others. So do new URLs from `peers`, the streams that the
-//! peer port accepts, and hints.
+//! **Mailbox.** Raft sends messages with entries to the data lane of a peer actor. Messages without entries use the
+//! control lane, and overtake the data lane. So do new URLs from `peers`, the streams that the peer port accepts, and
+//! hints.
+//!
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | knob `unacknowledged_bytes`: entries that a member has not synced yet | unlimited | `actd_kit::actor::knobs` |
+//! | mailbox of a peer, data lane | 4,096 messages or 64 MiB | `messages.rs` |
+//! | mailbox of a peer, control lane | no limit | `messages.rs` |
+//! | mailbox of `peers` | 256 messages or 64 MiB | `peers.rs` |
+//! | queue of each outgoing stream | 4,096 messages or 64 MiB | `stream.rs` |
+//! | queue for POST requests | 64 messages or 64 MiB | `core/sending.rs` |
+//! | running POST requests to one member | 4, and 1 snapshot | `core/sending.rs` |
+//! | size of one message | 512 MiB; 64 MiB as a POST request | `codec.rs`, `accept.rs` |
+//! | timeout of each read and write on a stream | 5 s | `wire.rs` |
 //!
 //! **When the mailbox or a queue is full**, further messages are dropped and counted, and raft is told that the other
 //! member is unreachable. No sender waits.
@@ -35,9 +47,10 @@
 //! * [`client`] calls the other HTTP endpoints of members, for example for member lists, versions and leases.
 //!   [`errors`] lists the errors that they return.
 //!
-//! **Links.** A peer knows whether connections work in each direction, and why not (`admin::links`). This member's own
-//! ones work while its stream for messages is open and large probes pass. Those of the other member work while its
-//! stream is open. Each member reports its links, so a leader knows which voters reach each other.
+//! **Links.** A peer actor knows whether connections work in each direction, and why not (`admin::links`). The outgoing
+//! direction works while the message stream that this member has dialled is open, and large probes pass. The incoming
+//! direction works while the message stream that the other member has dialled is open. Each member reports its links,
+//! so a leader knows which voters reach each other.
 //!
 //! **Locks.** Six values have a mutex, which is never held across an `await`:
 //!
@@ -150,12 +163,13 @@ pub trait PeerEvents: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberReport {
-    /// From a header of its own. 0 if the member runs etcd, or has not answered yet.
+    /// The member's version of actd's peer protocol, which arrives in a separate HTTP header. 0 if the member runs
+    /// etcd, or has not answered yet.
     #[serde(skip)]
     pub protocol: u32,
     /// The member's release of actd. It is only shown, and decides nothing.
     pub release: Option<String>,
-    /// Whether the member takes the place of a lost voter. Has no meaning while it is a voter itself.
+    /// Whether the member is a standby: a learner that is promoted when a voter is lost. Has no meaning for a voter.
     #[serde(skip_serializing_if = "is_default")]
     pub is_standby: bool,
     /// Whether the member accepts no writes, because its disk is almost full.
@@ -173,12 +187,13 @@ pub struct MemberReport {
     pub problems: Vec<String>,
     /// The member's applied index, and the version of the limits in its store at that index.
     pub limits: (u64, actd_store::stored_limits::Version),
-    /// Whether the member ships the continuous backup, or could.
+    /// Whether the member uploads the continuous backup, or could take over that job.
     pub backup: ShipperState,
-    /// The name of the last object that the member has uploaded.
+    /// The name of the last backup object that the member has uploaded.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_newest: Option<String>,
-    /// The identity of the member's cluster. It has a header of its own. `None` if the member does not know identities.
+    /// The identity of the member's cluster, which tells apart clusters with the same id. It arrives in a separate HTTP
+    /// header. `None` if the member does not support identities.
     #[serde(skip)]
     pub identity: Option<Identity>,
     /// The member's revisions after some recent log entries.
@@ -188,7 +203,7 @@ pub struct MemberReport {
     /// Grows while the member receives a snapshot and builds a store from it.
     #[serde(skip_serializing_if = "is_default")]
     pub snapshot_bytes: u64,
-    /// `None` if the member has not reported them.
+    /// The member's settings for the continuous backup. `None` if the member has not reported them.
     pub backup_settings: Option<BackupSettings>,
     pub speed: Speed,
     /// The member's links to the others. `None` if it runs etcd, which also answers no large probes.
@@ -201,14 +216,16 @@ pub struct MemberReport {
     pub puts_adopted_keys: bool,
     /// Whether the member serves clients, and its disk works. False if it runs etcd.
     pub serves: bool,
-    /// Always sent, also if there is none: release 0.4.0 takes a member without this field for a much older one.
+    /// Why the member should not become the leader. The field is sent even for `Obstacle::None`, because release 0.4.0
+    /// takes a member without this field for a much older one.
     pub obstacle: Obstacle,
     /// Whether the member's own log or CPU is a bottleneck, so that late acknowledgements say nothing about its links.
     #[serde(skip_serializing_if = "is_default")]
     pub is_log_late: bool,
-    /// `None` if the member runs etcd or a release up to 0.4.0.
+    /// The time that the member has lost to a frozen process or a slow disk. `None` if the member runs etcd or a
+    /// release up to 0.4.0.
     pub stalls: Option<Stalls>,
-    /// When this member asked for the report. So the report describes a later moment.
+    /// When this member asked for the report. The report describes the other member at that time or later.
     #[serde(skip)]
     pub asked_at: Option<Instant>,
 }
@@ -253,9 +270,9 @@ pub struct DiskRoom {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stalls {
-    /// Its process did not run.
+    /// The total time in which the member's process did not run.
     pub frozen_ms: u64,
-    /// What each sync of its log has taken beyond 25 ms.
+    /// The total time by which the member's syncs of the log have exceeded 25 ms each.
     pub disk_ms: u64,
 }
 
@@ -263,13 +280,13 @@ pub struct Stalls {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Speed {
-    /// The average time of its last syncs of the log.
+    /// The average time of the member's last syncs of the log.
     pub log_ms: Option<u64>,
-    /// How long its current write or sync of the store has taken so far.
+    /// How long the member's current write or sync of the store has taken so far.
     pub store_ms: Option<u64>,
     /// The round trip to the nearest quorum.
     pub network_ms: Option<u64>,
-    /// Whether the member has recently handed over the leadership because of one of these delays.
+    /// Whether the member has recently handed over the leadership because its log, store or network was slow.
     pub has_handed_over: bool,
 }
 
@@ -306,7 +323,7 @@ pub trait MemberConnections: Send + Sync + 'static {
     fn connected_since(&self, id: u64) -> Option<Instant>;
 
     /// Returns a number that grows at least every 1.7 s while the process of the member `id` runs, because streams
-    /// carry heartbeats of their own. `None` if no stream from there is open.
+    /// carry heartbeats of their own. `None` if no stream from that member is open.
     fn signs_of_life(&self, _id: u64) -> Option<u64> {
         None
     }
@@ -326,7 +343,7 @@ pub trait MemberConnections: Send + Sync + 'static {
         None
     }
 
-    /// Connects to a member that has had to wait, see [`PeerEvents::needs_admission`].
+    /// Connects to the member `id`, whose connection was held back because of [`PeerEvents::needs_admission`].
     fn admit(&self, _id: u64) {}
 
     /// Returns the secret with which this process shows other members that it is a member, if it has no certificate.

@@ -37,7 +37,8 @@ pub trait Network: Send {
     /// Returns the number of other members that are connected to this one.
     fn count_connected(&self) -> usize;
 
-    /// Returns the id of each other member, with the statistics and the knob of its actor `peer`.
+    /// Returns the id of each other member, with the statistics of the `peer` actor for that member. The statistics
+    /// include the knob `unacknowledged_bytes`.
     fn peers(&self) -> Vec<(u64, Arc<Stats>)>;
 }
 
@@ -57,7 +58,8 @@ pub struct Wiring {
 /// this time, it sends the commit index alone. If only one client writes, this delay halves the number of messages
 /// between members. There is no delay for compactions, nor if a client of another member waits.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// Idle members make a read round at most twice a second. More frequent ones are for clients.
+/// If a member asks the leader for two read rounds within this time, the rounds count as work for clients. A member
+/// without clients also asks for read rounds, but at most twice a second.
 const CLIENT_READ_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Starts the raft actor with an existing mailbox. The other actors need the sender of this mailbox before raft starts.
@@ -71,9 +73,11 @@ pub struct RaftActor {
     wiring: Wiring,
     output: Output,
     write_times: WriteTimes,
-    /// The member whose message has last advanced the commit index.
+    /// The member whose message has last advanced the commit index. A committed proposal records this id as the member
+    /// that it waited for.
     committed_by: u64,
-    /// The member that has last answered a heartbeat or a read.
+    /// The member that has last answered a heartbeat or a read request. An answered read records this id as the member
+    /// that it waited for.
     confirmed_by: u64,
     last_read: Option<ForwardedRead>,
     /// Whether the cluster had no other members at the end of the last turn.
@@ -90,7 +94,7 @@ pub struct RaftActor {
     /// The time at which this leader sends its commit index to the followers, unless it has sent the index with new
     /// entries by then.
     send_commit_at: Option<Instant>,
-    /// The time until which this leader collects proposals at most.
+    /// The latest time at which this leader stops collecting proposals for a group commit.
     collect_until: Option<Instant>,
     clock: Clock,
     unsynced_bytes: Knob,
@@ -158,7 +162,8 @@ impl RaftActor {
         }
     }
 
-    /// Returns whether the member `from` asks for read rounds so often that they must be for its clients.
+    /// Records that the member `from` has asked for a read round. Returns true if the request seems to be for a client
+    /// of that member: the same member sent the previous request, more recently than an idle member would.
     fn record_forwarded_read(&mut self, from: u64, now: Instant) -> bool {
         let previous = self.last_read.replace(ForwardedRead { from, received_at: now });
         let Some(previous) = previous else { return false };
@@ -222,7 +227,8 @@ impl RaftActor {
         let entries = std::mem::take(&mut self.output.committed);
         let is_leader = self.core.is_leader();
         for entry in &entries {
-            // Only the entries that this member has proposed have a ticket.
+            // A ticket connects an entry to the caller that waits for it. Only entries that this member has proposed
+            // have a ticket.
             if let Some(ticket) = &entry.ticket {
                 ticket.reply.set_waited_for(self.committed_by);
                 self.write_times.on_committed(entry.index, &ticket.reply, is_leader, now);
@@ -272,7 +278,8 @@ impl RaftActor {
         is_due
     }
 
-    /// Sends the commit index alone if no entries have carried it within [`COMMIT_DELAY`].
+    /// Sends the commit index to the followers in separate messages, if no new entries have carried the index within
+    /// [`COMMIT_DELAY`].
     fn send_commit_if_due(&mut self, now: Instant) {
         let Some(send_at) = self.send_commit_at else { return };
         if now < send_at {
@@ -319,7 +326,7 @@ impl RaftActor {
 
     /// Makes the new `state` visible to other threads.
     fn publish_state(&mut self, state: &CurrentState, now: Instant) {
-        // This comes before the update of the status, from which it reads the old leader.
+        // `log_elections` reads the old leader from the status, so it must run before the status is updated.
         self.log_elections(state);
         let leader_change = self.leader_changes.update(state, || self.core.is_disk_stalled(), now);
         if let Some(change) = leader_change {
@@ -334,7 +341,8 @@ impl RaftActor {
         self.unsynced_bytes.set_waiting(!self.core.has_log_room(), now);
     }
 
-    /// Reads the knobs of the peers, and reports their backlogs.
+    /// Limits the bytes in flight to each member by that member's knob `unacknowledged_bytes`, and publishes how far
+    /// each member is behind.
     fn update_peers(&mut self, last_index: u64, now: Instant) {
         let peers = self.wiring.network.peers();
         let window_limits = peers.iter().map(|(id, stats)| (*id, stats.knob("unacknowledged_bytes").value()));
@@ -359,8 +367,9 @@ impl Actor for RaftActor {
     fn on_message(&mut self, input: Input, turn: &mut Turn<Self>) {
         match input {
             Input::Propose(proposal) => {
-                // After the commit, `write_times` splits this stage into its parts. If the request ends earlier, all of
-                // its time counts as waiting for the quorum. The quorum of a single member is its own disk.
+                // Start timing the request's wait for its commit. After the commit, `write_times` splits this time into
+                // the stages `Raft`, `Wal` and `Replicate`. If the request ends earlier, the whole time counts as
+                // waiting for the quorum. In a cluster of one member, that means waiting for the WAL.
                 let until_commit = if self.is_only_member { Stage::Wal } else { Stage::Replicate };
                 proposal.ticket.reply.enter_stage(until_commit, turn.now);
                 self.core.propose(proposal);
@@ -437,8 +446,8 @@ impl Actor for RaftActor {
         self.wiring.status.proposals_pending.store(self.core.proposals_pending() as u64, Ordering::Relaxed);
         self.wiring.status.reads_pending.store(self.core.reads_pending() as u64, Ordering::Relaxed);
 
-        // A single member sends no heartbeats. It needs ticks only for the timeouts of requests, which are several
-        // seconds.
+        // Tick less often while the only member of a cluster is idle. It sends no heartbeats, so it needs ticks only
+        // for the timeouts of requests, which are several seconds long.
         let leads_alone = state.is_leader && state.is_only_member;
         if has_ticked && leads_alone && !self.wiring.status.has_pending_requests() {
             self.clock.be_quiet_until(turn.next_tick(QUIET_INTERVAL));
@@ -461,7 +470,8 @@ impl Actor for RaftActor {
         if !self.core.can_dispatch() && !can_append() {
             return false;
         }
-        // Proposals need this room, too. It is checked last, because `room` records that raft waits for a full mailbox.
+        // Committed entries and new proposals both need room in the applier's mailbox. Check the room last: if the
+        // mailbox is full, `room` records that raft waits for it, which is true only if raft has work.
         self.wiring.apply.stats.room() > 0
     }
 }

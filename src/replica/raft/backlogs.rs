@@ -1,9 +1,10 @@
-//! Measures at each tick how far the followers are behind, and counts this in the statistics of their actors `peer`.
+//! Measures at each tick how far the followers are behind, and records the result in the statistics of each follower's
+//! `peer` actor.
 //!
-//! A peer passes its messages to the kernel at once, so it looks idle even if its link is far too slow. Only raft sees
-//! what has not been acknowledged. So a peer also counts as busy while its window is full, or while its member answers
-//! but is late. Raft cannot tell whether the link or the disk of that member is slow. The actor `wal` of that member
-//! shows this.
+//! A `peer` actor passes its messages to the kernel at once, so the actor looks idle even if its link is far too slow.
+//! Only raft sees what has not been acknowledged. So raft marks the actor as busy while its follower answers but is
+//! late, or has a full window (the limit on unacknowledged appends). Raft cannot tell whether the link or the disk of
+//! that member is slow. The statistics of that member's `wal` actor show whether it is the disk.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,21 +14,23 @@ use std::{
 
 use actd_kit::actor::{Stats, stopwatch::Reason};
 
-/// More than a round trip around the world, and a sync.
+/// A follower is late if an entry has been unacknowledged for this long. This is longer than a network round trip
+/// around the world plus a disk sync.
 const LATE: Duration = Duration::from_millis(500);
-/// With more samples, every second one is dropped. This happens only while a member is away.
+/// Limit on the stored samples of the log's last index. At the limit, every second sample is dropped. Samples pile up
+/// only while a follower acknowledges nothing or is far behind.
 const SAMPLES_MAX: usize = 1024;
 
-/// What a follower lacks. Only the leader knows this; other members have zeros.
+/// How far a follower is behind the leader. Only the leader knows this; other members report zeros.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backlog {
     pub unacknowledged_bytes: usize,
     pub lag_entries: u64,
-    /// The age of the oldest entry that it has not acknowledged.
+    /// The age of the oldest entry that the follower has not acknowledged.
     pub lag: Duration,
-    /// Whether it answers, and does not wait for a snapshot.
+    /// Whether the follower answers, and does not wait for a snapshot.
     pub takes_entries: bool,
-    /// The total time in which entries have waited for room in its window.
+    /// The total time in which entries could not be sent, because the follower had too many unacknowledged appends.
     pub window_full_time: Duration,
 }
 
@@ -36,18 +39,19 @@ pub struct Backlog {
 pub(crate) struct Flow {
     pub matched: u64,
     pub unacknowledged_bytes: usize,
-    /// Whether it answers, and does not wait for a snapshot.
+    /// Whether the follower answers, and does not wait for a snapshot.
     pub takes_entries: bool,
-    /// Whether entries wait for room in its window.
+    /// Whether entries cannot be sent, because the follower has too many unacknowledged appends.
     pub is_window_full: bool,
-    /// Whether they wait because of the knob `unacknowledged_bytes`.
+    /// Whether entries cannot be sent, because the follower has reached the knob `unacknowledged_bytes`.
     pub is_at_limit: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Backlogs {
     pub by_member: BTreeMap<u64, Backlog>,
-    /// The oldest first. A sample is kept until all followers have acknowledged its index.
+    /// The log's last index at earlier ticks, the oldest first. The samples give the age of an unacknowledged entry. A
+    /// sample is kept until all followers have acknowledged its index.
     samples: VecDeque<Sample>,
     updated_at: Option<Instant>,
 }
@@ -60,7 +64,8 @@ struct Sample {
 }
 
 impl Backlogs {
-    /// `flow_of` takes the id of a peer. It returns `None` unless this member is the leader of that peer.
+    /// Updates the backlog and the statistics of each peer. `flow_of` returns the state of the replication to the peer
+    /// with the given id, or `None` unless this member is the leader of that peer.
     pub(super) fn update(
         &mut self,
         peers: &[(u64, Arc<Stats>)],
@@ -89,7 +94,7 @@ impl Backlogs {
                 backlog.window_full_time += now - last_update;
             }
 
-            // A member that is down is late, too, but it is no bottleneck.
+            // Mark the peer as busy only if it takes entries. A member that is down is late, too, but is no bottleneck.
             let is_late = flow.is_window_full || lag >= LATE;
             stats.set_busy(Reason::Job, flow.takes_entries && is_late, || now);
             let knob = stats.knob("unacknowledged_bytes");

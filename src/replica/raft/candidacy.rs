@@ -1,14 +1,16 @@
-//! This member's part in an election that has begun. The rules bring it to an end within a few round trips, where raft
-//! would wait for a random timeout. They only delay and repeat messages, so raft's safety does not depend on them.
+//! This member's part in an election that has begun. The rules below end the election within a few round trips, where
+//! plain raft would wait for a random timeout. The rules only delay and repeat messages, so raft's safety does not
+//! depend on them.
 //!
-//! 1. All members ask for pre-votes at once, and again at each tick. A member withdraws for a better candidate, and
-//!    answers a worse one with its own request. The longest log is best, then the highest term, then the lowest id.
+//! 1. All members ask for pre-votes at once, and again at each tick. A member stops asking (it *withdraws*) when a
+//!    better candidate asks, and answers a worse candidate with its own request. The longest log is best, then the
+//!    highest term, then the lowest id.
 //! 2. A member that has voted ignores other requests for pre-votes, so that nobody disturbs a candidate that is about
 //!    to win.
 //! 3. A candidate repeats its requests for votes at each tick. After a rejection, it starts again with pre-votes: at
 //!    once if it cannot win without the last leader, otherwise at the next tick. This ends split votes.
-//! 4. A member waits for another one for three quarters of the election timeout. That member may have a slow disk, or
-//!    may be unable to win.
+//! 4. A member that has withdrawn or voted waits three quarters of the election timeout for its candidate, whose disk
+//!    may be slow. Then it asks again itself, because that candidate may be unable to win.
 //! 5. After an election timeout, only raft's own rules apply. They also work if the best candidate reaches no quorum.
 
 use std::cmp::Reverse;
@@ -51,11 +53,11 @@ impl Rank {
 
 pub(super) struct Candidacy {
     role: Role,
-    /// The ticks until this member asks again.
+    /// The ticks until this member asks for pre-votes or votes again.
     wait_ticks: usize,
     /// The best candidate for which this member has withdrawn in this term.
     best: Option<Rank>,
-    /// The ticks until this candidacy ends (rule 5).
+    /// The ticks until this candidacy ends, and only raft's own election rules apply (rule 5).
     ticks_left: usize,
 }
 
@@ -67,7 +69,7 @@ enum Role {
     Unable,
     /// This member waits for a better candidate.
     Withdrawn,
-    /// This member has voted for another one in this term.
+    /// This member has voted for another member in this term.
     Voted,
 }
 
@@ -103,7 +105,8 @@ impl Candidacy {
         }
     }
 
-    /// Called when another member has crashed. It may have been the best candidate, so this member stops waiting.
+    /// Called when another member has crashed. The crashed member may be the candidate that this member waits for, so
+    /// this member stops waiting.
     pub(super) fn on_crash(&mut self, raft: &Raft<MemLog>) {
         if raft.state == StateRole::Follower {
             self.wait_ticks = 0;
@@ -119,7 +122,7 @@ impl Candidacy {
     /// Returns false if a request for a vote or a pre-vote must be ignored.
     pub(super) fn on_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
         let has_voted_for_sender = self.role == Role::Voted && request.from == raft.vote;
-        // The rules hold back only pre-votes for a later term. raft-rs decides about all other requests.
+        // Only requests for pre-votes in a later term may be ignored here. All other requests go to raft-rs.
         if request.msg_type == MessageType::MsgRequestVote || request.term <= raft.term {
             if has_voted_for_sender {
                 // The candidate is still running, so it gets more time (rule 4).
@@ -128,11 +131,13 @@ impl Candidacy {
             return true;
         }
 
-        // A candidate has voted for itself, so rule 2 applies to it, too.
+        // A member that has voted ignores requests for pre-votes (rule 2). That includes a candidate, which has voted
+        // for itself.
         if raft.state == StateRole::Candidate {
             let has_sender_responded = raft.prs().votes().contains_key(&request.from);
             if !has_sender_responded {
-                // The sender has ignored the request for its vote, because it still had its leader then. Repeat it now.
+                // The sender has ignored this candidate's vote request, because the sender still had a leader then.
+                // Repeat the vote request now.
                 self.wait_ticks = 0;
             }
             return false;
@@ -143,7 +148,8 @@ impl Candidacy {
         self.compare_with_sender(request, raft)
     }
 
-    /// Applies rule 1 to a request for a pre-vote. Returns false if the request must be ignored.
+    /// Handles a request for a pre-vote: withdraws if the sender is the best candidate so far, and competes with a
+    /// worse sender (rule 1). Returns false if the request must be ignored.
     fn compare_with_sender(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
         let sender = Rank::of_sender(request);
         let is_sender_better = sender > Rank::of_this_member(raft);
@@ -156,7 +162,8 @@ impl Candidacy {
             self.best = Some(sender);
         }
         match self.role {
-            // Pre-votes for several members could make them all candidates, and split the vote.
+            // Answer only the best candidate. Pre-votes for several members could make them all candidates, and split
+            // the vote.
             Role::Withdrawn => self.best == Some(sender),
             Role::Unable => true,
             Role::Asking | Role::Voted => {
@@ -171,7 +178,8 @@ impl Candidacy {
 
     /// Returns true if this member should ask for pre-votes now.
     pub(super) fn must_ask(&mut self, last_leader: u64, raft: &mut Raft<MemLog>) -> bool {
-        // Rule 3. A candidate that was rejected but can still win waits until the next tick.
+        // After a rejection, a candidate starts again with pre-votes: at once if it cannot win, otherwise at the next
+        // tick. Without a rejection, it repeats its vote requests at each tick (rule 3).
         if raft.state == StateRole::Candidate {
             let is_rejected = raft.prs().votes().values().any(|is_granted| !is_granted);
             if is_rejected && !can_win(raft, last_leader) {
@@ -207,7 +215,7 @@ fn candidate_timeout_ticks(raft: &Raft<MemLog>) -> usize {
     raft.election_timeout() * 3 / 4
 }
 
-/// Asks the voters again that have not responded.
+/// Sends this candidate's vote request again to each voter that has not responded.
 fn repeat_vote_requests(raft: &mut Raft<MemLog>) {
     let request = |to| Message {
         msg_type: MessageType::MsgRequestVote,

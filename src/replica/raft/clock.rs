@@ -4,27 +4,29 @@ use std::time::{Duration, Instant};
 
 use super::CurrentState;
 
-/// The first election is shortened only within this time after the start.
+/// After a start, extra ticks make the first election begin sooner. They are added only within this time.
 const FIRST_ELECTION_TIME: Duration = Duration::from_secs(5);
-/// Until then, the connections to other members are counted at this interval.
+/// The extra ticks for the first election wait until two other members are connected. The connections are counted at
+/// this interval.
 const CONNECTIONS_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug)]
 pub struct ClockSettings {
     /// The time between two ticks.
     pub heartbeat: Duration,
-    /// The number of additional ticks when two other members are connected and no leader is known yet. A new cluster
-    /// then elects its leader sooner.
+    /// The number of extra ticks that are added once after the start, when two other members are connected and no
+    /// leader is known yet. A new cluster then elects its leader sooner.
     pub first_election_advance: u64,
 }
 
 pub(crate) struct Clock {
     settings: ClockSettings,
-    /// `None` before the first tick, which comes at once, so that a cluster of one member has a leader without delay.
+    /// The time of the next tick. `None` before the first tick, which comes at once, so that a cluster of one member
+    /// has a leader without delay.
     tick_at: Option<Instant>,
-    /// Whether the next tick is further away than a heartbeat.
+    /// Whether `be_quiet_until` has delayed the next tick. Only the leader of a single-member cluster may tick late.
     is_quiet: bool,
-    /// `None` after the first election.
+    /// Set while the first election after the start may still be shortened by extra ticks.
     first_election: Option<FirstElection>,
 }
 
@@ -51,8 +53,9 @@ impl Clock {
         if now < planned_at {
             return false;
         }
-        // Count from the planned time, because timers are always a little late. But keep a distance after a long delay:
-        // a burst of ticks could end the election timeout before the leader's messages are read.
+        // Schedule the next tick from the planned time, so that late timers cause no drift. But after a long delay,
+        // wait at least half a heartbeat: a burst of ticks could end the election timeout before the leader's messages
+        // are read.
         let heartbeat = self.settings.heartbeat;
         let earliest = now + heartbeat / 2;
         self.tick_at = Some(earliest.max(planned_at + heartbeat));
@@ -89,7 +92,8 @@ impl Clock {
         self.is_quiet = true;
     }
 
-    /// Must be called at the end of each turn.
+    /// Ends a delay of the next tick if this member is no longer the leader and only member. Must be called at the end
+    /// of each turn.
     pub(crate) fn update(&mut self, state: &CurrentState, now: Instant) {
         let leads_alone = state.is_leader && state.is_only_member;
         if self.is_quiet && !leads_alone {

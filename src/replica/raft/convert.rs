@@ -165,7 +165,7 @@ pub(crate) fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<r
     if is_forwarded_request && term != 0 {
         return Err("request with a term");
     }
-    // raft-rs treats a message without a term as an internal one.
+    // Reject other messages without a term, because raft-rs would treat them as its own internal messages.
     if !is_forwarded_request && term == 0 {
         return Err("no term");
     }
@@ -180,7 +180,7 @@ pub(crate) fn message_from_pb(message: raftpb::Message, own_id: u64) -> Result<r
         MessageType::MsgAppend => check_append(&message, &entries)?,
         MessageType::MsgSnapshot => check_snapshot(&message)?,
         // etcd 3.4 sends the last index of its log as the hint, even if that index is above the rejected one. raft-rs
-        // expects at most the rejected index.
+        // expects at most the rejected index, so lower the hint.
         MessageType::MsgAppendResponse => reject_hint = reject_hint.min(index),
         _ => {}
     }

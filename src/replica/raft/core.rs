@@ -48,7 +48,8 @@ pub(crate) type ReadAnswer = (ReplySender<u64>, Result<u64, Error>);
 #[derive(Debug, Default)]
 pub struct Output {
     pub appends: Vec<Append>,
-    /// Set if a vote waits for the appends up to this number.
+    /// If set, the WAL writer must sync the appends up to this number without delay, because an election waits for
+    /// them.
     pub urgent_append: Option<u64>,
     pub messages: Vec<raftpb::Message>,
     /// A snapshot that the applier must install. Its record in the WAL is durable.
@@ -90,22 +91,26 @@ pub struct Raft {
     /// Answers that the next [`Output`] will contain.
     answers: Vec<Answer>,
     read_answers: Vec<ReadAnswer>,
-    /// Id of the leader if a message to it was lost. It may be down, or have restarted with another release. So
-    /// proposals wait for its next heartbeat or append, or until another member becomes leader.
+    /// Id of the leader, if a message to the leader was lost. The leader may be down, or may have restarted with
+    /// another release. So proposals wait until the leader sends a heartbeat or an append, or until another member
+    /// becomes leader.
     unreachable_leader: Option<u64>,
     /// The last commit index that this leader has sent to its followers.
     sent_commit: u64,
-    /// Other members can answer some of their clients only when they know that the entries up to this index are
-    /// committed. Until then, this leader sends each new commit index at once, and not only with the next entries.
+    /// The highest index for whose commit a client of another member waits, such as the index of a forwarded proposal.
+    /// Until the followers have been sent a commit index this high, this leader sends each new commit index at once
+    /// instead of with the next entries.
     index_awaited_by_others: u64,
     transfer: Transfer,
     ticks: u64,
     is_stopping: bool,
     /// See [`CurrentState::lost_by_cluster`].
     lost_by_cluster: Option<u64>,
-    /// If set, this member accepts only so many more bytes of log entries from the leader. It still votes.
+    /// How many more bytes of log entries this member accepts from the leader. Set only while the disk is almost full.
+    /// The limit does not affect votes.
     pub entry_bytes_left: Option<usize>,
-    /// The knob `unsynced_bytes` of the WAL writer.
+    /// Limit for the bytes of log writes that are not durable yet. It is the value of the WAL writer's knob
+    /// `unsynced_bytes`.
     pub unsynced_bytes_max: usize,
 }
 
@@ -194,18 +199,20 @@ impl Raft {
             self.start_requests(applied, room);
         }
 
-        // This comes before the `Ready`, which would make all messages of a follower wait for its disk.
+        // Send the messages that need no sync before taking the next `Ready`. Inside a `Ready`, all messages of a
+        // follower would wait for its disk.
         self.send_without_sync(output);
         if has_log_room {
             self.take_work_of_node(output);
         } else if self.node.has_ready() {
-            // The other messages stay in raft-rs until the WAL writer has room. They must not pile up there.
+            // Without a `Ready`, the messages that need a sync stay in raft-rs until the WAL writer has room. Drop the
+            // newest ones above the limit, so that they do not pile up.
             sim::count_branch("raft waited for the WAL writer");
             snapshots::truncate_messages(&mut self.node.raft.msgs, UNSENT_MESSAGES_MAX);
         }
 
-        // After a transfer, the successor revokes leases without a delay. So this member must not renew leases on the
-        // basis of an earlier read round.
+        // Forget the last confirmation of this member's leadership, so that it cannot renew leases on the basis of that
+        // confirmation. After a transfer, the new leader revokes expired leases without a delay.
         if !self.is_leader() || self.is_handing_over() {
             self.reads.confirmed_at = None;
         }
@@ -234,7 +241,9 @@ impl Raft {
         self.start_read_round();
     }
 
-    /// A follower only passes requests on, so it needs no room in its log.
+    /// Whether waiting proposals and reads may be passed to raft-rs now. A leader needs room for a log write. A
+    /// follower only forwards requests, so it needs no room, but it may send nothing until its term and vote are
+    /// durable.
     fn can_start_requests(&self, has_log_room: bool) -> bool {
         if self.is_leader() { has_log_room } else { self.is_vote_durable() }
     }
@@ -242,13 +251,14 @@ impl Raft {
     /// Whether too many bytes of entries wait for the WAL writer or for the applier. If so, this member accepts no
     /// further entries.
     fn has_backlog(&self) -> bool {
-        // These entries are still in raft-rs. The WAL writer gets them with the next `Ready`.
+        // Unstable entries are still in raft-rs. The WAL writer gets them with the next `Ready`.
         let unwritten_bytes = self.node.raft.raft_log.unstable.entries_size;
         let waiting_bytes = unwritten_bytes + self.dispatch.queue_bytes();
         if waiting_bytes >= self.options.backlog_bytes_max {
             return true;
         }
-        // The queue of the WAL writer is full, and the entries that wait would fill it again.
+        // There is also a backlog if the queue of the WAL writer is full, and the unwritten entries would fill that
+        // queue a second time.
         !self.has_log_room() && unwritten_bytes >= self.queued_bytes_max()
     }
 
@@ -276,8 +286,8 @@ impl Raft {
         self.ticks += 1;
         self.silence.tick(&self.node.raft);
         self.tick_leadership(now);
-        // After a kill, `--force-new-cluster` keeps only the entries up to the commit index in the log. So that index
-        // is written at each tick. A sole voter needs no extra write: see `hard_state_for_log`.
+        // Write the commit index to the WAL at each tick, because after a kill `--force-new-cluster` keeps only the
+        // entries up to the commit index in the WAL. A sole voter needs no extra write: see `hard_state_for_log`.
         if !membership::is_sole_voter(&self.node.raft) {
             self.writes.request_commit_write();
         }
@@ -286,7 +296,8 @@ impl Raft {
         self.expire(now);
     }
 
-    /// Ends the requests that have waited too long, and forgets the snapshots that no longer hold back the log.
+    /// Ends the requests that have waited too long. Also forgets sent snapshots whose receivers no longer need the log
+    /// to keep the entries after the snapshot.
     fn expire(&mut self, now: Instant) {
         let forwarded_wait_ticks = 2 * self.election_ticks();
         let oldest_kept_tick = (self.ticks + 1).saturating_sub(forwarded_wait_ticks);
@@ -350,7 +361,8 @@ impl Raft {
         if id == leader {
             self.unreachable_leader = Some(id);
         }
-        // The message may also have been for the leader if none is known, because a suspected leader may return.
+        // A lost message to the leader may have contained proposals. If no leader is known, assume the same: `id` may
+        // be a leader that this member only suspects to be gone, and that may return.
         if id == leader || leader == raft::INVALID_ID {
             self.proposals.on_message_lost();
         }
@@ -359,7 +371,8 @@ impl Raft {
     /// Called when the transfer of a snapshot has ended.
     pub fn on_snapshot_sent(&mut self, request: SnapshotRequest, delivered: bool) {
         self.snapshots.finish(request, self.ticks);
-        // raft-rs would mistake the result of an older request for that of its newest one.
+        // Report the result only if raft-rs waits for this very request. raft-rs would take the result of an older
+        // request for the result of its newest request.
         if request.is_awaited(&self.node.raft) {
             let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.node.report_snapshot(request.to, status);
@@ -417,7 +430,8 @@ impl Raft {
         self.reads.count()
     }
 
-    /// Returns how entries flow to the member `id`. Returns `None` unless this member is its leader.
+    /// Returns the state of the replication to the member `id`, for the report of backlogs. Returns `None` unless this
+    /// member is the leader of `id`.
     pub(super) fn flow_of(&self, id: u64) -> Option<Flow> {
         let silent_ticks = self.silence.ticks_of(id, self.node.raft.term).silent;
         let is_responsive = silent_ticks < self.election_ticks();

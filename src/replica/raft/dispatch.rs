@@ -60,7 +60,8 @@ impl DispatchQueue {
         self.is_installing
     }
 
-    /// Notes the progress of the applier, for [`Self::is_applier_stuck`].
+    /// Records the tick of the applier's last progress, for [`Self::is_applier_stuck`]. An idle applier counts as
+    /// making progress.
     pub(crate) fn record_applied(&mut self, applied: u64, tick: u64) {
         let is_applier_idle = applied >= self.dispatched_index && self.queue.is_empty();
         if applied > self.applied_index || is_applier_idle {
@@ -108,7 +109,8 @@ impl DispatchQueue {
             bytes += entry.bytes();
             self.queue_bytes -= entry.bytes();
             if entry.is_conf_change {
-                // This ends the loop. The change counts as applied only when it has taken effect.
+                // A pending change makes `is_ready` false, which ends the loop. The change counts as applied only when
+                // it has taken effect.
                 self.pending_conf_change = Some(entry.index);
             } else {
                 applied = Some(entry.index);

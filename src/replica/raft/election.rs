@@ -1,25 +1,25 @@
 //! Early elections: a new leader within milliseconds, instead of after the election timeout.
 //!
 //! A voter *suspects* its leader for one of the reasons in [`Suspicion`]. It then forgets the leader and asks for
-//! pre-votes, as `candidacy` describes. Members that still have their leader ignore this, so one broken link causes no
-//! election. A message of the leader ends the suspicion. Nothing here is needed for raft's safety, and nothing is early
-//! without pre-votes.
+//! pre-votes, as `candidacy` describes. Members that still hear from the leader ignore the request, so one broken link
+//! causes no election. A message of the leader ends the suspicion. Raft's safety does not depend on this module. If
+//! pre-votes are disabled, there are no early elections.
 //!
 //! **An election that has begun must end quickly.** A leader may return when one member is already a candidate. The
-//! others then follow it again, until the candidate's term deposes it. So a member that loses its leader or its
-//! leadership asks for pre-votes at once, except during a transfer. The followers of a leader take its request as its
-//! resignation.
+//! other members then follow the leader again, until the candidate's higher term deposes that leader. So a member that
+//! loses its leader or its leadership asks for pre-votes at once, except during a transfer. When a leader asks for
+//! pre-votes, its followers conclude that it has resigned.
 //!
 //! **The announcement.** Heartbeats, appends and requests for votes carry the sender's silence timeout in milliseconds.
-//! It is in the field `reject_hint`, which etcd neither sets nor reads in these messages. With it, the sender promises
-//! two things as a leader:
+//! We call this value the announcement. It is in the field `reject_hint`, which etcd neither sets nor reads in these
+//! messages. By sending the announcement, a member promises two things as a leader:
 //!
 //! 1. It appends a proposal that names a term only in that term, and never passes it on. It drops the duplicates
 //!    of a numbered proposal (see `proposals`).
 //! 2. It extends leases by two election timeouts, because its predecessor may still renew them (see `lease_expirer`).
 //!
-//! A candidate without the announcement gets no early vote. A leader without it is never suspected for its silence,
-//! because etcd sends no heartbeats while it waits for its disk.
+//! A member that sends no announcement, such as an etcd member, gets no early vote. As a leader, it is never suspected
+//! for its silence, because etcd sends no heartbeats while it waits for its disk.
 
 use std::time::{Duration, Instant};
 
@@ -37,9 +37,11 @@ use super::{
     silence_timeout::SilenceTimeout,
 };
 
-/// Announced by a member that must not be suspected for its silence.
+/// The silence timeout that a member announces while it has none. It is so long that followers never suspect that
+/// member for its silence.
 const NEVER_MS: u64 = u32::MAX as u64;
-/// The upper 32 bits of an announcement are its version. One without a version is ignored.
+/// An announcement (see the module comment) has its version in the upper 32 bits, and the silence timeout in the lower
+/// 32 bits. A value without a version is no announcement, and is ignored.
 const VERSION_1: u64 = 1 << 32;
 
 /// Why a member suspects its leader.
@@ -69,9 +71,10 @@ pub(crate) struct Election {
 /// A leader that was suspected because of its silence.
 struct SilentLeader {
     id: u64,
-    /// The silence after which it was suspected.
+    /// The silence timeout that applied when the leader was suspected.
     timeout: Duration,
-    /// If it sends a message before this time, its replacement was needless.
+    /// One election timeout after the leader's last message. If the leader sends another message before this time, it
+    /// was only slow, and replacing it was needless.
     until: Instant,
 }
 
@@ -82,9 +85,10 @@ struct LastLeader {
     term: u64,
     announced_timeout: Option<Duration>,
     heard_at: Option<Instant>,
-    /// Whether it has sent a message since the last [`Election::update`].
+    /// Whether this leader has sent a message since the last [`Election::update`].
     is_heard: bool,
-    /// A removed leader still sends its commit index. This must not end the election of its successor.
+    /// Whether this leader was removed from the cluster. Its messages are then ignored: it still sends its commit
+    /// index, which would otherwise end the election of its successor.
     is_removed: bool,
     /// Set while this member takes part in the election of a successor.
     candidacy: Option<Candidacy>,
@@ -105,7 +109,7 @@ impl Election {
         }
     }
 
-    /// Adds the announcement to an outgoing message.
+    /// Adds the announcement, which is this member's silence timeout, to an outgoing append, heartbeat or vote request.
     pub(crate) fn announce(&self, message: &mut Message) {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgRequestPreVote, MsgRequestVote};
         if matches!(message.msg_type, MsgAppend | MsgHeartbeat | MsgRequestPreVote | MsgRequestVote) {
@@ -117,7 +121,8 @@ impl Election {
         }
     }
 
-    /// Whether the leader of `term` is another member that has sent the announcement.
+    /// Whether the leader of `term` is another member that has announced its silence timeout. Such a leader also
+    /// promises to drop duplicate proposals, so lost proposals can be repeated safely.
     pub(crate) fn has_announced(&self, term: u64) -> bool {
         self.leader.term == term && self.leader.announced_timeout.is_some()
     }
@@ -129,7 +134,8 @@ impl Election {
         if !is_accepted {
             return;
         }
-        // Read these first, because raft-rs forgets the transfer and the leader when the term changes.
+        // Save the old state before the step, because raft-rs forgets the transfer and the leader when the term
+        // changes.
         let is_transfer = raft.lead_transferee.is_some() || message.context == raft::CAMPAIGN_TRANSFER;
         let had_leader = raft.leader_id != INVALID_ID;
         let old_term = raft.term;
@@ -137,7 +143,8 @@ impl Election {
         // raft-rs returns errors only for proposals.
         let _ = raft.step(message);
 
-        // In a transfer, the successor is already chosen. Other candidates would only compete with it.
+        // A member that has lost its leader asks for pre-votes at once, except in a transfer. There the successor is
+        // already chosen, and other candidates would only compete with it.
         let has_lost_leader = had_leader && raft.leader_id == INVALID_ID;
         if has_lost_leader && !is_transfer {
             self.begin(raft);
@@ -160,7 +167,7 @@ impl Election {
         }
     }
 
-    /// Returns false if raft-rs must not get the message.
+    /// Records what a message says about the leader or an election. Returns false if raft-rs must not get the message.
     fn on_message(&mut self, message: &Message, raft: &mut Raft<MemLog>) -> bool {
         if self.leader.is_removed && message.from == self.leader.id {
             return false;
@@ -170,7 +177,8 @@ impl Election {
                 // A leader of an earlier term must not end the election of its successor.
                 if message.term >= raft.term {
                     self.hear_from(message.from, message.term);
-                    // Most appends are sent in a short form without the announcement. The last one then stays valid.
+                    // Most appends are sent in a short form without the announcement. The last announced timeout then
+                    // stays valid.
                     if let Some(timeout) = announced_timeout(message) {
                         self.leader.announced_timeout = Some(timeout);
                     }
@@ -191,10 +199,11 @@ impl Election {
         self.leader.candidacy = None;
     }
 
-    /// Returns false if the request must be ignored.
+    /// Examines a request for a vote or a pre-vote. Returns false if raft-rs must not get the request.
     fn on_vote_request(&mut self, request: &Message, raft: &mut Raft<MemLog>) -> bool {
         if announced_timeout(request).is_none() {
-            // A candidate without the announcement gets no early vote, except in a transfer.
+            // This candidate, probably an etcd member, has not promised to extend leases after an early election. So it
+            // gets no early vote, except in a transfer.
             if request.context == raft::CAMPAIGN_TRANSFER {
                 return true;
             }
@@ -213,7 +222,7 @@ impl Election {
 
     /// Starts an early election if the member `id` is the leader.
     pub(crate) fn suspect(&mut self, id: u64, reason: Suspicion, raft: &mut Raft<MemLog>) {
-        // During an election, `id` may be the candidate that this member waits for.
+        // During an election, `id` may be the candidate that this member waits for. Stop waiting, because `id` is gone.
         if id != self.leader.id
             && let Some(candidacy) = &mut self.leader.candidacy
         {
@@ -222,7 +231,8 @@ impl Election {
         if raft.leader_id != id || !can_suspect(raft) {
             return;
         }
-        // `Silent` needs no such check: without early elections, there is no silence timeout.
+        // With early elections disabled, a refused connection starts no election. `Silent` cannot occur then, because
+        // there is no silence timeout.
         if reason == Suspicion::Refused && !self.is_early {
             return;
         }
@@ -243,7 +253,7 @@ impl Election {
         self.begin(raft);
     }
 
-    /// Called when this member has lost its leader, or its own leadership.
+    /// Starts this member's candidacy in an early election. Called when it has lost its leader, or its own leadership.
     pub(crate) fn begin(&mut self, raft: &Raft<MemLog>) {
         // Without pre-votes, each request would raise the term, and so depose a leader that the others still follow.
         let can_ask = raft.pre_vote && raft.promotable();
@@ -267,12 +277,13 @@ impl Election {
             self.hear_from(raft.id, raft.term);
         }
 
-        // After a pause of this process, messages of the leader may still wait in the sockets. So the silence starts
-        // again, as if one had arrived.
+        // After a pause of this process, messages of the leader may still wait in the sockets. So restart the
+        // measurement of the leader's silence, as if a message had just arrived.
         let since_update = now.saturating_duration_since(last_update);
         let was_paused = since_update > 2 * self.heartbeat && raft.leader_id != INVALID_ID;
         if self.leader.is_heard || was_paused {
-            // Skip a single-member cluster, which ticks rarely. On a leader, the gap is that between its own ticks.
+            // Adapt the silence timeout to the gap since the leader's last message. A leader measures the gap between
+            // its own updates instead. Skip a single-member cluster: it ticks rarely, so its gaps are misleading.
             if !membership::is_only_member(raft) {
                 self.silence_timeout.add_gap(self.silence(), now);
             }
@@ -280,7 +291,8 @@ impl Election {
             self.leader.is_heard = false;
         }
 
-        // A leader that is silent for a whole election timeout would also have been replaced without early elections.
+        // Forget a suspected leader once it has been silent for a whole election timeout. A regular election would have
+        // replaced it, too, so its return must not count as a needless election and raise the silence timeout.
         if let Some(silent) = &self.silent_leader
             && now >= silent.until
         {
@@ -327,7 +339,8 @@ impl Election {
     fn timeout(&self) -> Duration {
         let Some(announced) = self.leader.announced_timeout else { return self.election_timeout };
         let Some(own) = self.silence_timeout.get() else { return self.election_timeout };
-        // The leader measures its own pauses, and this member also measures the delays of the network.
+        // Use the longer timeout. The announced one covers the leader's own pauses. This member's own timeout also
+        // covers the delays of the network.
         announced.max(own)
     }
 
@@ -340,7 +353,7 @@ impl Election {
     }
 
     /// Returns the leader that clients and metrics see. A suspected leader stays visible until the term changes, so
-    /// requests are accepted as long as with etcd.
+    /// this member does not reject requests for lack of a leader sooner than etcd would.
     pub(crate) fn visible_leader(&self, raft: &Raft<MemLog>) -> u64 {
         let last = &self.leader;
         let is_only_suspected = last.candidacy.is_some() && raft.term == last.term && last.id != raft.id;
@@ -351,8 +364,8 @@ impl Election {
         if is_still_member { last.id } else { raft.leader_id }
     }
 
-    /// Whether an early election or a transfer of the leadership is in progress. A leader that has stepped down for
-    /// lack of a quorum expects no quick result.
+    /// Whether an early election or a transfer of the leadership is in progress. Returns false on a leader that has
+    /// only stepped down for lack of a quorum, because no new leader is likely soon.
     pub(crate) fn is_in_progress(&self, raft: &Raft<MemLog>) -> bool {
         if raft.leader_id != INVALID_ID {
             return false;
@@ -361,7 +374,8 @@ impl Election {
         if !has_begun {
             return false;
         }
-        // A transfer has no candidacy. It counts for as long as a candidacy would last.
+        // A transfer sets no `candidacy`, so recognize it by a recent message of the last leader. The limit is the
+        // duration of a candidacy: an election timeout and two ticks.
         let had_leader_recently =
             self.leader.heard_at.is_some() && self.silence() < self.election_timeout + 2 * self.heartbeat;
         self.leader.candidacy.is_some() || had_leader_recently

@@ -75,11 +75,13 @@ impl ForwardedRequests {
     }
 }
 
-/// The numbered messages that this leader has appended in its term.
+/// Finds duplicates among forwarded proposals. Each sender numbers its `MsgPropose` messages, and this leader records
+/// the numbers that it has appended in its term.
 #[derive(Default)]
 pub(crate) struct AppendedNumbers {
     term: u64,
-    /// By the id of the sender's process. An id is kept for the whole term, because a copy can arrive late.
+    /// The appended numbers, by the id of the sender's process. A sender is kept for the whole term, because a
+    /// duplicate can arrive late.
     senders: BTreeMap<u64, SenderNumbers>,
 }
 
@@ -92,10 +94,11 @@ struct SenderNumbers {
 }
 
 impl AppendedNumbers {
-    /// Returns false if the message may have been appended before. A message that [`MESSAGES_MAX`] others have
-    /// overtaken counts as appended, so its proposals time out.
+    /// Records the number of a forwarded proposal. Returns false if the message may have been appended before. To bound
+    /// memory, a missing message counts as appended once more than [`MESSAGES_MAX`] later messages of its sender have
+    /// arrived. If it still arrives, it is dropped, and its proposals time out.
     pub(crate) fn insert(&mut self, message: &rs::Message) -> bool {
-        // `proposals` explains this use of the fields.
+        // The sender stores these values in fields that raft-rs does not use in a proposal (see `proposals`).
         let term = message.log_term;
         let process_id = message.commit;
         let number = message.index;
@@ -105,7 +108,8 @@ impl AppendedNumbers {
         }
         let sender = self.senders.entry(process_id).or_default();
         let is_new = sender.insert(number);
-        // The number 0 comes from an older actd, which repeats nothing to the same leader.
+        // Always accept the number 0. It comes from an older actd, which does not number its messages and never repeats
+        // one to the same leader.
         is_new || number == 0 || sim::has(Bug::DuplicateAppended)
     }
 }
@@ -117,7 +121,8 @@ impl SenderNumbers {
             return false;
         }
         let is_new = self.above.insert(number);
-        // Raise the floor up to the next gap, or beyond it if too many numbers are stored.
+        // Keep `above` small: move consecutive numbers into `floor`. Stop at the first missing number, unless too many
+        // numbers are stored.
         while let Some(&lowest) = self.above.first() {
             debug_assert!(lowest > self.floor, "only numbers above the floor are stored");
             let follows_gap = lowest > self.floor + 1;

@@ -2,7 +2,7 @@
 //!
 //! While a leader is busy, new proposals wait for two things, but at most for `DELAY_MAX`:
 //!
-//! 1. The earlier entries are committed. Until then, the disks are working on those anyway.
+//! 1. The earlier entries are committed. Until then, the disks are busy with the earlier entries anyway.
 //! 2. Half of the recently active clients have sent a proposal. A client that got a response usually sends its next
 //!    request soon. The other half is not waited for, so that one batch is written while the other one is applied.
 //!
@@ -12,19 +12,23 @@ use std::time::{Duration, Instant};
 
 /// A leader becomes busy when this many entries are not committed.
 const BUSY_ENTRIES: u64 = 16;
-/// It stays busy for this time, because the sizes of its batches vary.
+/// A leader stays busy for this time after it last had `BUSY_ENTRIES` uncommitted entries. The sizes of batches vary,
+/// so one small batch does not mean that the load has ended.
 const BUSY_TIME: Duration = Duration::from_millis(100);
-/// The longest wait. It limits the additional latency if commits take long, for example between distant members.
+/// The longest time for which proposals wait for a group commit. It limits the additional latency if commits take long,
+/// for example between distant members.
 const DELAY_MAX: Duration = Duration::from_millis(3);
-/// `peak` decays to about a third in this many batches.
+/// `GroupCommit::peak` decays to about a third over this many delayed batches, so that it follows a falling number of
+/// clients.
 const PEAK_BATCHES: u64 = 16;
 
 #[derive(Default)]
 pub(crate) struct GroupCommit {
     busy_until: Option<Instant>,
-    /// The end of the wait for the queued proposals. `None` if none of them has waited yet.
+    /// The time at which the queued proposals stop waiting. `None` if no queued proposal has waited yet.
     deadline: Option<Instant>,
-    /// The highest recent number of proposals that were waiting or uncommitted at once.
+    /// The highest recent number of proposals that were waiting or uncommitted at once. It estimates the number of
+    /// active clients.
     peak: u64,
     is_collecting: bool,
 }
@@ -39,7 +43,8 @@ impl GroupCommit {
         if uncommitted >= BUSY_ENTRIES {
             self.busy_until = Some(now + BUSY_TIME);
         } else if is_overdue && in_progress < BUSY_ENTRIES {
-            // A whole wait has brought few proposals, so the burst is over. The remaining clients must not wait again.
+            // Few proposals have arrived during a wait of full length, so the burst is over. End the busy state, so
+            // that the remaining clients do not wait again.
             self.busy_until = None;
         }
 
@@ -51,7 +56,7 @@ impl GroupCommit {
         }
         self.peak = self.peak.max(in_progress);
 
-        // The peak stands for the number of active clients.
+        // The peak estimates the number of active clients. Wait until half of them have sent a proposal.
         let expects_more_clients = waiting < self.peak / 2;
         let has_reason_to_wait = uncommitted > 0 || expects_more_clients;
         self.is_collecting = waiting > 0 && !is_overdue && has_reason_to_wait;

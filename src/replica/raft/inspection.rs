@@ -23,7 +23,7 @@ pub struct Inspection {
     pub progress: Vec<Progress>,
     /// Whether the log of this leader may contain a membership change that has not taken effect yet.
     pub has_pending_change: bool,
-    /// Whether a write of the log has taken an election timeout so far.
+    /// Whether a write to the WAL has been in progress for at least an election timeout.
     pub is_disk_stalled: bool,
 }
 
@@ -69,8 +69,8 @@ impl Inspection {
         }
     }
 
-    /// Returns the state from which replacements are decided. `None` unless this member leads and can change the
-    /// members now.
+    /// Returns the state that `repair` needs to decide whether to replace a failed member. Returns `None` unless this
+    /// member leads and can change the members now.
     pub fn idle_leader(&self) -> Option<repair::Leader> {
         let is_leader = self.leader == self.id;
         let is_busy = self.transferee != 0 || self.has_pending_change || self.is_disk_stalled;

@@ -1,9 +1,9 @@
 //! Finds out why the leader has changed. Each member says only what it can know:
 //!
 //! - The former leader knows why it has handed over or stepped down.
-//! - The new leader knows that its predecessor was silent, because a quorum votes only then. A follower does not: it
-//!   may have been cut off itself.
-//! - All know of a hand-over, and of a port that refuses connections.
+//! - The new leader knows that its predecessor was silent, because a quorum votes only then. A follower cannot know
+//!   that: it may have been cut off itself.
+//! - Every member can see a transfer of the leadership, and that the former leader's port refuses connections.
 //!
 //! `monitor::incidents` compares the reports of all members.
 
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::CurrentState;
 
-/// A refused connection explains the loss of the leader only within this time.
+/// If the leader's port has refused a connection at most this long before the leader was lost, the cause is a crash.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct LeaderChange {
     /// The last leader that this member has known, or 0.
     pub from: u64,
     pub to: u64,
-    /// Whether `from` has led in the term before. Otherwise this member may have missed a leader.
+    /// Whether `from` led in the term directly before `term`. Otherwise this member may have missed a leader.
     pub is_next_term: bool,
     pub cause: ChangeCause,
     pub at: Instant,
@@ -52,13 +52,14 @@ pub struct LeaderChange {
 pub(crate) struct LeaderChanges {
     leader: u64,
     term: u64,
-    /// Whether that leader is this member.
+    /// Whether the last leader is this member.
     is_own: bool,
-    /// Since when this member has been without that leader.
+    /// When this member lost the last leader. `None` while that leader still leads.
     lost_at: Option<Instant>,
-    /// When the port of that leader last refused a connection.
+    /// The last time that the port of the last leader refused a connection.
     refused_at: Option<Instant>,
-    /// Why this leader was asked to hand over. The hand-over may fail.
+    /// Why this member was asked to transfer its leadership. The transfer may fail, so this is not always the cause of
+    /// the next change.
     requested: Option<ChangeCause>,
     /// Why this member has stopped leading.
     resigned: Option<ChangeCause>,
@@ -75,7 +76,8 @@ impl LeaderChanges {
         }
     }
 
-    /// Must be called after each turn of raft.
+    /// Returns the change of the leader, with its cause, if `state` shows a new leader. Must be called after each turn
+    /// of raft.
     pub(crate) fn update(
         &mut self,
         state: &CurrentState,
@@ -86,8 +88,8 @@ impl LeaderChanges {
             self.lost_at = None;
             return None;
         }
-        // Find the reason in the turn in which the leadership ends. When a successor is known, the term has changed,
-        // and the disk may have recovered.
+        // Find the reason in the turn in which the leadership ends. Later, when a successor is known, the evidence is
+        // gone: the term has changed, and the disk may have recovered.
         if self.is_own && self.lost_at.is_none() {
             self.resigned = self.cause_of_resignation(state, is_disk_stalled);
         }
@@ -98,7 +100,8 @@ impl LeaderChanges {
 
         let new = Self { leader: state.leader, term: state.term, is_own: state.is_leader, ..Self::default() };
         let old = std::mem::replace(self, new);
-        // After its start, a follower finds a leader that may have been elected long ago.
+        // Report no change for the first leader that a follower finds after its start. That leader may have been
+        // elected long ago.
         if old.leader == 0 && !state.is_leader {
             return None;
         }

@@ -193,7 +193,7 @@ impl Storage for MemLog {
     /// Returns only the metadata of a snapshot: the membership, and the lowest index that the snapshot may have. The
     /// snapshotter adds the data when the snapshot is sent.
     fn snapshot(&self, request_index: u64, _: u64) -> Result<Snapshot> {
-        // raft-rs asks again after this error, and panics at any other.
+        // This is the only error that may be returned: raft-rs retries after it, but panics at any other error.
         let unavailable = Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         // raft-rs also panics at a snapshot with the index 0.
         if self.applied == 0 || self.applied < request_index {

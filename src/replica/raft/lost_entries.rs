@@ -1,5 +1,5 @@
-//! Notices in the messages of a leader that entries were lost, for example because a disk was replaced by an older
-//! copy.
+//! Detects from a leader's messages that this member or the cluster has lost log entries, for example because a disk
+//! was replaced by an older copy.
 
 use raft::{RaftLog, eraftpb as rs};
 
@@ -45,7 +45,8 @@ fn differs_from_committed(log: &RaftLog<MemLog>, sent: EntryId) -> bool {
     if own_term != 0 {
         return sent.term != own_term;
     }
-    // Terms in the log never decrease, so the term of the dropped entry is at most that of the last committed one.
+    // The entry was dropped from memory, so its term is unknown. But terms in the log never decrease, so its term is at
+    // most the term of the last committed entry. A higher term in `sent` proves a difference.
     let Ok(commit_term) = log.term(log.committed) else { return false };
     sent.term > commit_term
 }

@@ -29,7 +29,7 @@ struct RemovedLeader {
 
 struct Follower {
     id: u64,
-    /// Its log is known to match the log of the removed leader up to this index.
+    /// The follower's log is known to match the log of the removed leader up to this index.
     matched: u64,
 }
 
@@ -62,7 +62,7 @@ impl Membership {
         if raft.state != StateRole::Leader || is_member {
             return;
         }
-        // This comes first, because `become_follower` resets the progress of all followers.
+        // Save the progress of the followers before stepping down, because `become_follower` resets it.
         let followers =
             raft.prs().iter().map(|(id, progress)| Follower { id: *id, matched: progress.matched }).collect();
         self.removed_leader = Some(RemovedLeader { term: raft.term, followers });
@@ -73,12 +73,13 @@ impl Membership {
     /// If this member was the leader until it was removed, sends the commit index to the other members.
     pub(crate) fn send_commit_if_removed(&self, raft: &mut Raft<MemLog>) {
         let Some(removed) = &self.removed_leader else { return };
-        // Another member may lead in a later term.
+        // Stop sending once the term has changed, because another member may lead in the new term.
         if removed.term != raft.term {
             return;
         }
         for follower in &removed.followers {
-            // A follower trusts the commit index of a heartbeat, so it must be known to have these entries.
+            // A follower accepts the commit index of a heartbeat without a check. So send no index beyond the entries
+            // that the follower is known to have.
             let commit = raft.raft_log.committed.min(follower.matched);
             let heartbeat = rs::Message {
                 msg_type: MessageType::MsgHeartbeat,

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use super::{ChangeCause, ConfChanged, Inspection, ReadRequest, SnapshotRequest};
 use crate::wal;
 
-/// As [`Proposal::required_leader_term`], makes a proposal valid only while another member leads. No leader has this
-/// term.
+/// A special value for [`Proposal::required_leader_term`]: the proposal is valid only while this member is not the
+/// leader. No real leader has the term 0.
 pub const NOT_LEADER: u64 = 0;
 
 /// A request to put into the log.
@@ -33,8 +33,8 @@ pub enum Input {
     Read(ReadRequest),
     /// A raft message with log entries, from another member.
     Step(Box<raftpb::Message>, Permit),
-    /// The streams of the member with this id have closed, and its port refuses new ones. This uses the data lane, so
-    /// that it comes after the last messages of those streams.
+    /// The streams of the member with this id have closed, and its port refuses new connections. This notice uses the
+    /// data lane, so that raft handles it after the last messages from the closed streams.
     ConnectionRefused(u64),
     /// This member was removed, so its pending and later requests fail. This uses the data lane, because messages that
     /// are still queued there may commit some of these requests.
@@ -95,17 +95,18 @@ pub enum Control {
     SnapshotSent { request: SnapshotRequest, delivered: bool },
     /// The store has synced the effects of all entries up to this index, so these entries may be removed from the log.
     StoreSynced(u64),
-    /// The store has synced the effects of all entries up to this index, and currently no entries are applied.
+    /// Writes have paused, and the store has synced the effects of all entries up to this index.
     StoreIdle(u64),
     /// The WAL has a snapshot record at this index, so raft may drop the entries up to this index from memory.
     CompactLog(u64),
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is 0. Has no effect if this
     /// member is not the leader. The new leader appears in [`super::Status`].
     TransferLeadership { to: u64, cause: ChangeCause },
-    /// The other voters, the best leader first. Raft uses this order when it chooses a successor itself.
+    /// The ids of the other voters, ordered by how well they would lead, the best first. Raft uses this order when it
+    /// chooses the next leader for a transfer.
     RankSuccessors(Vec<u64>),
-    /// From now on, this member accepts only so many bytes of log entries from the leader, because its disk is almost
-    /// full. `None` ends the limit.
+    /// Sets how many more bytes of log entries this member accepts from the leader, because its disk is almost full.
+    /// `None` removes the limit.
     LimitEntries(Option<usize>),
     /// Requests a copy of raft's state.
     Inspect(tokio::sync::oneshot::Sender<Inspection>),

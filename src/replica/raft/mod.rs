@@ -8,7 +8,7 @@
 //! raft-rs does no I/O. It returns the work to do in numbered batches, which it calls `Ready`: new log entries,
 //! committed entries and messages.
 //!
-//! Begin with `messages`, which has all that this actor takes, then `core` with the logic ([`Raft`]), then `actor` with
+//! Begin with `messages`, which lists this actor's messages, then `core` with the logic ([`Raft`]), then `actor` with
 //! the shell ([`RaftActor`]). The other files are listed [below](#files).
 //!
 //! **Senders.** Requests of clients and of other actors bring proposals and reads. The peer actors bring the messages
@@ -22,7 +22,24 @@
 //!
 //! **Limits.** Each request and each message of another member holds a permit of a gate, so the mailbox cannot
 //! overflow. Callers wait at their gate, such as `proposals`. Messages of other members are dropped while their gate is
-//! full (`peer_messages`, `peer_control`). [`Options`] has the limits for the log in memory and for the applier's lag.
+//! full. Operators can change the knobs. Sizes with a star are smaller if the process has little memory.
+//!
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | knob `queue_delay`: applier time for the writes in progress | auto | `kit/actor/knobs.rs` |
+//! | knob `gate_timeout`: wait at the gate before load shedding | auto | `kit/actor/knobs.rs` |
+//! | knob `unsynced_bytes` of `wal`: log writes in flight | 64 MiB | `kit/actor/knobs.rs` |
+//! | knob `unacknowledged_bytes` of `peer`: entries in flight to a member | unlimited | `kit/actor/knobs.rs` |
+//! | mailbox | 38,192 messages, 192 MiB | `server/lifecycle/start/wiring.rs` |
+//! | gate `proposals` (knob `slots`, knob `bytes`) | 4,000 writes, 3 MiB of work | `server/admission/gates.rs` |
+//! | gate `urgent_proposals` | 6,000 proposals, 64 MiB\* | `server/admission/gates.rs` |
+//! | gate `reads` | 20,000 reads | `server/admission/gates.rs` |
+//! | gate `peer_messages` | 8,192 messages, 64 MiB\* | `server/lifecycle/actors/peers.rs` |
+//! | gate `peer_control` | 8,192 messages, 8 MiB | `server/lifecycle/actors/peers.rs` |
+//! | the applier's lag, above which proposals are rejected | 5,000 entries | `server/lifecycle/start/wiring.rs` |
+//! | entries that wait for the WAL writer or the applier | 64 MiB\* | `server/lifecycle/start/wiring.rs` |
+//! | applied entries in memory, for slow followers | 64 MiB\* | `server/lifecycle/start/wiring.rs` |
+//! | appends in flight to a follower | 512 messages of 1 MiB | `windows.rs`, `core.rs` |
 //!
 //! **Backpressure.** Raft never waits for the WAL writer or the applier. Both wake raft when their mailbox has room
 //! again.
@@ -72,8 +89,9 @@
 //!
 //! # Where we change raft-rs's state past `RawNode`
 //!
-//! The library promises nothing about these uses. Check each of them before an upgrade. The test in parentheses fails
-//! without its change.
+//! The functions below change internal state of raft-rs, about which the library promises nothing. Check each function
+//! before an upgrade of raft-rs. The test in parentheses fails if the function does not make its change. A window is
+//! the limit on the appends in flight to a follower. A probe is an append that looks for the end of a follower's log.
 //!
 //! - `membership::insert_change_data` edits the unstable log and the outgoing appends
 //!   (`a_membership_change_during_an_election_succeeds`).
@@ -88,9 +106,9 @@
 //!   (`the_seed_decides_the_election_timeout`).
 //! - `windows::adjust` resizes a follower's window, and sends an append
 //!   (`a_full_window_that_grows_sends_the_waiting_entries`).
-//! - `windows::Window::limit` empties a window, sends shorter appends, and takes entries back
+//! - `windows::Window::send_up_to` empties a window, sends shorter appends, and takes entries back
 //!   (`a_limited_window_bounds_the_bytes_and_survives_a_loss`).
-//! - `probes::step` keeps a probe paused over the answer to a heartbeat, or shortens it
+//! - `probes::step` keeps the answer to a heartbeat from repeating a probe, or shortens the repeated probe
 //!   (`an_unanswered_probe_is_repeated_at_most_once_per_election_timeout`).
 //! - `incoming::detect_entries_lost_by_cluster` forgets a leader that has lost entries
 //!   (`member_does_not_follow_a_leader_that_has_replaced_committed_entries`).
@@ -108,15 +126,15 @@
 //!
 //! # Failures
 //!
-//! - **The disk of the leader's log stands still.** The leader commits with the others. `core::slow_disk` says when it
-//!   hands over. The new leader gives all leases their full time again, or the time that was left at their last
-//!   checkpoint.
+//! - **The disk of the leader's log stands still.** The other members still form a quorum, so commits continue.
+//!   `core::slow_disk` says when the leader transfers its leadership. The new leader gives all leases their full time
+//!   again, or the time that was left at their last checkpoint.
 //! - **Lost or old disk.** If a member's log lacks entries that the member has acknowledged, its process ends, because
 //!   its vote could elect a leader without these entries. If a quorum has lost entries, a member that has committed
 //!   them sees other entries in their place (`raft::lost_entries`). It then keeps its data, ignores all raft messages,
 //!   and reports a critical problem.
-//! - **Leader lost.** The others elect a new one early (`election`). Reads and lost proposals are repeated with it, and
-//!   no proposal is committed twice (`proposals`).
+//! - **Leader lost.** The other members elect a new leader before the election timeout (`election`). Reads and lost
+//!   proposals are repeated with the new leader, and no proposal is committed twice (`proposals`).
 
 mod actor;
 mod backlogs;

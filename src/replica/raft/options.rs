@@ -14,7 +14,8 @@ pub struct Options {
     pub election_timeout: Duration,
     /// Whether a leader that seems to be gone is replaced before the election timeout.
     pub early_elections: bool,
-    /// Whether this includes a leader that is only silent.
+    /// Whether an early election also starts when the leader is silent for longer than the adaptive timeout
+    /// (`silence_timeout`). Has no effect without `early_elections`.
     pub adapts_timeout: bool,
     pub pre_vote: bool,
     /// Proposals are rejected while the applier is more than this many entries behind the commit index.
@@ -37,8 +38,8 @@ pub struct Options {
 /// The content of the log and the store at startup.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The log in `entries` begins after this entry. It is that of the newest valid snapshot record in the WAL, or a
-    /// later one.
+    /// The log in `entries` begins directly after this entry. This is the entry of the newest valid snapshot record in
+    /// the WAL, or a later entry if recovery has already released older entries from memory.
     pub last_compacted: EntryId,
     pub entries: Vec<raftpb::Entry>,
     pub hard_state: raftpb::HardState,

@@ -1,10 +1,10 @@
 //! Limits how often a leader repeats an append to a follower that does not answer it.
 //!
 //! After a lost message, raft-rs probes: it sends one append of up to a megabyte, and waits for the answer. But it
-//! repeats this append for each answer to a heartbeat, and each read round causes one. A follower with a stalled or
-//! full disk answers only heartbeats, and would be flooded. So the pause between repeats doubles, up to an election
-//! timeout. It ends with any answer to an append, and when a message is known to be lost. A repeat has only one entry,
-//! which is enough to get an answer.
+//! repeats this append for each answer to a heartbeat, and each round of linearizable reads causes a heartbeat. A
+//! follower with a stalled or full disk answers only heartbeats, and would be flooded. So the pause between repeats
+//! doubles, up to an election timeout. The pause ends with any answer to an append, and when a message is known to be
+//! lost. A repeat has only one entry, which is enough to get an answer.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use super::log::MemLog;
 
 #[derive(Default)]
 pub(crate) struct Probes {
-    /// By the id of the follower.
+    /// The current pause between repeats of an unanswered append, by the id of the follower.
     pauses: BTreeMap<u64, Pause>,
 }
 
@@ -28,7 +28,8 @@ struct Pause {
 }
 
 impl Probes {
-    /// Passes `message` to `step`. During a pause, this sends no append.
+    /// Passes `message` to raft-rs by calling `step`. If the message would make raft-rs repeat an unanswered append (a
+    /// probe), suppresses the repeat during the follower's pause, and otherwise limits it to one entry.
     pub(crate) fn step(
         &mut self,
         message: Message,
@@ -51,7 +52,8 @@ impl Probes {
         let pause = self.pauses.entry(follower).or_default();
         if tick < pause.end_tick {
             // raft-rs must still get the answer to the heartbeat, because read rounds and the check of the quorum count
-            // it. `Snapshot` is the only state in which that answer causes no append.
+            // it. So put the follower into the state `Snapshot` for this one step: only in that state does the answer
+            // cause no append.
             pause_in_state(raft, follower, ProgressState::Snapshot);
             step(message, raft);
             pause_in_state(raft, follower, ProgressState::Probe);

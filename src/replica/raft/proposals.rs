@@ -2,13 +2,14 @@
 //! passed to raft-rs.
 //!
 //! A client's proposal is *queued* until it can be passed to raft-rs, and then *pending* until its entry is committed.
-//! The request id in the committed entry identifies the proposal and its ticket, even if the leader has changed since
-//! the proposal.
+//! The request id in the committed entry identifies the proposal and its ticket (the caller's reply channel and
+//! deadline), even if the leader has changed since the proposal.
 //!
 //! **A proposal that was lost with its leader is repeated, and takes effect once.** A forwarded proposal names the
-//! current term in the field `log_term`, because etcd panics if `term` is set. Only the leader of that term appends it,
-//! and nobody passes it on. Terms in the log never decrease. So when an entry of a later term is committed, a proposal
-//! that is still pending can never be committed:
+//! current term in the field `log_term`, because etcd panics if `term` is set. Only the leader of that term appends the
+//! proposal, and no member forwards it again. A leader promises to follow this rule in its messages (see "The
+//! announcement" in `election`). Terms in the log never decrease. So when an entry of a later term is committed, a
+//! proposal that is still pending can never be committed:
 //!
 //! | pending proposal | what happens |
 //! |---|---|
@@ -20,10 +21,10 @@
 //! In the last case, the outcome is unknown. The proposal still succeeds if its entry is committed in that time.
 //!
 //! **A proposal that may be lost with its connection is repeated, too.** Each forwarded message has the id of the
-//! sender's process in the field `commit`, and a number in `index`. Request ids would not do, because they can recur
-//! after a restart. After a loss, the sender repeats its pending messages with their numbers, and the leader of that
-//! term appends each number once (see `forwarded`). Nothing is repeated to a leader that has not announced this rule.
-//! Neither are membership changes, and requests whose caller is gone.
+//! sender's process in the field `commit`, and a number in `index`. Request ids cannot replace these numbers, because
+//! request ids can recur after a restart. After a loss, the sender repeats its pending messages with their numbers, and
+//! the leader of that term appends each number once (see `forwarded`). Nothing is repeated to a leader that has not
+//! announced this rule. Membership changes, and requests whose caller has stopped waiting, are never repeated.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,12 +53,12 @@ pub(crate) struct Proposals {
     forwarded: ForwardedRequests,
     /// The term of the newest committed entry.
     committed_term: u64,
-    /// The number of the newest message.
+    /// The number of the newest `MsgPropose` of this process. The leader uses these numbers to drop duplicates.
     last_number: u64,
-    /// The messages up to this number may be lost.
+    /// Set if the `MsgPropose` messages up to this number may not have reached the leader, and must be repeated.
     lost_number: Option<u64>,
-    /// The tick of the last repeat. Messages are repeated at most once per tick, because a full queue also counts as a
-    /// loss.
+    /// The tick at which lost messages were last repeated. They are repeated at most once per tick: a full send queue
+    /// also counts as a loss, so an immediate repeat could be lost again and again.
     repeat_tick: u64,
     /// On a leader, finds the messages that other members have repeated.
     appended: AppendedNumbers,
@@ -66,7 +67,7 @@ pub(crate) struct Proposals {
 struct PendingProposal {
     proposal: Proposal,
     attempt: Attempt,
-    /// The number of its message.
+    /// The number of the `MsgPropose` that carried this proposal.
     number: u64,
     /// Set if the proposal may have been lost with its leader. It then times out at this tick.
     timeout_tick: Option<u64>,
@@ -85,7 +86,8 @@ impl PendingProposal {
 #[derive(Clone, Copy)]
 pub(crate) struct Attempt {
     pub term: u64,
-    /// Whether the proposal can be appended only in `term`, and this member would see its entry.
+    /// Whether this member can tell for certain that the proposal was lost. This requires a leader that appends the
+    /// proposal only in `term`, and that no snapshot has since replaced the log, which could hide the entry.
     pub is_loss_detectable: bool,
 }
 
@@ -114,8 +116,9 @@ impl Proposals {
         self.queued.len() + self.pending.len()
     }
 
-    /// Some proposals are valid only while this member is the leader in a certain term. Rejects them if this is no
-    /// longer the case. `leader_term` is the current term if this member is the leader now, and `None` otherwise.
+    /// Rejects queued proposals whose `required_leader_term` no longer holds. For example, the expiry of a lease is
+    /// valid only while this member leads in the term in which it decided the expiry. `leader_term` is the current term
+    /// if this member is the leader now, and `None` otherwise.
     pub(crate) fn reject_if_leadership_changed(&mut self, leader_term: Option<u64>, answers: &mut Vec<Answer>) {
         if sim::has(Bug::RevocationByFormerLeader) {
             return;
@@ -130,7 +133,8 @@ impl Proposals {
 
     /// Rejects queued proposals if the applier is too far behind: more than `lag_max` entries, or more than
     /// `revoke_lag_max` entries for lease revocations. Revocations have the higher limit, because they free resources.
-    /// A change of limits always passes, because it may be what ends the overload.
+    /// A proposal that changes the cluster's stored limits is never rejected, because the new limits may end the
+    /// overload.
     pub(crate) fn reject_if_applier_lags(
         &mut self,
         lag: u64,
@@ -153,7 +157,8 @@ impl Proposals {
         self.reject_queued(is_rejected, &Error::TooManyRequests, answers);
     }
 
-    /// Rejects queued proposals whose caller has stopped waiting. They could overwrite that caller's later writes.
+    /// Rejects queued proposals whose caller has stopped waiting. If such a proposal were committed late, it could
+    /// overwrite a later write of the same caller.
     pub(crate) fn reject_canceled(&mut self, answers: &mut Vec<Answer>) {
         self.reject_queued(|proposal| proposal.ticket.reply.is_canceled(), &Error::DeadlineExceeded, answers);
     }
@@ -198,7 +203,8 @@ impl Proposals {
         let mut message =
             rs::Message { msg_type: rs::MessageType::MsgPropose, from: self.member_id, ..Default::default() };
         if attempt.is_loss_detectable {
-            // A proposal has no other use for these fields. The head of this file says what the leader does with them.
+            // raft-rs does not use these fields in a proposal. Here they tell the leader to append the entries only in
+            // this term, and only once for each process id and number.
             message.log_term = attempt.term;
             message.commit = self.process_id;
             message.index = number;
@@ -212,7 +218,8 @@ impl Proposals {
         self.lost_number = Some(self.last_number);
     }
 
-    /// Returns the messages to send again to the leader of `term`, the oldest first.
+    /// Returns the `MsgPropose` messages that may have been lost and must be sent again to the leader of `term`, the
+    /// oldest first.
     pub(crate) fn take_repeats(&mut self, term: u64, tick: u64) -> impl Iterator<Item = rs::Message> + use<> {
         let mut messages = BTreeMap::new();
         if tick <= self.repeat_tick {
@@ -227,7 +234,8 @@ impl Proposals {
             if was_sent_after_loss {
                 continue;
             }
-            // Only the leader that the message was sent to knows whether it has appended this number.
+            // Repeat a message only to the leader that it was first sent to. No other leader could recognize a
+            // duplicate.
             let leader_drops_duplicates = attempt.term == term && attempt.is_loss_detectable;
             if !leader_drops_duplicates {
                 continue;
@@ -257,14 +265,15 @@ impl Proposals {
 
     /// Returns the ticket of a committed entry if a client of this member has proposed the entry.
     pub(crate) fn take_ticket(&mut self, entry: &rs::Entry) -> Option<Ticket> {
-        // This saves decoding the entry.
+        // No client waits here, so there is no need to decode the entry's request id.
         if self.pending.is_empty() {
             return None;
         }
         let id = convert::request_id(entry);
         let proposed_data = &self.pending.get(&id)?.proposal.data;
         // Compare the data, too, because an older entry may have the same id: after a restart, ids begin at the current
-        // time, and the clock may have been set back. On the leader, both share a buffer, which saves the comparison.
+        // time, and the clock may have been set back. On the leader, the entry and the proposal share one buffer, so
+        // comparing the pointers is enough.
         let is_same_buffer = proposed_data.as_ptr() == entry.data.as_ptr();
         if !is_same_buffer && *proposed_data != entry.data {
             return None;
@@ -274,7 +283,7 @@ impl Proposals {
     }
 
     /// Must be called for each committed entry, before [`Self::take_ticket`]. At the first entry of a term, repeats or
-    /// rejects the proposals of earlier terms. Those with an unknown outcome time out at `timeout_tick`.
+    /// rejects the proposals of earlier terms. Proposals with an unknown outcome time out at `timeout_tick`.
     pub(crate) fn on_committed_term(&mut self, term: u64, timeout_tick: u64, answers: &mut Vec<Answer>) {
         if term <= self.committed_term {
             return;
@@ -295,7 +304,8 @@ impl Proposals {
         }
     }
 
-    /// Repeats or rejects a proposal that can never be committed. The table at the head of this file has the reasons.
+    /// Queues a proposal again that was lost with its leader. Rejects it instead if a repeat could be wrong: a former
+    /// leader has decided it, it changes the membership, or its caller has stopped waiting.
     fn on_lost(&mut self, mut proposal: Proposal, answers: &mut Vec<Answer>) {
         if sim::has(Bug::RevocationRepeated) {
             proposal.required_leader_term = None;
@@ -310,7 +320,8 @@ impl Proposals {
         }
     }
 
-    /// Called when a snapshot replaces the log. It may contain any of the pending proposals.
+    /// Called when a snapshot replaces the log. The snapshot may contain the effect of any pending proposal, so none of
+    /// them may be repeated.
     pub(crate) fn on_snapshot(&mut self) {
         for pending in self.pending.values_mut() {
             pending.attempt.is_loss_detectable = false;
@@ -320,8 +331,8 @@ impl Proposals {
     /// Rejects queued and pending proposals whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant, tick: u64, answers: &mut Vec<Answer>) {
         self.reject_canceled(answers);
-        // Check all proposals, because they are not sorted by deadline. Queued proposals cannot be committed,
-        // so they have no effect (D-16).
+        // Check all proposals, because they are not sorted by deadline. A queued proposal is in no log, so its error
+        // can promise that it has no effect (D-16).
         self.reject_queued(|proposal| proposal.ticket.deadline <= now, &Error::DeadlineExceeded, answers);
 
         let mut expired_ids = Vec::new();
@@ -374,8 +385,8 @@ impl Proposals {
         self.forwarded.drop_before(tick);
     }
 
-    /// Returns the proposals of other members. Drops duplicates, and those for another leader or term, which their
-    /// senders retry. `leader_term` is the current term if this member leads.
+    /// Returns the proposals of other members. Drops duplicates. Also drops proposals that name a term in which this
+    /// member does not lead; their senders retry them. `leader_term` is the current term if this member leads.
     pub(crate) fn take_forwarded(&mut self, leader_term: Option<u64>) -> Vec<rs::Message> {
         let mut accepted = Vec::new();
         for message in self.forwarded.take_all() {
@@ -385,8 +396,8 @@ impl Proposals {
                 accepted.push(message);
                 continue;
             }
-            // The sender repeats the proposal once a later term has a committed entry. If it were appended in another
-            // term, too, it would take effect twice.
+            // Drop a proposal that names another term. Its sender repeats it once a later term has a committed entry,
+            // so appending this copy, too, would make it take effect twice.
             if leader_term != Some(required_term) {
                 continue;
             }

@@ -1,8 +1,9 @@
 //! Linearizable reads. In a read round, the leader asks a quorum whether it still leads. This file assigns read
 //! requests to rounds, and gives each round a unique id, which raft-rs calls context.
 //!
-//! Each member has at most one round in flight. The round answers all requests that were queued when it started. Until
-//! it has a response, it is sent again at each tick. Each copy has a new context, and a response to any of them counts.
+//! Each member has at most one round in flight. The round answers all requests that were queued when it started. The
+//! round is sent again at each tick until a response arrives. Each retry has a new context, and a response to any of
+//! the round's contexts ends the round.
 //!
 //! The member that starts a round chooses the context. If two rounds had the same context, a late response to the old
 //! round could confirm the new one. Therefore the leader replaces the context of every round with a new one, including
@@ -30,7 +31,7 @@ struct ReadRound {
     requests: Vec<ReadRequest>,
     sent_tick: u64,
     started_at: Option<Instant>,
-    /// The term of the leader that was asked.
+    /// The term of the leader to which the round was sent.
     term: u64,
 }
 
@@ -45,8 +46,8 @@ pub(super) struct PendingReads {
     original_contexts: HashMap<Bytes, Bytes>,
     /// Read requests of other members. They wait until this leader has committed an entry of its term.
     forwarded: ForwardedRequests,
-    /// On a leader, the time at which its last successful round began. No other leader was elected before that time.
-    /// The end of the round would be unsafe to use, because responses can be seconds old.
+    /// On a leader, the time at which its last successful read round began. The round proves that no newer leader had
+    /// been elected by then. It proves nothing about the time at which it ended, because responses can be seconds old.
     pub confirmed_at: Option<Instant>,
 }
 
@@ -83,7 +84,8 @@ impl PendingReads {
 
     /// Starts a read round if requests are queued and no round is in flight. Retries the round in flight, and restarts
     /// it if the leader has changed. Returns the id (context) that the caller must send to the leader of `term`. `now`
-    /// must not be later than the real time.
+    /// is recorded as the start of the round. It may be too early but never too late, because it becomes
+    /// `confirmed_at`.
     pub(crate) fn start_round(&mut self, term: u64, tick: u64, now: Option<Instant>) -> Option<Bytes> {
         // A round whose requests have all expired is not retried, so that it does not delay the queued ones.
         if let Some(round) = &mut self.in_flight
@@ -94,8 +96,8 @@ impl PendingReads {
                 return None;
             }
             round.sent_tick = tick;
-            // Queued requests must not join a retry. A response to an earlier copy ends the round, too, and its index
-            // may be older than these requests.
+            // Queued requests must not join a retry. A response to an earlier attempt also ends the round, and its read
+            // index may miss writes that finished before the queued requests arrived.
             if sim::has(Bug::ReusedReadRoundId) {
                 round.requests.append(&mut self.queued);
             }
@@ -122,7 +124,7 @@ impl PendingReads {
         let number = u64::from_be_bytes(bytes);
         let is_answered = |round: &mut ReadRound| (round.first_context..=self.last_context).contains(&number);
         let Some(round) = self.in_flight.take_if(is_answered) else { return Vec::new() };
-        // A round of an earlier term says nothing about the leader of this term.
+        // Only a round of the current term confirms the current leader.
         self.confirmed_at = if round.term == term { round.started_at } else { None };
         round.requests
     }
@@ -160,8 +162,8 @@ impl PendingReads {
         self.original_contexts.remove(context)
     }
 
-    /// Called when this member is not the leader. Only the leader needs the original contexts, for its responses to
-    /// other members.
+    /// Forgets the contexts that `replace_context` has stored. Called when this member is not the leader, because only
+    /// the leader responds to the read rounds of other members.
     pub(crate) fn clear_original_contexts(&mut self) {
         self.original_contexts.clear();
     }

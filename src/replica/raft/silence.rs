@@ -1,8 +1,8 @@
 //! Counts how long the other members have not responded to this leader, and how long they have stored nothing. Also
 //! counts how long this member has not heard from a leader.
 //!
-//! The unit is ticks and not time, so a member whose process was suspended does not blame the others for it. A new
-//! leader starts at 0, because it does not know how long a member was gone before.
+//! The unit is ticks and not time. A suspended process does not tick, so its own pause does not count as silence of the
+//! other members. A new leader starts at 0, because it does not know how long a member was gone before.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::log::MemLog;
 
 #[derive(Default)]
 pub(crate) struct Silence {
-    /// The term to which the numbers belong.
+    /// The term in which this member, as the leader, has counted the ticks in `members`.
     term: u64,
     members: BTreeMap<u64, Ticks>,
     /// Ticks since the last message of a leader. A leader counts from its last contact with a quorum.
@@ -28,7 +28,7 @@ pub(crate) struct Ticks {
     pub silent: u64,
     /// Ticks in which the member has lacked committed entries and has stored none of them.
     pub stalled: u64,
-    /// The end of the member's log at the last tick.
+    /// The highest index that the member had acknowledged at the last tick.
     matched: u64,
 }
 
@@ -56,8 +56,8 @@ impl Silence {
         self.leaderless = self.ticks_since_quorum(raft);
     }
 
-    /// Returns the ticks within which a quorum has responded to this leader. That is the median of the voters'
-    /// silences.
+    /// Returns the smallest number of recent ticks within which a quorum has responded to this leader. That number is
+    /// the median of the voters' silent ticks.
     fn ticks_since_quorum(&self, raft: &Raft<MemLog>) -> u64 {
         // This leader is not in `members`, so its own silence is 0.
         let silence_of = |id| self.ticks_of(id, raft.term).silent;
@@ -67,13 +67,15 @@ impl Silence {
         silences.get(silences.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Whether 3.5 election timeouts have passed without a leader. etcd needs 3.5 to 4.3 to notice it. A client must
-    /// learn of it soon enough to renew its lease elsewhere, but an outage of three timeouts should end no stream.
+    /// Whether 3.5 election timeouts have passed without a leader. Streams that require a leader then end; etcd ends
+    /// them after 3.5 to 4.3 timeouts. The limit is short enough for a client to renew its lease at another member, and
+    /// long enough that an outage of three timeouts ends no stream.
     pub(crate) fn has_no_leader_for_long(&self, election_ticks: u64) -> bool {
         self.leaderless > election_ticks * 7 / 2
     }
 
-    /// `term` is that of this member.
+    /// Resets the silence of the sender, if the message is from a leader or is a response. `term` is this member's
+    /// current term.
     pub(crate) fn on_message(&mut self, message: &Message, term: u64) {
         match message.msg_type {
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot if message.term >= term => {
@@ -95,7 +97,7 @@ impl Silence {
         }
     }
 
-    /// Returns the numbers of the member `id` in `term`.
+    /// Returns how long the member `id` has been silent and stalled in `term`. Returns zeros if nothing was counted.
     pub(crate) fn ticks_of(&self, id: u64, term: u64) -> Ticks {
         if term != self.term {
             return Ticks::default();

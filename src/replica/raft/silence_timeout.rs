@@ -1,19 +1,20 @@
-//! How long a leader may be silent before an early election. This follows the longest recent gap between its messages,
-//! so a busy machine or a lossy network gets more time.
+//! How long a leader may be silent before an early election. The timeout adapts to the longest recent gap between the
+//! leader's messages, so a busy machine or a lossy network gets more time.
 //!
-//! Rare pauses are forgotten in between. They would cause one needless election each, and each election restarts the
-//! time of all leases. So a needless election doubles the timeout, and it halves again only after [`RECOVERY`] without
-//! such a pause.
+//! A gap is remembered for at most a minute. A leader that pauses less often would therefore cause a needless election
+//! with each pause, and each election restarts the time of all leases. So a needless election sets a lower limit, the
+//! *floor*, to twice the timeout. The floor is halved only after [`RECOVERY`] without a long pause.
 
 use std::time::{Duration, Instant};
 
-/// The shortest timeout: 400 ms by default. It covers one heartbeat that TCP must send again, which takes 200 ms more.
+/// The shortest silence timeout, in heartbeat intervals: 400 ms by default. This is long enough for TCP to retransmit
+/// one lost heartbeat, which takes 200 ms.
 const HEARTBEATS_MIN: u32 = 4;
-/// A member measures for this time before it uses the result.
+/// A member measures the gaps between the leader's messages for this long before it uses a silence timeout.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Gaps between messages are remembered for one to two of these periods.
 const PERIOD: Duration = Duration::from_secs(30);
-/// After this time without a long gap, the floor of the timeout is halved.
+/// After this time without a long gap, the timeout's lower limit, which needless elections have raised, is halved.
 const RECOVERY: Duration = Duration::from_secs(3600);
 
 pub(crate) struct SilenceTimeout {
@@ -27,7 +28,7 @@ pub(crate) struct SilenceTimeout {
     period_end: Option<Instant>,
     /// The end of [`WARM_UP`].
     valid_from: Option<Instant>,
-    /// The lower limit of the timeout, and when it is halved.
+    /// The lower limit of the timeout. A needless election raises it, and it is halved at `halve_floor_at`.
     floor: Duration,
     halve_floor_at: Option<Instant>,
     timeout: Option<Duration>,
@@ -49,7 +50,7 @@ impl SilenceTimeout {
         }
     }
 
-    /// Returns `None` while only the configured timeout applies.
+    /// Returns the silence timeout, or `None` while only the configured election timeout applies.
     pub(crate) fn get(&self) -> Option<Duration> {
         self.timeout
     }
@@ -62,10 +63,10 @@ impl SilenceTimeout {
             self.longest_gap = Duration::ZERO;
             self.period_end = Some(now + PERIOD);
         }
-        // A longer gap was an outage, and says nothing about normal delays.
+        // Ignore a gap of an election timeout or more. It was an outage, and says nothing about normal delays.
         if gap < self.election_timeout {
             self.longest_gap = self.longest_gap.max(gap);
-            // A gap that would exceed the halved floor restarts the recovery.
+            // Half the floor would have been too short for this gap, so restart the wait before the floor is halved.
             if gap > self.floor / 2 {
                 self.halve_floor_at = None;
             }
@@ -80,7 +81,8 @@ impl SilenceTimeout {
         self.timeout = if is_valid { self.timeout_from_gaps() } else { None };
     }
 
-    /// Returns `None` if the result would be no shorter than the election timeout.
+    /// Computes the timeout from the longest recent gap. Returns `None` if the result would be no shorter than the
+    /// election timeout.
     fn timeout_from_gaps(&self) -> Option<Duration> {
         let longest_gap = self.longest_gap.max(self.previous_longest_gap);
         let measured = 2 * longest_gap + self.heartbeat;
@@ -89,7 +91,8 @@ impl SilenceTimeout {
         if timeout < self.election_timeout { Some(timeout) } else { None }
     }
 
-    /// `timeout` is the silence after which the election has begun.
+    /// Called when a leader was replaced although it was only slow. Raises the lower limit to twice `timeout`, the
+    /// silence timeout that started that election.
     pub(crate) fn on_needless_election(&mut self, timeout: Duration) {
         self.floor = self.floor.max(2 * timeout);
         self.halve_floor_at = None;

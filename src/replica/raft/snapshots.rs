@@ -1,8 +1,9 @@
 //! Keeps track of snapshots that are being sent to other members. The log must keep the entries after such a snapshot,
 //! because the receiver needs them next.
 //!
-//! raft-rs sends a member no entries until it has the result of the transfer. So no request may be dropped. raft-rs
-//! also assumes that each result belongs to its newest request. So the results of older requests must not reach it.
+//! raft-rs sends a member no entries until it has the result of the snapshot's transfer. So a request to send a
+//! snapshot must never be dropped. raft-rs also assumes that each result belongs to its newest request. So the results
+//! of older requests must not be reported to raft-rs.
 
 use std::collections::HashMap;
 
@@ -16,8 +17,8 @@ use super::log::MemLog;
 /// 30 s with the default tick.
 const KEEP_ENTRIES_TICKS: u64 = 300;
 
-/// Identifies a request of raft to send a snapshot. Raft asks again without a result only in a later term, or for a
-/// higher index.
+/// Identifies a request of raft to send a snapshot. If raft makes a second request before the first has a result, the
+/// second has a later term or a higher index. So these fields tell the two requests apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotRequest {
     pub to: u64,
@@ -26,8 +27,8 @@ pub struct SnapshotRequest {
 }
 
 impl SnapshotRequest {
-    /// Returns `None` unless `message` is a `MsgSnap`. It must still have raft's index, not that of the store that is
-    /// sent.
+    /// Returns the request that `message` makes, or `None` unless `message` is a `MsgSnap`. Call this before the
+    /// snapshot index that raft has put into the message is replaced by the index of the store that is sent.
     pub fn of(message: &raftpb::Message) -> Option<Self> {
         if message.r#type() != raftpb::MessageType::MsgSnap {
             return None;

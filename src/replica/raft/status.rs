@@ -21,20 +21,20 @@ use tokio::sync::Notify;
 
 use super::{Backlog, LeaderChange};
 
-/// The monitor reads the changes of the leader once a second.
+/// The number of leader changes that are kept. A few are enough, because the monitor reads them once a second.
 const RECENT_CHANGES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub struct Status {
     role: ArcSwap<Role>,
-    /// These change with each write.
+    /// The indexes and terms below change with each write, so they are atomics and not part of `role`.
     commit: AtomicU64,
     last_index: AtomicU64,
     last_term: AtomicU64,
     durable_index: AtomicU64,
     durable_term: AtomicU64,
     durable_commit: AtomicU64,
-    /// By the id of the other member.
+    /// How far each follower is behind this leader, by the id of the follower.
     pub backlogs: ArcSwap<BTreeMap<u64, Backlog>>,
     pub leader_changes: AtomicU64,
     pub proposals_pending: AtomicU64,
@@ -55,6 +55,7 @@ pub struct Status {
     leader_since: ArcSwapOption<Instant>,
     /// The last changes of the leader, the oldest first.
     recent_changes: ArcSwap<Vec<LeaderChange>>,
+    /// Until this time, this member's leadership counts as confirmed by a quorum. See `is_leadership_confirmed`.
     leads_until: ArcSwapOption<Instant>,
     /// Notified at each tick once this member has had no leader for 3.5 election timeouts. Streams that require a
     /// leader then end.
@@ -96,12 +97,14 @@ pub struct CurrentState {
     pub last_index: u64,
     /// The term of the last entry in the log.
     pub last_term: u64,
-    /// The index and the term of the last entry that this member has synced. It may have applied later ones.
+    /// The index and the term of the last entry that this member has synced. This member may have applied later
+    /// entries.
     pub durable_index: u64,
     pub durable_term: u64,
-    /// The entries up to this index are both committed and synced here. The store's files must not contain later ones.
+    /// The entries up to this index are both committed and synced here. The store's files must not contain the effects
+    /// of later entries.
     pub durable_commit: u64,
-    /// Whether a write of the log has taken an election timeout so far.
+    /// Whether a write to the WAL has been in progress for at least an election timeout.
     pub is_disk_stalled: bool,
     pub is_leader: bool,
     pub is_learner: bool,
@@ -129,8 +132,9 @@ impl CurrentState {
 }
 
 impl Status {
-    /// Whether a quorum has confirmed this leader in a read round that began at most an election timeout ago. A
-    /// successor may exist nevertheless, but it allows for so much overlap (L-11).
+    /// Whether a quorum has confirmed this leader in a read round that began at most an election timeout ago. A new
+    /// leader may exist nevertheless. Renewing a lease here is still safe, because a new leader extends all leases by
+    /// enough time to cover this overlap (L-11).
     pub fn is_leadership_confirmed(&self, now: Instant) -> bool {
         match self.leads_until.load().as_deref() {
             Some(until) => now < *until,
@@ -139,7 +143,7 @@ impl Status {
     }
 
     pub(crate) fn set_leads_until(&self, until: Option<Instant>) {
-        // This runs in each turn of raft, and a store allocates.
+        // Store only a changed value, because this runs in each turn of raft, and `Arc::new` allocates.
         if self.leads_until.load().as_deref() != until.as_ref() {
             self.leads_until.store(until.map(Arc::new));
         }
@@ -187,7 +191,7 @@ impl Status {
             self.leader_changes.fetch_add(1, Relaxed);
             self.leader_since.store(Some(Arc::new(now)));
         }
-        // Last, so that the indexes are never older than the role.
+        // Publish the role last, so that a reader never sees a new role with older indexes.
         self.role.store(Arc::new(role));
         self.changed.notify_waiters();
     }
@@ -244,7 +248,8 @@ impl Status {
                 return;
             }
             let role_changed = self.until(|new| new.is_leader != state.is_leader || new.term != state.term);
-            // A new leader gets its leading term when it has applied an entry of that term. Its role stays the same.
+            // On a new leader, `leading_term` changes once an entry of its own term is applied. The role does not
+            // change at that moment, so also wait for the applier's view.
             let is_new_leader = state.is_leader && known.is_none();
             if is_new_leader {
                 let own_entry_applied = view.until(|view| view.applied_term >= state.term);

@@ -12,9 +12,9 @@ use super::log::MemLog;
 
 #[derive(Default)]
 pub(crate) struct Transfer {
-    /// The newest term in which a leader has asked another member to take over. 0 if there was none.
+    /// The newest term whose election was started by a transfer of the leadership, or 0 if there was none.
     pub term: u64,
-    /// See [`super::Control::RankSuccessors`].
+    /// The ids of the other voters, the best successor first. Set by [`super::Control::RankSuccessors`].
     pub ranking: Vec<u64>,
     request: Option<Request>,
 }
@@ -24,7 +24,7 @@ struct Request {
     message: rs::Message,
     /// Index of the last membership change that had not taken effect when the request arrived, or 0.
     change_index: u64,
-    /// At this tick, the leader ends the transfer.
+    /// At this tick, the leader aborts the transfer, so the request is no longer valid.
     expiry_tick: u64,
 }
 
@@ -38,9 +38,9 @@ impl Transfer {
         }
     }
 
-    /// Keeps a `MsgTimeoutNow` until all membership changes in the log have taken effect. Before that, raft-rs would
-    /// drop it, and writes would wait for a whole election timeout. Or this member would win and then commit its own
-    /// removal, which loses the writes that etcd members have forwarded to it.
+    /// Keeps a `MsgTimeoutNow` until all membership changes in the log have taken effect. Handling the request earlier
+    /// has two risks. raft-rs could drop it, so that writes wait for a whole election timeout. Or this member could win
+    /// and then commit its own removal, which loses the writes that etcd members have forwarded to it.
     pub(crate) fn queue_request(&mut self, message: rs::Message, raft: &Raft<MemLog>, tick: u64) {
         let log = &raft.raft_log;
         let first_unapplied = log.first_index().max(log.applied + 1);
@@ -51,11 +51,13 @@ impl Transfer {
         self.request = Some(Request { message, change_index, expiry_tick });
     }
 
-    /// Starts the election that the leader has asked for, if it is due.
+    /// Starts the election that the leader has asked for with `MsgTimeoutNow`, once the membership changes that were in
+    /// the log at that time are applied.
     pub(crate) fn campaign_if_due(&mut self, raft: &mut Raft<MemLog>, tick: u64) {
         let is_due = |request: &mut Request| request.change_index <= raft.raft_log.applied;
         let Some(request) = self.request.take_if(is_due) else { return };
-        // The leader has ended the transfer by now, and accepts writes again. An election would interrupt them.
+        // Drop an expired request. The leader has aborted the transfer and accepts writes again, which an election
+        // would interrupt.
         if tick >= request.expiry_tick {
             return;
         }
@@ -70,7 +72,8 @@ impl Transfer {
             let is_other_voter = id != raft.id && voters.contains(id);
             is_other_voter && progress.matched >= index
         });
-        // The ranking decides. Among the members that it does not name, the longest log is best.
+        // Prefer the voter that comes first in `ranking`. Among voters that are not in `ranking`, prefer the longest
+        // log.
         let (best, _) = able.min_by_key(|&(&id, progress)| (self.rank_of(id), Reverse(progress.matched)))?;
         Some(*best)
     }

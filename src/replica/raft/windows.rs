@@ -1,13 +1,15 @@
-//! Limits the appends that a leader has sent to a follower without an acknowledgement.
+//! Limits the appends that a leader has sent to a follower without an acknowledgement. This limit is the follower's
+//! *window*, as in TCP.
 //!
-//! raft-rs counts messages, and allows 512 as etcd does. A follower whose disk stalls needs more to go on applying: one
-//! for each write of a client. But a follower that catches up gets a megabyte in each message, so more messages would
-//! use too much memory. So the window grows only while the unacknowledged bytes are below a limit.
+//! raft-rs counts messages, and allows 512 as etcd does. A follower whose disk stalls acknowledges nothing, and needs a
+//! larger window to go on applying: up to one message for each write of a client. But a follower that catches up gets a
+//! megabyte in each message, so more messages would use too much memory. So the window grows only while the
+//! unacknowledged bytes are below a limit.
 //!
-//! The knob `unacknowledged_bytes` of a peer bounds its window further. raft-rs then gets room for one append at a
-//! time, and none at the limit. So the limit is exceeded by at most one append, and an entry of any size passes. At the
-//! limit, the follower gets an empty append at each tick. That carries the commit index, and its answer shows whether a
-//! message was lost.
+//! The knob `unacknowledged_bytes` of a peer bounds its window further. While the knob is set, raft-rs may send one
+//! append at a time, and none once the limit is reached. So the limit is exceeded by at most one append, and an entry
+//! of any size passes. At the limit, the follower gets an empty append at each tick. The empty append carries the
+//! commit index, and the follower's answer shows whether a message was lost.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,14 +18,14 @@ use raft::{Progress, ProgressState, Raft, StateRole, eraftpb as rs};
 
 use super::{backlogs::Flow, log::MemLog, writes::write_bytes};
 
-/// The size of a window, and the step in which it grows.
+/// The default number of unacknowledged appends per follower (its window). A window also grows in steps of this size.
 pub(super) const WINDOW_MESSAGES: usize = 512;
 
-/// The keys are the ids of the followers.
+/// The windows of all followers. Both maps use the id of the follower as the key.
 #[derive(Default)]
 pub(crate) struct Windows {
     windows: BTreeMap<u64, Window>,
-    /// The values of the knob, where it is set.
+    /// The value of the knob `unacknowledged_bytes`, for each follower that has a limit.
     limits: BTreeMap<u64, usize>,
 }
 
@@ -70,7 +72,8 @@ impl Windows {
         window.unacknowledged.push_back(sent);
     }
 
-    /// Lets the window of each follower that `is_responsive` grow up to `bytes_max`, and shrinks the others.
+    /// Resizes the window of each follower. A window may grow while its follower `is_responsive` and fewer than
+    /// `bytes_max` bytes are unacknowledged. Otherwise it returns to the default size.
     pub(crate) fn adjust(
         &mut self,
         raft: &mut Raft<MemLog>,
@@ -92,7 +95,8 @@ impl Windows {
             if is_streaming {
                 window.forget_up_to(progress.matched);
             } else {
-                // raft-rs no longer counts the earlier appends as in flight either.
+                // The follower is being probed or gets a snapshot. raft-rs has then forgotten the appends in flight, so
+                // forget them here, too.
                 window.forget_up_to(u64::MAX);
             }
 
@@ -100,19 +104,22 @@ impl Windows {
             match self.limits.get(id) {
                 None => window.grow_or_shrink(raft, may_grow),
                 Some(limit) if is_streaming => {
-                    // raft-rs cannot count the messages while the knob is set, so check their number here.
+                    // While the knob `unacknowledged_bytes` is set, `make_room` resets raft-rs's count of the appends
+                    // in flight. So limit their number here.
                     let has_room = may_grow || window.unacknowledged.len() < WINDOW_MESSAGES;
                     let allowed_bytes = if has_room { *limit } else { 0 };
                     window.send_up_to(raft, allowed_bytes, tick);
                 }
-                // Close the window. Otherwise the answer to a probe would let raft-rs send a whole window.
+                // Allow no appends in flight yet. Otherwise the answer to a probe would let raft-rs send a whole window
+                // at once, and exceed the byte limit.
                 Some(_) => window.resize(raft, 0),
             }
             true
         });
     }
 
-    /// Returns `None` unless this member is the leader and `id` is a member.
+    /// Returns the state of the replication to the follower `id`. Returns `None` unless this member is the leader and
+    /// `id` is a member.
     pub(super) fn flow_of(&self, id: u64, raft: &Raft<MemLog>, is_responsive: bool) -> Option<Flow> {
         if raft.state != StateRole::Leader {
             return None;
@@ -134,7 +141,8 @@ impl Windows {
     }
 }
 
-/// False while the follower is probed, or gets a snapshot.
+/// Whether the log has entries that were not sent to the follower `id` yet. Always false while the follower is being
+/// probed, or gets a snapshot.
 fn has_unsent_entries(id: u64, raft: &Raft<MemLog>) -> bool {
     let Some(progress) = raft.prs().get(id) else { return false };
     progress.state == ProgressState::Replicate && progress.next_idx <= raft.raft_log.last_index()
@@ -164,7 +172,7 @@ impl Window {
         let messages_max = messages_needed.next_multiple_of(WINDOW_MESSAGES);
         let grows = messages_max > self.messages_max;
         self.resize(raft, messages_max);
-        // A larger window alone does not make raft-rs send the entries that wait.
+        // Send the waiting entries now, because raft-rs does not send them by itself when a window grows.
         if was_full && grows {
             raft.send_append(self.follower);
         }
@@ -180,7 +188,8 @@ impl Window {
             self.send_empty_append(raft);
         }
 
-        // While the window was closed, the follower may have missed a commit index.
+        // While the window had the size 0, the follower may have missed a commit index. Then send one append, even if
+        // there are no new entries.
         let mut is_commit_due = self.messages_max == 0;
         while free_bytes > 0 && (is_commit_due || has_unsent_entries(self.follower, raft)) {
             is_commit_due = false;
@@ -201,14 +210,15 @@ impl Window {
         messages.filter_map(SentAppend::of).map(|append| append.bytes).sum()
     }
 
-    /// Lets raft-rs send exactly this number of further appends. For that, raft-rs must forget those in flight.
+    /// Lets raft-rs send exactly `appends` further appends. raft-rs counts the appends in flight against the window, so
+    /// this first resets that count.
     fn make_room(&mut self, raft: &mut Raft<MemLog>, appends: usize) {
         self.progress(raft).ins.free_to(u64::MAX);
         self.resize(raft, appends);
     }
 
-    /// Sends at least one entry if there is one, and more up to `bytes_max`. Returns the queued message, unless it is a
-    /// snapshot.
+    /// Sends one append with up to `bytes_max` bytes of entries. The first unsent entry is included even if it is
+    /// larger. Returns the queued message, unless it is a snapshot.
     fn send_append<'a>(&mut self, raft: &'a mut Raft<MemLog>, bytes_max: usize) -> Option<&'a mut rs::Message> {
         self.make_room(raft, 1);
         let position = raft.msgs.len();
@@ -225,7 +235,8 @@ impl Window {
     }
 
     fn send_empty_append(&mut self, raft: &mut Raft<MemLog>) {
-        // raft-rs puts at least one entry into an append if there is one. Remove it, and mark it as unsent again.
+        // raft-rs cannot send an empty append while entries are unsent: it always includes one. Remove that entry from
+        // the message, and mark it as unsent again.
         let Some(message) = self.send_append(raft, 0) else { return };
         message.entries.clear();
         let next_index = message.index + 1;

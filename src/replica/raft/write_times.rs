@@ -40,7 +40,7 @@ impl WriteTimes {
     pub(crate) fn on_persisted(&mut self, number: u64, now: Instant) {
         let durable_count = self.writes.partition_point(|write| write.number <= number);
         for write in self.writes.range_mut(..durable_count).rev() {
-            // Writes become durable in order, so all older ones have their time, too.
+            // Writes become durable in order, so all older writes already have `persisted_at`, too.
             if write.persisted_at.is_some() {
                 break;
             }
@@ -58,7 +58,8 @@ impl WriteTimes {
             // it counts as replication.
             let stage_before_write = if is_leader { Stage::Raft } else { Stage::Replicate };
             stages.count_as(stage_before_write, write.appended_at);
-            // An entry that the others have committed first has not waited for this disk.
+            // If other members have committed the entry before this member has synced it, the entry has not waited for
+            // this member's disk. Then no time counts as `Wal`.
             if let Some(persisted_at) = write.persisted_at {
                 stages.count_as(Stage::Wal, persisted_at);
             }

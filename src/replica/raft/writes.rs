@@ -14,8 +14,8 @@ pub(super) fn write_bytes(entry_sizes: impl Iterator<Item = usize>) -> usize {
     WRITE_OVERHEAD_BYTES + entry_sizes.map(|bytes| bytes + ENTRY_OVERHEAD_BYTES).sum::<usize>()
 }
 
-/// Adds `new` messages to those that wait for the same sync. Of the acknowledgements for one leader, only the highest
-/// is kept, and of the rejections the newest.
+/// Adds the `new` messages to `waiting`, a list of messages that wait for the same sync. Redundant responses to appends
+/// are dropped: for each leader and term, only the highest acknowledgement and the newest rejection stay.
 pub(super) fn add_messages(waiting: &mut Vec<raftpb::Message>, new: Vec<raftpb::Message>) {
     // There is nothing to combine, so this saves an allocation.
     if waiting.is_empty() && new.len() <= 1 {
@@ -55,8 +55,8 @@ pub(crate) struct LogWrite {
     /// A snapshot that the applier must install. This write contains the snapshot's record, so the applier gets the
     /// snapshot only when the write is durable.
     pub install: Option<InstallSnapshot>,
-    /// The last entry of this write that no later write replaces. `None` if the write contains neither entries nor a
-    /// snapshot.
+    /// Index of the last entry that this write makes durable. It is lowered if a later write replaces entries. `None`
+    /// if the write contains neither entries nor a snapshot.
     last_index: Option<u64>,
     bytes: usize,
     /// Tick at which the disk could start this write. This is the later of two ticks: when the write was queued, and
@@ -81,7 +81,7 @@ pub(crate) struct LogWrites {
     is_commit_requested: bool,
     /// Last index that the log will have when all writes in flight are done.
     last_index: u64,
-    /// The last entry whose write is synced, and that no write in flight replaces.
+    /// Index of the last durable entry: its write is synced, and no write in flight replaces the entry.
     durable_index: u64,
 }
 
@@ -194,8 +194,8 @@ impl LogWrites {
         self.in_flight.push_back(write);
     }
 
-    /// Called when a new write begins at `index`. If the log has entries from there on, they no longer count as
-    /// durable, whether they are on the disk or on their way there.
+    /// Called when a new write begins at `index`. The write replaces any existing entries from `index` on. So these old
+    /// entries must not count as durable, even if they are already synced or their write completes later.
     fn forget_entries_from(&mut self, index: u64) {
         let replaces_entries = index <= self.last_index;
         if !replaces_entries || sim::has(Bug::DurableByIndexAlone) {

@@ -11,7 +11,7 @@ impl JobKind {
     /// Maximum number of jobs of this kind that run at the same time.
     pub(super) const fn running_max(self) -> usize {
         match self {
-            // Each job that sends a store needs a thread, and keeps deleted rows on disk.
+            // Sends and downloads are limited because each needs a thread, and its snapshot keeps deleted rows on disk.
             Self::Send => 16,
             Self::Download => 32,
             // `import::prepare_store` must not run twice at the same time.

@@ -12,7 +12,8 @@ use super::{
     store_reads::StoreReads,
 };
 
-/// After this time, the leader would have tried again if this member still needed a snapshot.
+/// A snapshot that was refused for lack of disk space is reported for this long. If this member still needed a
+/// snapshot, the leader would have sent another one by then.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Passes jobs to the snapshotter.

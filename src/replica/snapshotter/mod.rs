@@ -1,16 +1,23 @@
 //! The snapshotter. This actor starts the transfers of the store between members, and the downloads of clients.
 //!
-//! **Owns** the queues of these jobs. It never waits, because each job gets a new thread.
+//! **Owns** the queues of the jobs below. It never waits, because each job gets a new thread.
 //!
-//! **Senders and limits.** The knob `bytes_per_second` limits all jobs that send, together.
+//! **Jobs.**
 //!
-//! | job | from | work | at the same time |
-//! |---|---|---|---|
-//! | send | the peer actor of a follower | reads the store and sends it | 16 |
-//! | receive | the peer port | builds a store from the leader's data, and waits until the applier uses it | 1 |
-//! | download | the API | reads the store and sends it to a client | 32 |
+//! | job | from | work |
+//! |---|---|---|
+//! | send | the peer actor of a follower | reads the store and sends it |
+//! | receive | the peer port | builds a store from the leader's data, and waits until the applier uses it |
+//! | download | the API | reads the store and sends it to a client |
 //!
-//! Further jobs wait in order, up to 1,000 of each kind. The mailbox has room for 128 jobs.
+//! **Limits.** Jobs that cannot run yet wait in order.
+//!
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | knob `bytes_per_second`: all sends and downloads together | unlimited | `actd_kit::actor::knobs` |
+//! | mailbox | 128 messages | `messages.rs` |
+//! | running jobs | 16 sends, 1 receive, 32 downloads | `core.rs` |
+//! | waiting jobs | 1,000 of each kind | `core.rs` |
 //!
 //! **When the mailbox is full**, the job is dropped. This closes the channel to its requester, which reports a failure.
 //! The same happens if too many jobs wait, a job panics, or its thread cannot start.

@@ -18,7 +18,8 @@ pub(super) struct Reading<'a> {
 }
 
 impl StoreReads {
-    /// Returns `None` if no job reads the store. If the result stays the same number, a read hangs.
+    /// Returns a progress counter, or `None` if no job is reading the store. If repeated calls return the same number,
+    /// a read of the store hangs.
     pub fn current_step(&self) -> Option<u64> {
         if self.in_progress.load(Relaxed) == 0 {
             return None;

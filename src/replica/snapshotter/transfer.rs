@@ -96,16 +96,16 @@ pub struct StoreTransfers {
     pub incoming_file: PathBuf,
 }
 
-/// The refusal of a member that has no room for a snapshot. The leader then waits before it tries again. This text is a
-/// part of the peer protocol, so it must not change.
+/// The error text with which a member refuses a snapshot for lack of disk space. The leader recognises the text, and
+/// waits longer before it tries again. So it is a part of the peer protocol, and must not change.
 pub(crate) const NO_ROOM: &str = "not enough disk space for the database";
 
-/// How long to wait until this member has applied all entries that the database must contain.
+/// How long the sender of a snapshot waits until it has applied all entries that the snapshot must contain.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of chunks that are queued between the thread that reads rows and the connection that sends them.
 const CHUNKS_MAX: usize = 8;
-/// The size of chunks while their rate is limited. Larger ones would fill a narrow link for a moment, and the pauses
-/// between them could reach the timeout of the receiver.
+/// The size of chunks while the knob `bytes_per_second` limits the rate. Larger chunks would fill a narrow link for a
+/// moment, and the pauses between them could reach the timeout of the receiver.
 const LIMITED_CHUNK_BYTES: usize = 32 << 10;
 
 impl DatabaseSnapshots for StoreTransfers {
@@ -180,7 +180,8 @@ impl ReceiveJob {
         let last_refusal = &self.transfers.snapshotter.last_refusal;
         let earlier_refusal = last_refusal.load_full();
         let result = self.transfers.receive_database(self.message, self.database);
-        // Only the newest snapshot counts. This clears an earlier refusal, but keeps one that this job has stored.
+        // Report a lack of room only if the newest snapshot was refused for it. So clear the refusal of an earlier job,
+        // but keep a refusal that this job has stored.
         last_refusal.compare_and_swap(&earlier_refusal, None);
         let _ = self.result_sender.send(result);
     }
@@ -219,7 +220,8 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
         return;
     }
     let sink = &mut |chunk: Bytes| {
-        // A wait for the receiver or for the rate must not look like a disk that hangs.
+        // Stop counting as a read of the store while the chunk is sent. Otherwise a wait for the receiver or for the
+        // rate limit would look like a disk that hangs.
         drop(reading.take());
         send_chunk(chunk, &chunks, rate)?;
         reading = Some(reads.begin());
@@ -244,7 +246,8 @@ pub(super) fn send_database(storage: &dyn Storage, job: SendJob, rate: &Knob) {
     }
 }
 
-/// Takes a snapshot of the store. For a file, also measures it, as long as `is_connected` returns true.
+/// Takes a snapshot of the store. For the file format, also computes the file's layout. That computation stops early if
+/// `is_connected` returns false.
 fn take_export(
     storage: &dyn Storage,
     format: Format,
@@ -312,14 +315,14 @@ impl StoreTransfers {
         } else {
             self.build_from_file(database, &expected)
         };
-        // etcd has the same text. The reason follows in parentheses.
+        // "failed to save KV snapshot" is etcd's error text for this failure. The reason follows in parentheses.
         built.map_err(|e| anyhow::anyhow!("failed to save KV snapshot ({e:#})"))?;
         self.metrics.snapshot_save_times.record(began.elapsed());
         let (accepted_sender, accepted) = oneshot::channel();
         self.raft.control(raft::Control::StepSnapshot(Box::new(message), accepted_sender));
         match block_on(accepted) {
-            // The next job must not begin before the new store is in use. The log already refers to this store, and
-            // another database with the same index would overwrite it.
+            // Wait until the new store is in use, so that the next job cannot begin earlier. The log already refers to
+            // this store, and another database with the same index would overwrite it.
             Ok(true) => _ = block_on(self.view.until(|view| view.applied_index >= index)),
             Ok(false) => {
                 tracing::info!(index, "ignored a snapshot from the leader: raft no longer needs it");

@@ -14,11 +14,12 @@ use actd_kit::actor::{
 
 use super::{Append, Control, Error, WalNotice, WalSender, WalWriter, messages};
 
-/// A turn ends after a millisecond. If so many appends are still queued then, they join the batch before it is synced.
+/// If at least this many appends are still queued at the end of a turn, the batch is not written yet, so that they
+/// share its sync. A turn lasts at most a millisecond, which may be too short to empty the mailbox.
 const QUEUED_APPENDS_MAX: usize = 64;
 
-/// Starts the WAL writer. After its mailbox was full, it wakes `raft` as soon as half of the mailbox is free. No append
-/// waits longer than `wait_max` for the rate of syncs.
+/// Starts the WAL writer. After its mailbox was full, it wakes `raft` as soon as half of the mailbox is free. The knob
+/// `syncs_per_second` delays no append by more than `wait_max`.
 pub fn start<M, C>(
     actor_threads: &mut ActorThreads,
     raft: &Sender<M, C>,
@@ -29,7 +30,8 @@ pub fn start<M, C>(
     let (sender, mut mailbox) = messages::mailbox();
     mailbox.wake_when_free(raft);
     let mailbox_stats = sender.stats.clone();
-    // The knob must fit the memory limit before the actor starts: the registry takes its first value as the default.
+    // Lower the knob `unsynced_bytes` if the process has little memory. Do this before the actor starts, because the
+    // registry of actors records the knob's value at that time as its default.
     let unsynced_bytes = mailbox_stats.knob("unsynced_bytes");
     let fitted_bytes = actd_kit::memory::buffer_bytes(unsynced_bytes.value() as usize);
     unsynced_bytes.set(fitted_bytes as u64);
@@ -42,13 +44,13 @@ struct WalWriterActor {
     mailbox_stats: Arc<Stats>,
     /// The knob `syncs_per_second`.
     syncs: Knob,
-    /// The longest time that a batch waits for the rate of syncs.
+    /// The longest time by which the knob `syncs_per_second` may delay a batch.
     wait_max: Duration,
-    /// The time at which the batch is written, if it waits.
+    /// Set while the knob `syncs_per_second` delays the batch: the time at which the batch will be written.
     write_at: Option<Instant>,
     /// The number of the newest append that is written.
     written_number: u64,
-    /// The number of the newest append that must not wait.
+    /// Appends up to this number are written without waiting for the knob `syncs_per_second`. Set by `Control::Hurry`.
     urgent_number: u64,
     notify_raft: Box<dyn Fn(WalNotice) + Send>,
     /// Set from [`Control::Stop`] until the mailbox is empty and the log is synced.
@@ -87,13 +89,14 @@ impl WalWriterActor {
         self.stopped_tx = None;
     }
 
-    /// Returns the time until which the batch waits for the rate of syncs, or `None` if it must be written now.
+    /// Returns the time until which the knob `syncs_per_second` delays the batch, or `None` if it must be written now.
     fn next_write_at(&self, now: Instant) -> Option<Instant> {
         let is_urgent = self.written_number < self.urgent_number;
         if is_urgent || !self.writer.must_sync() {
             return None;
         }
-        // A batch that already waits keeps its time as the deadline, so later appends cannot delay it further.
+        // A batch that is already delayed keeps its planned write time as the deadline, so later appends cannot delay
+        // it further.
         let deadline = self.write_at.unwrap_or(now + self.wait_max);
         if now >= deadline {
             return None;
@@ -141,7 +144,8 @@ impl Actor for WalWriterActor {
             Control::Hurry(number) => self.urgent_number = number,
             Control::Idle => self.writer.wal.free_deleted_segment(),
             Control::Stop(stopped_tx) => {
-                // The queued appends must still be written, and a paused actor would leave them in its mailbox.
+                // Resume this actor in case an operator has paused it. Otherwise the queued appends would never be
+                // written.
                 self.mailbox_stats.set_state(ActorState::Running);
                 self.stopped_tx = Some(stopped_tx);
                 self.write_at = None;
@@ -155,8 +159,8 @@ impl Actor for WalWriterActor {
             self.finish_stop();
             return;
         }
-        // A long queue joins the batch in the next turn, and shares its sync. A paused actor takes no more appends, so
-        // its batch must not wait for them.
+        // If many appends are queued, postpone the write, so that they join the batch in the next turn and share its
+        // sync. A paused actor takes no more appends, so its batch must not wait for them.
         let is_paused = self.mailbox_stats.controls.next_batch_max() == 0;
         if !is_paused && self.mailbox_stats.depth() >= QUEUED_APPENDS_MAX {
             return;
@@ -166,7 +170,8 @@ impl Actor for WalWriterActor {
             return;
         }
         if self.writer.must_sync() {
-            // This sync may be earlier than the rate allows. Later batches do not wait longer because of that.
+            // Count this sync against the knob `syncs_per_second`. An urgent or overdue sync comes earlier than the
+            // knob allows, but must not make later batches wait longer.
             self.syncs.spend_without_debt(1.0, turn.now);
         }
         let durable_number = self.writer.write();

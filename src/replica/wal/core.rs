@@ -56,7 +56,8 @@ impl WalWriter {
         let stats = self.wal.append(&batch.entries, batch.hard_state.as_ref(), batch.must_sync)?;
         (self.on_write)(&stats);
         if !batch.must_sync {
-            // A commit index needs no sync, but should survive a kill.
+            // The batch only changes the commit index, which needs no sync. Still pass it to the kernel, so that it
+            // survives if the process is killed.
             let stats = self.wal.write_buffered()?;
             (self.on_write)(&stats);
         }
@@ -71,7 +72,8 @@ impl WalWriter {
         if let Err(e) = purged {
             tracing::warn!("cannot delete old segments of the write-ahead log: {e}");
         }
-        // A failed sync of the directory is different: it has poisoned the log.
+        // But if `purge` has failed to sync the directory, the log is poisoned: it refuses all further writes. Return
+        // that error.
         self.wal.check_not_poisoned()
     }
 

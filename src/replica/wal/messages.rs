@@ -3,7 +3,8 @@
 use actd_client::pb::{raftpb, walpb};
 use actd_kit::actor::{Mailbox, Message, Sender, placement::StopSignal};
 
-/// The highest value of the knob `unsynced_bytes`, by which raft limits the mailbox.
+/// The capacity of the mailbox in bytes. Raft keeps the queued bytes within the knob `unsynced_bytes`, so the capacity
+/// equals the highest value that this knob allows.
 const MAILBOX_BYTES_MAX: usize = 1 << 30;
 
 pub type WalSender = Sender<Append, Control>;
@@ -28,7 +29,7 @@ pub struct Append {
     pub must_sync: bool,
 }
 
-/// The memory that an append and each of its entries count for, besides their data.
+/// Estimated memory use of an append and of each entry, besides their data. It counts against the mailbox's capacity.
 const APPEND_OVERHEAD_BYTES: usize = 64;
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
@@ -46,12 +47,14 @@ impl Message for Append {
 pub enum Control {
     /// Writes a snapshot record and deletes the segments that are no longer needed.
     RecordSnapshot(walpb::Snapshot),
-    /// A vote waits for the appends up to this number, so they must not wait for the rate of syncs.
+    /// Writes the appends up to this number without waiting for the knob `syncs_per_second`. Raft sends this when a
+    /// vote cannot be sent until these appends are durable.
     Hurry(u64),
-    /// Writes have paused, so the space of deleted segments can be freed at once.
+    /// Frees the disk space of a deleted segment at once, instead of in small steps. Freeing can block the disk, so
+    /// this is sent only when writes have paused.
     Idle,
-    /// Writes and syncs all queued appends, and then drops the channel. The applier may have applied their entries, so
-    /// the store's last checkpoint must wait for this.
+    /// Writes and syncs all queued appends, and then drops the `StopSignal`. The store's last checkpoint must wait for
+    /// that signal, because the applier may have applied entries that are not synced yet.
     Stop(StopSignal),
 }
 

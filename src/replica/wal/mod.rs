@@ -6,9 +6,19 @@
 //! **Senders.** Raft sends each [`Append`], and gets a [`WalNotice`] when it is durable. The server sends
 //! [`Control::Stop`] after raft has stopped.
 //!
-//! **Limits.** Raft limits the bytes in the mailbox to the knob `unsynced_bytes`. A batch is written when it reaches
-//! 8 MiB. With the knob `syncs_per_second`, a batch waits for its sync and grows meanwhile. Full batches and snapshots
-//! do not wait, nor do the appends for which raft sends [`Control::Hurry`].
+//! **Limits.** A knob is a limit that operators can change at run time.
+//!
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | knob `unsynced_bytes`: appends in flight from raft | 64 MiB, less if memory is low | `kit/actor/knobs.rs` |
+//! | knob `syncs_per_second` | unlimited | `kit/actor/knobs.rs` |
+//! | longest delay by `syncs_per_second` | 1/5 of the election timeout | `server/lifecycle/start/pipeline.rs` |
+//! | capacity of the mailbox | 1 GiB | `MAILBOX_BYTES_MAX` in `messages` |
+//! | size at which a batch is written at once | 8 MiB | `BATCH_BYTES_MAX` in `core` |
+//! | size of a segment (one file of the log) | 64 MB | `SEGMENT_BYTES` in `options` |
+//!
+//! While `syncs_per_second` delays a batch, further appends join that batch. The knob does not delay full batches,
+//! snapshots, or the appends for which raft sends [`Control::Hurry`].
 //!
 //! **When the mailbox is full**, raft prepares no new appends, so the next append becomes larger. Nothing is dropped.
 //!

@@ -1,13 +1,14 @@
 //! The backlog of an HTTP/2 connection: the calls that its client has sent, and that this server has not read yet.
 //!
-//! **Its age.** A socket that was empty has no older calls than the first read after that. While it does not get empty,
-//! the server sends SETTINGS frames. The client acknowledges each of them behind the calls that it has queued, so all
-//! calls after an acknowledgement are younger than its frame. A distant, slow or paused client leaves the socket empty,
-//! and so has no backlog. Neither does the time count in which a client does not read, because the HTTP library then
-//! stops reading, too.
+//! **The age of the backlog.** If the socket was empty, its calls are no older than the next read. While the socket
+//! does not become empty, the server sends SETTINGS frames to measure the age. The client queues each acknowledgement
+//! behind the calls that it has already queued. So a call that follows an acknowledgement was sent after that SETTINGS
+//! frame. A distant, slow or paused client leaves the socket empty, and so has no backlog. The time in which a client
+//! does not read its responses is not counted either, because the HTTP library then stops reading its calls.
 //!
-//! **Turns.** A connection reads only so much before it writes, and before the others get their turn. While its calls
-//! wait, a turn has only a few calls, so that a quiet connection does not wait long for the busy ones.
+//! **Turns.** In one turn, a connection reads a limited number of bytes. Then it writes, and the other connections get
+//! their turn. While its calls wait, a turn reads only a few calls, so that a quiet connection does not wait long for
+//! the busy ones.
 //!
 //! **Backpressure.** Calls without a deadline are never shed. If they wait long in the socket, the server lowers
 //! SETTINGS_MAX_CONCURRENT_STREAMS. Calls then queue in the client, and renewals, cancellations and WINDOW_UPDATE
@@ -15,12 +16,12 @@
 //! not. It removes the limit when the client stays far below it. The server does not enforce the limit, so calls that
 //! are already in flight do not fail.
 //!
-//! The limit also delays the client's new watches and reads. A backlog in the socket delays them anyway, but a full
-//! gate for writes does not. So only waits in the socket count.
+//! The limit of streams also delays the client's new watches and reads. A backlog in the socket delays them anyway, but
+//! a full gate for writes does not. So only waits in the socket lower the limit, and waits at gates do not.
 //!
-//! Calls with a deadline must not expire in the client. So a connection that has lately used short timeouts gets no
-//! limit. With long ones, the limit lasts for at most half of the shortest timeout, and returns only after the backlog
-//! has gone.
+//! Calls with a deadline must not expire while they queue in the client. So a connection that has lately used short
+//! timeouts gets no limit of streams. With long timeouts, the limit lasts for at most half of the shortest timeout, and
+//! is set again only after the backlog has gone.
 
 use std::{
     collections::VecDeque,
@@ -33,22 +34,22 @@ const TURN_BYTES_MAX: usize = 16 << 10;
 const TURN_BYTES_MIN: usize = 1 << 10;
 /// The number of calls in a turn while calls wait.
 const TURN_CALLS: usize = 32;
-/// The server stops measuring if the client does not acknowledge so many frames.
+/// Limit on unacknowledged SETTINGS frames. At this limit, the server sends no more until the client acknowledges one.
 const UNACKNOWLEDGED_MAX: usize = 200;
 
 /// The limit of streams is adapted at this interval.
 pub(crate) const PERIOD: Duration = Duration::from_millis(500);
-/// The limit is halved if a call has waited at least this long.
+/// The limit of streams is halved if a call has waited at least this long in the socket.
 const HALVING_WAIT: Duration = Duration::from_millis(500);
-/// The limit is doubled if all calls have waited less than this.
+/// The limit of streams is doubled if all calls of a period have waited less than this in the socket.
 const DOUBLING_WAIT: Duration = Duration::from_millis(125);
 const STREAMS_MIN: u32 = 100;
-/// After a call with a timeout below this, its connection gets no limit for [`SHORT_TIMEOUT_MEMORY`].
+/// After a call with a timeout below this, its connection gets no limit of streams for [`SHORT_TIMEOUT_MEMORY`].
 const LONG_TIMEOUT: Duration = Duration::from_secs(8);
 const SHORT_TIMEOUT_MEMORY: Duration = Duration::from_secs(300);
-/// The limit is removed when it exceeds the number of calls in a period by this factor.
+/// The limit of streams is removed when it exceeds the number of calls in a period by this factor.
 const UNUSED_FACTOR: u32 = 8;
-/// Stands for no limit. Some clients read the value as a signed number.
+/// The limit of streams that means "no limit". It is not `u32::MAX`, because some clients read it as a signed number.
 const STREAMS_MAX: u32 = i32::MAX as u32;
 
 pub(crate) struct Backlog {
@@ -67,7 +68,8 @@ pub(crate) struct Backlog {
     had_waits: bool,
     /// The limit of streams for short calls. Long calls, such as watches, are added to it.
     limit: Option<u32>,
-    /// The last time without a limit and without long waits. No call has waited in the client for longer.
+    /// The last time at which there was no limit of streams, and no lasting backlog. A call that queues in the client
+    /// has waited at most since then.
     last_calm: Instant,
     last_short_timeout: Option<Instant>,
     /// The limit of `--max-concurrent-streams`.
@@ -108,13 +110,15 @@ impl Backlog {
         self.since
     }
 
-    /// `has_waits` tells whether calls have waited in the current period.
+    /// Sets how many bytes the connection may read before the other connections get their turn. `has_waits` tells
+    /// whether calls have waited in the current period.
     pub(crate) fn begin_turn(&mut self, has_waits: bool) {
         let last_turn = std::mem::take(&mut self.turn);
         if !has_waits && !self.had_waits {
             self.turn_bytes_max = TURN_BYTES_MAX;
         } else if last_turn.bytes > 0 {
-            // Calls are known only after they are read, so the limit is in bytes. The last turn gives their size.
+            // A turn should read `TURN_CALLS` calls, but calls can be counted only after they are read. So convert that
+            // number to bytes, with the average size of a call in the last turn.
             let bytes_of_turn_calls = TURN_CALLS * last_turn.bytes / last_turn.calls.max(1);
             self.turn_bytes_max = bytes_of_turn_calls.clamp(TURN_BYTES_MIN, TURN_BYTES_MAX);
         }
@@ -170,7 +174,7 @@ impl Backlog {
         if self.is_socket_empty {
             return false;
         }
-        // An old backlog needs fewer frames.
+        // The age need only be accurate to a sixteenth, so the interval between frames grows with the age.
         let age = now - self.since;
         let interval = LONG_WAIT.max(age / 16);
         let last_measured_at = match self.unacknowledged.back() {
@@ -188,7 +192,7 @@ impl Backlog {
         self.limit.is_some()
     }
 
-    /// Adapts the limit of streams. `open_calls` includes the long ones.
+    /// Adapts the limit of streams at the end of a period. `open_calls` includes long calls, such as watches.
     pub(crate) fn end_period(&mut self, now: Instant, load: LoadSample, open_calls: u32) {
         let has_lasting_waits = self.had_waits && load.longest_wait >= HALVING_WAIT;
         if self.limit.is_none() && !has_lasting_waits {
@@ -206,7 +210,8 @@ impl Backlog {
             self.limit = self.next_limit(load, open_calls);
         }
 
-        // Long calls keep their streams. If they counted towards the limit, they could leave none for short calls.
+        // Long calls, such as watches, keep their streams open. Add them to the limit, or they could leave no stream
+        // for short calls.
         let streams = match self.limit {
             Some(limit) => limit.saturating_add(load.long_calls),
             None => STREAMS_MAX,

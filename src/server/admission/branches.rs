@@ -1,9 +1,9 @@
-//! Predicts the branch of a transaction, so that a cheap one is not admitted at the cost of a long list that it does
-//! not run.
+//! Predicts which branch of a transaction will run. A transaction that runs a cheap branch then need not wait at the
+//! gates as if it ran its expensive one.
 //!
-//! The prediction evaluates the compares on the newest view. It is wrong if another write comes first, and a long
-//! branch then runs without having waited. So after a wrong prediction, all transactions count with their longer branch
-//! for a while.
+//! The prediction evaluates the compares on the newest view. It can be wrong if another write is applied first. The
+//! long branch then runs without having waited at the gates. So after a wrong prediction, predictions pause, and each
+//! transaction is admitted with the cost of its longer branch.
 
 use std::{
     sync::Arc,
@@ -26,7 +26,7 @@ use crate::node::{KeyRequest, LocalMember};
 /// The compares run on the thread of the connection, so they may visit only a few keys. If they need the disk, there is
 /// no prediction.
 const COMPARE_LIMITS: ReadLimits = ReadLimits { keys: 8, bytes: usize::MAX };
-/// After a wrong prediction, there is none for this multiple of the time that the transaction has taken.
+/// After a wrong prediction, predictions pause for the duration of the mispredicted transaction, times this factor.
 const PAUSE_FACTOR: u32 = 10;
 
 #[derive(Default)]

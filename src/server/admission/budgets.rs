@@ -35,7 +35,7 @@ pub(crate) async fn wait(delay: Duration) {
     }
 }
 
-/// Returns the owner, if a rate limit of it applies to this call.
+/// Returns the caller's owner, if the owner has a rate limit and the call is not exempt from it.
 fn limited_owner(caller: &Caller) -> Option<&Owner> {
     let owner = caller.owner.as_ref()?;
     if !caller.class.rules().owner_limits || owner.limits.is_unlimited() {
@@ -58,15 +58,15 @@ pub(crate) fn wait_max(local: &LocalMember, owner: &Owner) -> Duration {
     if is_limited { BUDGET_WAIT_MAX } else { Duration::ZERO }
 }
 
-/// Counts a request of `bytes` bytes towards the budget of its owner.
+/// Counts a request of `bytes` bytes towards the rate limit of its owner. Returns how long the request must wait.
 pub(crate) fn take_of_owner(local: &LocalMember, caller: &Caller, bytes: usize) -> Result<Duration, Error> {
     let Some(owner) = limited_owner(caller) else { return Ok(Duration::ZERO) };
     let delay = owner.limits.take(bytes, Instant::now()).map_err(|limit| refuse_owner(owner, limit))?;
     Ok(count_delay(local, delay))
 }
 
-/// Counts a request towards the rate limits of its prefixes. A transaction counts as one request for each prefix in
-/// both branches.
+/// Counts a request towards the rate limits of its prefixes, and returns how long it must wait. A transaction counts as
+/// one request for each prefix that either of its branches uses.
 pub(super) fn take_of_prefixes(
     local: &LocalMember,
     caller: &Caller,

@@ -6,14 +6,15 @@ use actd_client::pb::etcdserverpb::{
 
 use crate::node::KeyRequest;
 
-/// The kinds of calls. Each is exempt from more than the one before.
+/// The class of a call decides which parts of admission control it skips. Each variant skips more than the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Class {
     /// Reads and writes of keys, and grants of leases.
     Ordinary,
     /// The v2 API, and each step of a client's lock or election whose failure would leave a key behind.
     NeverShed,
-    /// The steps of our own locks and elections. A waiter must not be refused just when it gets the lock.
+    /// The steps of this server's Lock and Election services. They skip the rate limits of prefixes, because a waiter
+    /// must not be refused just when it gets the lock.
     Recipe,
     /// Revocations of leases, logins, administration, and the member's own requests. Some of them can end an overload.
     Maintenance,
@@ -25,11 +26,12 @@ pub(crate) enum Class {
 /// The parts of admission control that apply to a class.
 pub(crate) struct Rules {
     pub shedding: bool,
-    /// The rate limits of prefixes, and the wait of a large response for any rate limit.
+    /// Whether the rate limits of prefixes apply. Also decides whether a large response waits for the rate limits of
+    /// its owner and its prefixes.
     pub prefix_limits: bool,
     /// Whether the wait at a gate ends after the knob `gate_timeout`, if an operator has set it.
     pub gate_timeout: bool,
-    /// The rate limits of owners.
+    /// Whether the rate limit of the call's owner applies.
     pub owner_limits: bool,
 }
 
@@ -48,8 +50,9 @@ impl Class {
 
     pub(super) fn of_read(request: KeyRequest<'_>) -> Self {
         match request {
-            // A client that waits for a lock or an election finds the key before its own with such a range. If that
-            // fails, Go's `Campaign` does not resign, and leaves its key behind.
+            // A client that waits for a lock or an election finds its predecessor with a range of one key, sorted by
+            // create revision. Never shed this range: if it fails, Go's `Campaign` does not resign, and leaves its key
+            // behind.
             KeyRequest::Range(range) if range.limit == 1 && range.sort_target == SortTarget::Create as i32 => {
                 Self::NeverShed
             }
@@ -70,7 +73,8 @@ pub(super) fn released_key(request: KeyRequest<'_>) -> Option<&[u8]> {
 
 /// Returns the deletion of a transaction, if it is in the success branch, and neither branch has another write.
 fn only_deletion(txn: &TxnRequest) -> Option<&DeleteRangeRequest> {
-    // A client chooses the branch by its compares, so a write in the other one would escape load shedding.
+    // The failure branch must have no write. Otherwise a client could make its compares fail on purpose, and that write
+    // would escape load shedding as the release of a lock.
     if writes(&txn.failure).next().is_some() {
         return None;
     }

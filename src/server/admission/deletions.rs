@@ -1,9 +1,10 @@
 //! Refuses large deletions for which the disks have no room. A deletion adds a tombstone for each key, and only a later
 //! compaction frees space.
 //!
-//! Each member reports its [`DiskRoom`] to the others. A deletion passes if it fits on a quorum, together with those
-//! that are in progress on this member. This is an estimate, and the end of a lease is never refused. So the store also
-//! copes with changes that do not fit: see `Backlog::Overflow`.
+//! Each member reports its [`DiskRoom`] to the others. A deletion passes if its tombstones fit on a quorum, together
+//! with the tombstones of the other deletions in progress on this member. The check is only an estimate, and it never
+//! refuses the deletion of a lease's keys. So the store also copes with changes that do not fit: see
+//! `Backlog::Overflow`.
 
 use actd_control::guard;
 use actd_kit::actor::Permit;
@@ -18,11 +19,12 @@ use actd_store::{
 
 use crate::node::{Error, LocalMember};
 
-/// A deletion with tombstones up to this size always passes, or a full disk could never be freed. These are about 2,000
-/// keys.
+/// A deletion always passes if its tombstones have at most this size, which is about 2,000 keys. Otherwise a full disk
+/// could never be freed.
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
-/// Size limit for a write that is accepted on a full disk, so that a compaction can free tombstones.
+/// Size limit for a write that is accepted on a full disk after a large deletion. A compaction keeps the tombstones of
+/// the revision at which it compacts. The write creates a newer revision, and a compaction at that one frees them.
 const SMALL_WRITE_BYTES: u64 = 1 << 10;
 
 /// Returns the room on this member's disk. `None` if the disk cannot be read.
@@ -54,8 +56,9 @@ pub(super) fn reserve_tombstones(local: &LocalMember, cost: &Cost) -> Result<Opt
     Err(Error::NoRoomForDeletion { keys: cost.deleted_keys, keys_max })
 }
 
-/// Returns whether the newest revision is a large deletion and is compacted. A compaction keeps the tombstones of its
-/// own revision, so their space comes back only after another write.
+/// Returns whether the store is compacted at its newest revision, and that revision is a large deletion. A compaction
+/// keeps the tombstones of the revision at which it compacts. Freeing them needs a write, which creates a newer
+/// revision, and then another compaction.
 pub(crate) fn needs_write_to_compact(local: &LocalMember) -> bool {
     let view = &local.view().load().kv;
     if view.compact_revision < view.revision {
@@ -66,7 +69,8 @@ pub(crate) fn needs_write_to_compact(local: &LocalMember) -> bool {
     tombstones * bytes_per_tombstone(view, KeyRange::ALL) > SMALL_DELETION_BYTES
 }
 
-/// Returns whether a write of `bytes` passes although the disk is full. There may be no key left to delete instead.
+/// Returns whether a write of `bytes` passes although the disk is full, because only a newer revision lets a compaction
+/// free the last deletion's tombstones. A deletion would create a revision, too, but no key may be left to delete.
 pub(crate) fn may_write_to_compact(local: &LocalMember, bytes: u64) -> bool {
     bytes <= SMALL_WRITE_BYTES && needs_write_to_compact(local)
 }
@@ -107,22 +111,24 @@ fn room_for_deletion(local: &LocalMember, reserved: u64) -> u64 {
         let report = local.member_connections().report(voter.id);
         let free_bytes = match report.disk_room {
             Some(room) => free_bytes_now(room, used_now),
-            // etcd reports no room, nor does a member that cannot read its disk. Members mostly have equal disks.
+            // An etcd member sends no `disk_room`, nor does a member that cannot read its disk. Unless it reports a
+            // full disk, assume that it has as much room as this member, because members mostly have equal disks.
             None if report.is_disk_full => 0,
             None => own_free_bytes,
         };
         free_bytes_of_voters.push(free_bytes);
     }
 
-    // The voters with the most room form the quorum, and the last of them decides. If too few voters are connected,
-    // this member's own room decides.
+    // Take the quorum of the voters with the most room, and use the smallest room among them. If too few voters are
+    // connected, use this member's own room.
     let quorum = voter_count / 2 + 1;
     free_bytes_of_voters.sort_unstable_by(|a, b| b.cmp(a));
     let free_on_quorum = free_bytes_of_voters.get(quorum - 1).copied().unwrap_or(own_free_bytes);
     free_on_quorum.saturating_sub(reserved).max(SMALL_DELETION_BYTES)
 }
 
-/// A report of room is some seconds old, so this subtracts what was written since. `used_now` is the size of all rows.
+/// Estimates a member's free bytes now. Its report is some seconds old, so the rows that were written since are
+/// subtracted. `used_now` is the current size of all rows.
 fn free_bytes_now(reported: DiskRoom, used_now: u64) -> u64 {
     let written_since = used_now.saturating_sub(reported.used_bytes);
     reported.free_bytes.saturating_sub(written_since)

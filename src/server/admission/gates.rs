@@ -13,13 +13,16 @@ use crate::node::Handles;
 /// Limit on the writes in progress. It stays below the 5,000 entries that may wait for the applier (G-12), at which
 /// raft would refuse the proposals of all owners.
 pub(crate) const PROPOSALS_MAX: usize = 4_000;
-/// Limit on their work: the size of their entries, and what the applier does for them (`plan`). A new write waits for
-/// 10 to 40 ms of the applier's time. With fsyncs of 300 ms, there is still room for 5 MB of writes a second.
+/// Limit on the estimated work of the writes in progress, in bytes: the size of their entries, plus the applier's work
+/// for them (see `plan`). The applier needs 10 to 40 ms for this much, which bounds the wait of a new write. The limit
+/// is still high enough for 5 MB of writes a second when an fsync takes 300 ms.
 const PROPOSAL_WORK_BYTES_MAX: usize = 3 << 20;
-/// Limits on the proposals that cannot wait behind the others: checkpoints of leases, and changes of limits.
+/// Limits on urgent proposals, which must not wait behind the writes of clients: checkpoints of leases, and changes of
+/// limits.
 pub(crate) const URGENT_PROPOSALS_MAX: usize = 6_000;
 pub(crate) const URGENT_PROPOSAL_BYTES_MAX: usize = 64 << 20;
-/// Limit on the work of long writes in progress. It stands for about 100,000 small rows, or a tenth of a second.
+/// Limit on the estimated work, in bytes, of the long writes in progress. A write is long if it visits many keys or
+/// reads many bytes (see `plan`). The limit equals about 100,000 small rows, or 0.1 s of the applier's time.
 const LONG_WRITE_BYTES_MAX: usize = 64 << 20;
 /// Limit on linearizable reads that wait for a read round, in which the leader asks a quorum whether it still leads.
 /// The limit is high, because each read needs little memory.
@@ -27,8 +30,8 @@ pub(crate) const READS_MAX: usize = 20_000;
 /// Limit on the memory for long responses that are sent as a whole. A response that is larger than the limit is sent
 /// when no other long response is in memory.
 const WHOLE_ANSWERS_BYTES_MAX: usize = 64 << 20;
-/// Limit on the threads that compute hashes of all data. It applies separately to hashes for clients and to hashes for
-/// other members, so that neither must wait for the other.
+/// Limit on the threads that compute hashes of all data. Clients and other members each get this many threads, so that
+/// a hash for a client never delays a hash for a member, or the reverse.
 const HASH_THREADS_MAX: usize = 2;
 /// For gates that limit only the number or only the size of requests.
 const UNLIMITED: usize = usize::MAX;
@@ -61,7 +64,7 @@ pub struct Limits {
     /// Admits one revision at a time whose events do not fit into the memory for clients.
     pub large_revisions: Gate,
     pub reader: Arc<Reader>,
-    /// Limits the threads that search for the authors of changes.
+    /// Limits the threads that search for the authors of changes, that is, for the clients that have written them.
     pub authors: Gate,
     /// Limits the threads that compute hashes of all data for clients.
     pub client_hashes: Gate,

@@ -1,8 +1,9 @@
 //! Lets only one member at a time admit a write that needs much memory on all members, such as the deletion of a large
 //! prefix.
 //!
-//! A member admits a write by its own free memory, and does not know what the others are admitting. Two such writes
-//! could each fit, and together kill all members, again at each start.
+//! A member admits a write by its own free memory, and does not know what the other members are admitting. Two large
+//! writes could each fit alone, but together make all members run out of memory. Each restart would replay both writes,
+//! and run out of memory again.
 //!
 //! The lock is a lease with a fixed id. Only one grant succeeds, it changes no revision, it ends by itself if its
 //! holder dies, and etcd members understand it. When a member has applied its grant, it has applied all earlier large
@@ -19,7 +20,7 @@ use crate::node::{Caller, Error, LocalMember};
 /// The text `actdlock`. Clients see it as `616374646c6f636b`.
 const LEASE_ID: i64 = i64::from_be_bytes(*b"actdlock");
 
-/// Keep this until the write is proposed.
+/// The cluster-wide lock for one large write. Dropping it releases the lock, so keep it until the write is proposed.
 pub(super) struct LargeWriteLock {
     local: Arc<LocalMember>,
     /// The lease lives at least until then.
@@ -27,8 +28,9 @@ pub(super) struct LargeWriteLock {
 }
 
 impl LargeWriteLock {
-    /// Returns whether a write needs the lock. Without it, the writes of all members together must fit into the memory
-    /// that large requests leave free.
+    /// Returns whether a write needs the lock. Without the lock, each member could admit an equal write at the same
+    /// time. So the lock is needed if that many writes would not fit into the spare memory, which large requests must
+    /// leave free.
     pub(super) fn is_needed(local: &LocalMember, cost: &Cost) -> bool {
         let bytes = cost.replicated_memory_bytes();
         if bytes == 0 {
@@ -38,7 +40,8 @@ impl LargeWriteLock {
         members > 1 && bytes * members > local.limits().free_memory.spare_bytes()
     }
 
-    /// Returns `None` if the store is full. A full store grants no lease, but its deletions must still pass.
+    /// Waits for the lock. Returns `None` if the store is full: a full store grants no lease, but deletions must still
+    /// pass, so they go on without the lock.
     ///
     /// The grant is admitted like any write. That is a recursion, so this future must be boxed.
     pub(super) fn acquire<'a>(
@@ -51,7 +54,8 @@ impl LargeWriteLock {
     async fn wait_for_lease(local: &Arc<LocalMember>, caller: &Caller) -> Result<Option<Self>, Error> {
         let timeout = local.settings().request_timeout;
         let deadline = caller.deadline_within(timeout);
-        // The write waits for the memory of its response and for its admission, each for at most the timeout.
+        // The lease must last while the write waits twice: for the memory of its response, and then at the gates. Each
+        // wait takes at most `timeout`.
         let time_to_live = 2 * timeout;
         loop {
             // This time is taken before the grant, and the TTL is rounded up, so the lease outlives `held_until`.
@@ -72,11 +76,11 @@ impl LargeWriteLock {
 
 impl Drop for LargeWriteLock {
     fn drop(&mut self) {
-        // The lease may have expired. A revocation could then release the lock of another write.
+        // Do not revoke a lease that may have expired. Another write may hold the lock by now, and would lose it.
         if Instant::now() >= self.held_until {
             return;
         }
-        // If this fails, the lease expires.
+        // If the revocation fails, the lock is released when the lease expires.
         let _ = self.local.propose_without_waiting(None, LeaseRevokeRequest { id: LEASE_ID });
     }
 }

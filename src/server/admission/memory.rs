@@ -12,7 +12,8 @@ use actd_store::{
 use super::{large_write_lock::LargeWriteLock, plan::search_bytes};
 use crate::node::{Caller, Error, LocalMember};
 
-/// A deletion of so many keys passes even if the memory is short. Otherwise a full member could never be freed.
+/// A deletion of up to this many keys passes even if memory is short. Otherwise a member whose memory is full could
+/// never free any.
 const UNCHECKED_DELETED_KEYS_MAX: u64 = 1_000;
 
 /// Returns whether a write is large enough to need [`reserve`].
@@ -20,7 +21,8 @@ pub(super) fn must_reserve(cost: &Cost) -> bool {
     cost.memory_bytes > SMALL_REQUEST_BYTES || cost.new_row_bytes() >= LARGE_BYTES as u64
 }
 
-/// Waits for memory that other requests have reserved. Fails if the write cannot fit.
+/// Reserves the memory to apply a write. Waits while other requests have reserved it, and fails if the write cannot
+/// fit.
 pub(super) async fn reserve(
     local: &LocalMember,
     caller: &Caller,
@@ -28,14 +30,15 @@ pub(super) async fn reserve(
     cost: &Cost,
 ) -> Result<Reservation, Error> {
     let free_memory = &local.limits().free_memory;
-    // The backup holds the new rows as records, as a block, and compressed.
+    // The continuous backup holds three copies of the new rows: as records, as a block, and compressed.
     let backup_bytes = if local.backup().target.is_some() { 3 * cost.new_row_bytes() } else { 0 };
-    // Other members may use more memory at the moment, for example until they have flushed an earlier deletion.
+    // Add a margin for a very large write, because other members may have less free memory than this one, for example
+    // until they have flushed an earlier deletion.
     let margin_bytes = if LargeWriteLock::is_needed(local, cost) { free_memory.spare_bytes() } else { 0 };
     let bytes_bound = cost.memory_bytes + backup_bytes + margin_bytes;
 
-    // `try_reserve` lets small amounts pass without a check. But deleted keys stay in the index until a compaction, so
-    // a series of such deletions must stop before the memory is full.
+    // `try_reserve` lets small amounts pass without a check, so check medium-sized deletions here. Deleted keys stay in
+    // the index until a compaction, so a series of unchecked deletions could fill the memory.
     if cost.deleted_keys > UNCHECKED_DELETED_KEYS_MAX && bytes_bound <= SMALL_REQUEST_BYTES {
         free_memory.check_free(bytes_bound).map_err(Error::NoMemoryForWrite)?;
     }
@@ -48,7 +51,7 @@ pub(super) async fn reserve(
     let views = local.view().clone();
     let bytes_max = free_memory.limit();
     let estimate = move || exact_bytes(&request, &views.load_full().kv, bytes_max);
-    // That can take long, so it runs on a thread of the reader.
+    // The exact estimate can take long, so it runs on a thread of the reader.
     let reader = &local.limits().reader;
     let admitted = reader.enter(ReadKind::Search, caller.source(), search_bytes(cost) as usize).await?;
     let write_bytes = admitted.run(estimate).await?;

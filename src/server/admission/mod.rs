@@ -1,7 +1,8 @@
 //! Admission control: decides whether a call may begin its work, and when. A call that is refused here has had no
 //! effect.
 //!
-//! The applier cannot do this, because its results must not depend on this member's load, disk, memory or budgets.
+//! The applier cannot make these decisions: it must compute the same results on all members, whatever their load, disk,
+//! memory or budgets.
 //!
 //! # Each wait, in order
 //!
@@ -16,7 +17,7 @@
 //!
 //! | | a write | waits for | or is refused if | see |
 //! |---|---|---|---|---|
-//! | 5 | deletes very much in a cluster | such writes of other members | | [`large_write_lock`] |
+//! | 5 | deletes very much in a cluster | the large writes of other members | | [`large_write_lock`] |
 //! | 6 | has a large response | `answers_unread` or `answers_whole` | | [`responses`] |
 //! | 7 | any | | it is shed, if step 2 could not decide | [`shedding`] |
 //! | 8 | has `ignore_value` | the gate of each prefix with a quota | | [`mod@write`] |
@@ -26,15 +27,17 @@
 //! | 12 | adds keys or bytes | a quota that others have reserved | the prefix is full | [`mod@write`] |
 //! | 13 | deletes many keys | | no quorum has the disk space | [`deletions`] |
 //!
-//! Nothing overtakes a write after step 11, so the limits of steps 9 and 11 decide how long a quiet client waits. They
-//! are fixed amounts of work. They never follow the latency: a slower disk looks like a queue, but needs more writes in
-//! progress, not fewer.
+//! After step 11, writes are applied in order. So the limits of steps 9 and 11 decide how long a quiet client (one that
+//! sends little) waits behind busy ones. Both limits are fixed amounts of work, and do not shrink when the latency
+//! rises. A slower disk raises the latency too, but needs more writes in progress, not fewer.
 //!
-//! A **read** begins in [`admit_read`], and then waits at `reads` if it needs a read round. Most reads end there. The
-//! others can be shed again, and wait for the actor `reader` and for the memory of their response (`node::read`).
+//! A **read** begins in [`admit_read`]. A linearizable read then waits at the gate `reads` while the leader confirms
+//! that it still leads. Most reads wait for nothing else. Reads that are long or need the disk can be shed again, and
+//! wait for the actor `reader` and for the memory of their response (`node::read`).
 //!
-//! At each gate, owners take turns. A gate with 10,000 waiting calls refuses those of the greediest owner.
-//! [`Class`] says which calls are exempt from what.
+//! A **gate** is a semaphore that limits the number or the bytes of calls in progress. An **owner** is the client
+//! identity for which a call is counted. At each gate, owners take turns. A gate with 10,000 waiting calls refuses the
+//! calls of the greediest owner. [`Class`] says which calls are exempt from which step.
 //!
 //! etcd's own checks of a request, such as its size and the store's quota, are in `node`. The accounting of memory is
 //! in [`actd_kit::memory`] and [`actd_kit::web::clients`].
@@ -63,8 +66,9 @@ use shedding::Queue;
 
 use crate::node::{Caller, Error, KeyRequest, LocalMember};
 
-/// Takes a read of keys through steps 2 and 3, and returns the caller for its further steps. Step 4 follows when the
-/// read gets its view, as for all other reads.
+/// Applies load shedding and the rate limits of prefixes to a read of keys (steps 2 and 3 in the module's table).
+/// Returns the caller with its class set. The owner's rate limit (step 4) is applied later, when the read gets its view
+/// of the store.
 pub(crate) async fn admit_read<'a>(
     local: &LocalMember,
     caller: Cow<'a, Caller>,
@@ -75,7 +79,8 @@ pub(crate) async fn admit_read<'a>(
     // Each call copies this future several times. Boxing the rare steps keeps it small.
     if budgets::has_prefix_limits(local, &caller) {
         let permission = Box::pin(local.check_permission(&caller, |access| request.check_permission(access))).await;
-        // A caller without the permission must not use up the budgets of others. Its view will refuse it.
+        // A caller without the permission must not use up a prefix's budget, which others share. So skip the rate
+        // limit. The read is refused later, when its permission is checked again on the view that it reads.
         if permission.is_ok() {
             let delay = budgets::take_of_prefixes(local, &caller, request)?;
             budgets::wait(delay).await;

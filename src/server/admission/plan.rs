@@ -10,18 +10,21 @@ use actd_store::{
 use super::class::{self, Class};
 use crate::node::KeyRequest;
 
-/// The applier's work is measured in bytes: it needs a few milliseconds for each MiB. These are the bytes for a visited
-/// key, and for a row that is read, written or deleted.
+/// The applier's work is measured in bytes: 1 MiB of work takes it a few milliseconds. Visiting a key costs
+/// `KEY_WORK_BYTES`. Reading, writing or deleting a row costs `ROW_WORK_BYTES`.
 const KEY_WORK_BYTES: u64 = 32;
 const ROW_WORK_BYTES: u64 = 640;
-/// The work of a request that is not estimated, such as a compaction. No revocation counts as more.
+/// The work that is assumed for a request without an estimate, such as a compaction. The estimate for the revocation of
+/// a lease also stops at about this value.
 const UNKNOWN_WORK_BYTES: u64 = 32 << 10;
-/// At the gate `proposals`, the applier's work counts only with this fraction. A write keeps its permit during the
-/// fsync, so with more, a slow disk would carry far fewer rows than the applier can do.
+/// The applier's work for a write is divided by this number before it counts at the gate `proposals`. A write keeps its
+/// permit during the fsync, too. If its work counted in full, a member with a slow disk would admit far fewer rows than
+/// its applier can handle.
 const PROPOSALS_WORK_DIVISOR: u64 = 4;
-/// A write is long if the work for its keys and rows is more than this.
+/// A write is long, and waits at the gate `long_writes`, if the work to visit, read and delete its keys exceeds this.
 const SHORT_SEARCH_BYTES_MAX: u64 = 256 << 10;
-/// A write is also long if the rows that it reads are larger than this. The update of a single large value is not long.
+/// A write is long, and waits at the gate `long_writes`, if the rows that it reads are larger than this. The limit is
+/// high enough that the update of a single large value stays short.
 const SHORT_READ_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Clone, Copy)]
@@ -29,14 +32,15 @@ pub(super) struct Plan<'a> {
     pub class: Class,
     /// `None` if the write is not about keys, or if its caller lacks the permission.
     pub keys: Option<KeyRequest<'a>>,
-    /// Includes the size of the response. For a transaction, each number comes from the branch in which it is higher.
+    /// The estimated cost of the write, including the size of its response. For a transaction, each number comes from
+    /// the branch in which it is higher.
     pub cost: Cost,
     /// The applier's work that `cost` does not describe.
     other_work_bytes: u64,
 }
 
 impl<'a> Plan<'a> {
-    /// `logged` is `None` for a membership change.
+    /// Estimates a write on `view`. `logged` is `None` for a membership change.
     pub(super) fn of(view: &View, logged: Option<&'a LoggedRequest>) -> Self {
         let Some(logged) = logged else { return Self::without_keys(Class::Maintenance, UNKNOWN_WORK_BYTES) };
         let request = match &logged.request {
@@ -52,8 +56,9 @@ impl<'a> Plan<'a> {
             }
             _ => return Self::without_keys(Class::NeverShed, ROW_WORK_BYTES),
         };
-        // The applier will refuse a write without the permission at once. Its caller must learn nothing about the keys,
-        // neither from an error nor from a delay, and must not use up the budgets of others.
+        // Do not estimate a write whose caller lacks the permission: the applier will refuse it at once. An estimate
+        // could reveal something about the keys through an error or a delay, and would use up budgets that others
+        // share.
         if !view.is_permitted(logged) {
             return Self::without_keys(Class::Ordinary, ROW_WORK_BYTES);
         }
@@ -63,7 +68,7 @@ impl<'a> Plan<'a> {
             KeyRequest::Txn(txn) => Cost::of_txn(&view.kv, txn),
             KeyRequest::Range(_) => Cost::default(),
         };
-        // A lock whose release is shed would stay locked. A long write gets no such exemption.
+        // Never shed a write that may release a lock, or the lock would stay held. A long write can be shed even then.
         let is_exempt = may_release_lock(&view.kv, request) && long_work_bytes(&cost).is_none();
         let class = if is_exempt { Class::NeverShed } else { Class::Ordinary };
         Self { class, keys: Some(request), cost, other_work_bytes: 0 }
@@ -76,7 +81,8 @@ impl<'a> Plan<'a> {
     /// Returns the applier's work that counts at the gate `proposals`, if the write has this cost.
     pub(super) fn work_bytes(&self, cost: &Cost) -> u64 {
         let mut bytes = self.other_work_bytes + cost.puts * ROW_WORK_BYTES;
-        // The rest of a long write counts at `long_writes`. At `proposals`, it would leave no room for any other write.
+        // A long write's searches and reads count at the gate `long_writes` instead. At `proposals`, they would leave
+        // no room for any other write.
         if long_work_bytes(cost).is_none() {
             bytes += search_bytes(cost) + cost.read_bytes;
         }
@@ -100,12 +106,12 @@ fn revocation_work_bytes(view: &View, lease_id: i64) -> u64 {
     (1 + keys as u64) * ROW_WORK_BYTES
 }
 
-/// Returns whether a write only deletes one key, which may have a lease.
+/// Returns whether a write may release a lock: it deletes only one key, and that key has a lease or is unknown here.
 fn may_release_lock(view: &mvcc::View, request: KeyRequest<'_>) -> bool {
     let Some(key) = class::released_key(request) else { return false };
     match view.index.get(key, i64::MAX) {
         Some(row) => row.lease_bytes > 0,
-        // This member may be behind the one through which the key was put.
+        // The key may have been put with a lease through another member, and not be applied here yet.
         None => true,
     }
 }

@@ -11,7 +11,8 @@ use actd_kit::actor::{Knob, Stats, tuning::AUTO};
 
 use super::{Limits, gates::PROPOSALS_MAX};
 
-/// With fewer writes in progress, a member would spend most of its time on fsyncs and wake-ups.
+/// The knob always allows at least this many writes in progress. With fewer, a member would spend most of its time on
+/// fsyncs and wake-ups.
 const SLOTS_MIN: usize = 16;
 
 pub(crate) struct QueueDelay {
@@ -27,7 +28,8 @@ pub(crate) struct QueueDelay {
 struct Totals {
     applied_entries: u64,
     applier_time: Duration,
-    /// The time in which writes have waited because of `queue_delay`.
+    /// The time in which writes have waited for the gate's window: the limit on writes in progress that `queue_delay`
+    /// sets.
     window_wait: Duration,
     gate_waits: u64,
     gate_wait_time: Duration,
@@ -39,7 +41,8 @@ impl QueueDelay {
         Self { knob: raft.knob("queue_delay"), applier, last, entry_time: None }
     }
 
-    /// Sets the window of the gate, and reports the use of `queue_delay` and `gate_timeout`. Must run once a second.
+    /// Sets the window of the gate `proposals`, which is the number of writes that may be in progress. Also reports the
+    /// use of the knobs `queue_delay` and `gate_timeout`. Must run once a second.
     pub(crate) fn update(&mut self, limits: &Limits, applied_index: u64, now: Instant) {
         let gate = &limits.proposals;
         let new = Totals {
@@ -77,8 +80,8 @@ impl QueueDelay {
     }
 }
 
-/// Returns how many writes the applier can do in the delay. Never returns more than [`PROPOSALS_MAX`], even if the gate
-/// has more slots, which earlier releases allowed.
+/// Returns how many writes the applier can do in `delay_micros`. The result is at most [`PROPOSALS_MAX`], even if an
+/// operator has given the gate more slots, as earlier releases allowed.
 fn slots(delay_micros: u64, entry_time: Option<Duration>) -> usize {
     if delay_micros == AUTO {
         return PROPOSALS_MAX;

@@ -1,5 +1,5 @@
 //! Limits the memory for the responses to writes, which can contain ranges and previous values. The applier cannot wait
-//! for memory, so the write waits by an estimate:
+//! for memory. So a write waits before it is proposed, depending on the estimated size of its response:
 //!
 //! | response | waits |
 //! |---|---|
@@ -15,8 +15,8 @@ use actd_kit::actor::{LARGE_BYTES, Permit};
 use super::{Class, branches, budgets, plan::Plan};
 use crate::node::{Caller, Error, LocalMember};
 
-/// A request from this size on counts towards the memory of its connection. It must not wait for that memory, because
-/// it could wait for itself.
+/// A request of at least this size counts towards the memory of its connection. Its write must not wait until the
+/// connection uses less memory, because the request itself may be what keeps the use high.
 const COUNTED_REQUEST_BYTES: usize = 4_000;
 
 /// Returns whether the response to a write is longer than a single row can make it.
@@ -59,7 +59,8 @@ pub(super) async fn reserve(
 
 /// Returns the permit for a long response that is already in memory, or `None` if there is no room for it.
 pub(crate) async fn reserve_late(local: &LocalMember, caller: &Caller, bytes: usize) -> Option<Permit> {
-    // The response uses its memory already, so waiting behind others would save nothing.
+    // Try to skip the gate's queue. The response uses its memory already, so waiting behind other calls would save
+    // nothing.
     if let Some(permit) = local.limits().whole_answers.try_enter_ahead_of_queue(bytes) {
         return Some(permit);
     }
@@ -76,7 +77,8 @@ pub(crate) async fn reserve_late(local: &LocalMember, caller: &Caller, bytes: us
     reserve_whole(local, &priority_caller, with_encoding(bytes)).await.ok()
 }
 
-/// Waits at the gate `answers_whole`, at most for the request timeout. Reads use this, too.
+/// Reserves `bytes` for a long response to a write or a read. Waits at the gate `answers_whole`, at most for the
+/// request timeout.
 pub(crate) async fn reserve_whole(local: &LocalMember, caller: &Caller, bytes: usize) -> Result<Permit, Error> {
     let timeout = local.settings().request_timeout;
     let gate = &local.limits().whole_answers;

@@ -1,4 +1,5 @@
-//! Finds the quiet clients, which load shedding spares. They do not cause the overload, and gates let them go first.
+//! Finds the quiet clients: those that send at most half of their fair share of calls. Load shedding spares them,
+//! because they do not cause the overload, and gates let them go first.
 
 use std::collections::BTreeMap;
 
@@ -25,15 +26,17 @@ impl Shares {
         whole.calls += 1;
         for (id, weight) in levels {
             let part = whole.parts.entry(id).or_default();
-            // A new part has the weight 0, and an operator can change the weight of an owner.
+            // Update the part's weight at each call: a new part starts with 0, and an operator can change an owner's
+            // weight.
             debug_assert!(part.weight <= whole.parts_weight, "the sum of the weights includes each part");
             whole.parts_weight -= part.weight;
             whole.parts_weight += weight;
             part.weight = weight;
             part.calls += 1;
 
-            // The parts share only the calls that the member can answer: a share of all calls could be more than that.
-            // But they share at least a quarter, so that the quietest clients are spared while the member answers none.
+            // Compute fair shares from the calls that the member can answer. In an overload, a share of all arriving
+            // calls could alone exceed that capacity. But use at least a quarter of the arriving calls, so that the
+            // quietest clients are still spared while the member answers nothing.
             let shared_calls = capacity.clamp(whole.calls / 4, whole.calls);
             // The fair share is `shared_calls * weight / parts_weight`. The comparison avoids this division.
             if 2 * part.calls * whole.parts_weight <= shared_calls * weight {
@@ -44,7 +47,7 @@ impl Shares {
         is_quiet
     }
 
-    /// Halves all counts so many times, and forgets the parts without calls.
+    /// Halves all counts `times` times, and forgets the parts without calls.
     pub(super) fn halve(&mut self, times: u32) {
         self.calls = self.calls.unbounded_shr(times);
         for part in self.parts.values_mut() {

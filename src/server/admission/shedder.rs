@@ -1,7 +1,9 @@
-//! The rule of load shedding, as a plain core. Each [`Queue`](super::shedding::Queue) has a [`Shedder`].
+//! Decides which calls load shedding rejects, without any I/O. Each [`Queue`](super::shedding::Queue) has a
+//! [`Shedder`].
 //!
-//! If more arrives than fits, a queue grows until each call gets its turn just after its deadline. All work is then
-//! wasted. But a rejection does harm, too, because Go's client does not retry it. So shedding needs evidence.
+//! If more calls arrive than the member can answer, a queue grows until each call gets its turn just after its
+//! deadline. All work is then wasted. But a rejection does harm, too, because Go's client does not retry it. So calls
+//! are shed only if there is evidence of an overload.
 //!
 //! **The rule.** The wait of a new call is estimated: its age, plus the calls that wait divided by the answers of the
 //! last second. The call is rejected if that exceeds a third of its timeout, unless its client is quiet ([`Shares`]).
@@ -11,9 +13,9 @@
 //! A miss is evidence only against its own owner, because a client can fake one. And it counts only for calls with the
 //! same timeout or a shorter one.
 //!
-//! **The end.** Rejections cannot show that the load fits again, because a client that waits for each answer sends more
-//! when it is rejected. So shedding stops after [`ROUND_TIME`]. Until [`EVIDENCE_TIME`] after the last miss, another
-//! round begins when a wait reaches two thirds of the timeout.
+//! **The end.** While calls are rejected, the member cannot tell whether the load would fit again, because a client
+//! that waits for each answer sends more when it is rejected. So a round of shedding stops after [`ROUND_TIME`]. Until
+//! [`EVIDENCE_TIME`] after the last miss, another round begins when a wait reaches two thirds of the timeout.
 
 use std::{
     collections::BTreeMap,
@@ -24,17 +26,18 @@ use actd_kit::actor::{Source, stopwatch::LONG_WAIT};
 
 use super::shares::Shares;
 
-/// A queue that does not move for this time has stalled. For calls with long timeouts, it is a quarter of their
-/// timeout.
+/// A queue has stalled if it makes no progress for this time, or for a quarter of the call's timeout if that is longer.
 const STALL_TIME_MIN: Duration = Duration::from_millis(500);
-/// So many calls must miss their deadlines, and at least this percentage of the slow ones.
+/// Evidence of an overload needs at least `MISSES_MIN` recent calls that have missed their deadlines. They must also be
+/// at least `MISSED_PERCENT_MIN` percent of the slow calls, which took more than a third of their timeout.
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
 /// A queue has collapsed if more than this percentage of its slow calls miss their deadlines.
 const COLLAPSED_PERCENT_MIN: u64 = 80;
-/// Calls are rejected for this time after a miss, or after a wait of two thirds of the timeout.
+/// The length of a round of shedding. A round begins when calls miss their deadlines, and again when the expected wait
+/// of a call exceeds two thirds of its timeout.
 const ROUND_TIME: Duration = Duration::from_secs(5);
-/// A miss counts as evidence for this time.
+/// A missed deadline counts as evidence of an overload for this time.
 const EVIDENCE_TIME: Duration = Duration::from_secs(20);
 /// All counts are halved at this interval, so they stand for about the last second.
 const HALF_LIFE: Duration = Duration::from_millis(500);
@@ -59,12 +62,13 @@ pub(super) struct Call {
     pub source: Source,
     /// When its client has sent it.
     pub sent_at: Instant,
-    /// Begins at `sent_at`.
+    /// The time that the call may take, counted from `sent_at`.
     pub timeout: Duration,
 }
 
 impl Call {
-    /// Returns whether `wait` is longer than so many thirds of the timeout. A wait up to [`LONG_WAIT`] never is.
+    /// Returns whether `wait` is longer than `thirds` thirds of the timeout. Always false for a wait up to
+    /// [`LONG_WAIT`].
     fn exceeds_thirds(&self, wait: Duration, thirds: u32) -> bool {
         wait > LONG_WAIT.max(self.timeout * thirds / 3)
     }
@@ -81,7 +85,8 @@ pub(super) struct Shedder {
     last_progress: Instant,
     /// The end of the last stall, or of the last time without slow calls.
     moving_since: Instant,
-    /// The readings at the last two halvings.
+    /// The state of the queue at the last two times at which the counts were halved. The rate of answers is measured
+    /// from the older one.
     older_sample: Reading,
     newer_sample: Reading,
     /// The recent calls that were slow, and those of them that have missed their deadlines.
@@ -111,7 +116,8 @@ impl Shedder {
         }
     }
 
-    /// While this is false, no call is rejected, and arrivals need not be reported.
+    /// Returns whether there is evidence of an overload. Without evidence, no call is rejected, and new calls need not
+    /// be reported to the shedder.
     pub(super) fn has_evidence(&self) -> bool {
         !self.evidence.is_empty()
     }
@@ -176,8 +182,9 @@ impl Shedder {
 
     /// Returns the number of calls for which a new call must wait.
     fn calls_ahead(&self, reading: Reading) -> u64 {
-        // If nearly all calls fail, rejections do no harm. And calls that seem to be in service may be in a queue that
-        // we cannot count, such as that of a slow network link.
+        // If nearly all slow calls miss their deadlines, count the calls in service as waiting, too. They may be stuck
+        // in a queue that we cannot see, for example on a slow network link. The additional rejections do no harm,
+        // because those calls would fail anyway.
         let has_collapsed = 100 * self.misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
         if has_collapsed { reading.in_progress } else { reading.in_progress.saturating_sub(reading.in_service) }
     }
@@ -185,7 +192,7 @@ impl Shedder {
     /// Notes the progress of the queue. `timeout` is that of the call which arrives or ends.
     fn observe(&mut self, reading: Reading, timeout: Duration) {
         self.forget_old_counts(reading);
-        // This check comes first, because new progress would hide the stall that it ends.
+        // Check for a stall before recording new progress. Otherwise a stall that has just ended would go unnoticed.
         if self.is_stalled(reading.now, timeout) {
             self.moving_since = reading.now;
         }
@@ -234,7 +241,8 @@ struct Marks {
 
 impl Marks {
     fn mark(&mut self, call: &Call, until: Instant) {
-        // Equal calls arrive with slightly different timeouts, so round up by at most an eighth.
+        // Calls with the same timeout in the client arrive with slightly different ones. Round the timeout up by at
+        // most an eighth, so that one mark covers them all.
         let millis = call.timeout.as_millis() as u64 + 1;
         let step = 1 << millis.ilog2().saturating_sub(3);
         let rounded_timeout = Duration::from_millis(millis.next_multiple_of(step));

@@ -1,8 +1,8 @@
 //! Load shedding: rejects calls with a deadline on arrival while the member is overloaded. This module counts the calls
 //! of each [`Queue`], and asks that queue's [`Shedder`], which has the rule.
 //!
-//! A shedder is locked only for calls that were slow, and during an overload. With `gate_timeout=unlimited`, nothing is
-//! shed.
+//! A shedder's mutex is taken only for calls that were slow, and during an overload. With `gate_timeout=unlimited`,
+//! nothing is shed.
 
 use std::{
     borrow::Cow,
@@ -70,7 +70,8 @@ pub(crate) struct QueuedCall {
 #[derive(Clone, Copy)]
 struct WatchedCall {
     call: Call,
-    /// When its client stops waiting. For a write, the member's own timeout can end `call` earlier.
+    /// When the client stops waiting. For a write, `call.timeout` can end earlier, because the member's own request
+    /// timeout also limits it.
     client_deadline: Instant,
 }
 
@@ -105,7 +106,8 @@ impl Shedding {
     pub(crate) fn arrive(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<QueuedCall, Error> {
         let may_be_shed = caller.class.rules().shedding && caller.owner.is_some();
         let watched = if may_be_shed { self.watch(queue, caller) } else { None };
-        // `arrive_early` decides for these two queues. A second check would count the call twice in its client's share.
+        // For the queues `Gets` and `Writes`, `arrive_early` may have checked this call already. A second check would
+        // count the call twice in its client's share.
         let was_checked = caller.has_arrived && matches!(queue, Queue::Gets | Queue::Writes);
         if may_be_shed && !was_checked && self.is_overloaded(queue) {
             if let Some(WatchedCall { call, .. }) = watched {
@@ -133,11 +135,12 @@ impl Shedding {
         Ok(())
     }
 
-    /// Returns `None` for a call without a deadline.
+    /// Returns the send time and the timeout by which the shedder judges a call. `None` for a call without a deadline.
     fn watch(&self, queue: Queue, caller: &Caller) -> Option<WatchedCall> {
         let deadline = caller.deadline?;
         let now = Instant::now();
-        // The member's timer starts with the call. The client's has started earlier, with the same timeout.
+        // `deadline` was computed when the member read the call, so the time until then is the client's full timeout.
+        // The client's own timer started earlier, when it sent the call.
         let client_timeout = deadline.saturating_duration_since(now);
         let sent_at = now - caller.waited();
         let timeout = match queue {
@@ -184,9 +187,9 @@ fn used_slots(gate: &Gate) -> u64 {
     gate.slot_usage().used as u64
 }
 
-/// Decides about a call that has just been read from its socket, before it gets a task. Returns `None` if only its
-/// handler can decide. Otherwise the result must be dropped when the task starts, whose caller [has
-/// arrived](Caller::has_arrived).
+/// Applies load shedding to a call that has just been read from its socket, before a task is spawned for it. Returns
+/// `None` if only the call's handler can decide. Otherwise, drop the returned `QueuedCall` when the task starts, and
+/// mark the task's caller as [arrived](Caller::has_arrived).
 pub(crate) fn arrive_early(
     local: &LocalMember,
     caller: Caller,
@@ -195,14 +198,15 @@ pub(crate) fn arrive_early(
     let (queue, class) = match request {
         KeyRequest::Range(_) => (Queue::Gets, Class::of_read(request)),
         KeyRequest::Txn(txn) if txn::is_read_only(txn) => (Queue::Gets, Class::of_read(request)),
-        // This may release a lock. Its class depends on whether its key has a lease, which a caller without the
-        // permission must not learn. Only the handler checks permissions.
+        // This deletion may release a lock, and is then never shed. That depends on whether its key has a lease, which
+        // a caller without the permission must not learn. Only the handler checks permissions, so leave the decision to
+        // it.
         _ if class::released_key(request).is_some() => return Ok(None),
         _ => (Queue::Writes, Class::Ordinary),
     };
     let caller = classify(local, Cow::Owned(caller), Some(request), class);
     let mut queued = local.limits().shedding.arrive(queue, &caller)?;
-    // The handler reports how the call ends.
+    // The handler reports whether the call misses its deadline, so this early entry in the queue must not report it.
     queued.watched = None;
     Ok(Some(queued))
 }
@@ -221,14 +225,16 @@ impl Drop for QueuedCall {
         if let Some(WatchedCall { call, client_deadline }) = self.watched {
             let now = Instant::now();
             if call.is_slow(now) {
-                // A client cancels its call a little before the deadline that it has told us.
+                // A client cancels its call a little before the deadline that it has told us. So an unanswered call
+                // counts as a miss from 15/16 of its timeout on.
                 let deadline = if self.is_answered { client_deadline } else { call.sent_at + call.timeout * 15 / 16 };
                 let has_missed = now >= deadline;
                 self.shedding
                     .with_shedder(self.queue, |shedder, reading| shedder.on_slow_call(reading, call, has_missed));
             }
         }
-        // This comes last, so that the timeouts that empty a stalled queue do not look like progress.
+        // Leave the queue only after reporting to the shedder. The shedder takes an empty queue for one that moves, so
+        // timeouts that empty a stalled queue would otherwise look like progress.
         state.in_progress.fetch_sub(1, Relaxed);
     }
 }

@@ -23,12 +23,13 @@ use super::{
 };
 use crate::node::{Branches, Caller, Error, LocalMember};
 
-/// Interval at which a write checks whether others still reserve the rest of a quota.
+/// While other writes have reserved the rest of a prefix's quota, a waiting write retries its reservation at this
+/// interval.
 const RESERVATION_POLL: Duration = Duration::from_millis(5);
 
 /// The right to propose a write.
 pub(crate) struct Admitted {
-    /// Travels with the proposal.
+    /// The write's permit from the gate for proposals. It is passed to raft with the proposal.
     pub permit: Permit,
     /// When raft must stop waiting for the commit.
     pub deadline: Instant,
@@ -43,7 +44,8 @@ pub(crate) struct Held {
     memory: Reservation,
     lock: Option<LargeWriteLock>,
     queued: Option<QueuedCall>,
-    /// The result of its compares, if a transaction was admitted for only one of its branches.
+    /// The predicted result of a transaction's compares, if the transaction was admitted with the cost of only one
+    /// branch.
     predicted_success: Option<bool>,
 }
 
@@ -84,7 +86,7 @@ pub(crate) async fn admit(
         None => RequestKind::MemberChange,
     };
     let mut plan = Plan::of(&local.view().load(), logged);
-    // Operators need administration most when the member is overloaded.
+    // Give root's administration requests priority, because operators need them most when the member is overloaded.
     if kind.is_administration() {
         let is_root = Box::pin(local.check_permission(caller, |user| user.check_root())).await.is_ok();
         if is_root {
@@ -108,7 +110,8 @@ pub(crate) async fn admit(
     // write could wait for the lock while it has the memory that the holder of the lock needs.
     let needs_lock = LargeWriteLock::is_needed(local, &plan.cost);
     if needs_lock {
-        // The proposal for the lock must not change the stage of this call.
+        // Acquiring the lock proposes a lease grant. Run it outside this call's tracking of stages, so that the grant's
+        // progress is not recorded as the progress of this write.
         held.lock = stages::scope(None, LargeWriteLock::acquire(local, caller)).await?;
     }
     let has_large_response = plan.cost.response_bytes >= LARGE_BYTES as u64;
@@ -116,12 +119,13 @@ pub(crate) async fn admit(
         held.response = Box::pin(responses::reserve(local, caller, &plan, entry_bytes)).await?;
     }
     if needs_lock || has_large_response {
-        // A client can prolong these waits, and add keys to the ranges meanwhile. So the cost is estimated again.
+        // A client can prolong the waits for the lock and the response's memory, and meanwhile add keys to the write's
+        // ranges. So estimate the cost again.
         plan = Plan::of(&local.view().load(), logged);
     }
 
-    // A transaction may be admitted for the branch that it will probably run. This applies only to time and memory.
-    // Space is reserved for both branches.
+    // A transaction may be admitted with the cost of the branch that it will probably run. The prediction is used only
+    // for the applier's time and for memory. Quotas and disk space are reserved for both branches.
     let predicted = branches::predict(local, &plan);
     held.predicted_success = predicted.map(|branch| branch.succeeded);
     let likely_cost = match predicted {
@@ -145,8 +149,9 @@ pub(crate) async fn admit(
     if let Some(bytes) = long_work_bytes {
         let permit = waiter.enter(&limits.long_writes, bytes).await?;
         held.permits.push(permit);
-        // The wait at this gate can take seconds. If an operator has limited the owner meanwhile, that limit must be
-        // able to refuse the write. Its delay is skipped, because the write would block the gate while it sleeps.
+        // The wait at this gate can take seconds. If an operator has given the owner a rate limit meanwhile, apply the
+        // limit now, so that it can refuse the write. Ignore the delay that it returns, because the write would hold
+        // the gate while it sleeps.
         if !had_owner_limits {
             budgets::take_of_owner(local, caller, stored_bytes)?;
         }
@@ -171,7 +176,8 @@ pub(crate) async fn admit(
     // writes that still wait at a gate do not hold it.
     let work_bytes = stored_bytes + plan.work_bytes(&likely_cost) as usize;
     let permit = if kind == RequestKind::LimitChange {
-        // It must reach the other members even if this member's applier is stuck. It may be what ends the overload.
+        // A change of limits may be what ends an overload. It uses the gate for urgent proposals, so that it reaches
+        // the other members even if this member's applier is stuck.
         waiter.enter(&limits.urgent_proposals, entry_bytes).await?
     } else if plan.keys.is_some() && local.accounts().budgets.current().limits_sizes() {
         Box::pin(waiter.enter_within_quotas(&plan, work_bytes, held)).await?
@@ -192,7 +198,8 @@ struct Waiter<'a> {
 }
 
 impl Waiter<'_> {
-    /// A write that gets no permit is not proposed, and has no effect (D-16).
+    /// Takes a permit from `gate`, and waits for it if necessary. A write that gets no permit is not proposed, and has
+    /// no effect (D-16).
     async fn enter(&self, gate: &Gate, bytes: usize) -> Result<Permit, Error> {
         match gate.try_enter(bytes) {
             Some(permit) => Ok(permit),
@@ -224,7 +231,8 @@ impl Waiter<'_> {
         Arc::clone(&self.local.accounts().budgets.current())
     }
 
-    /// Enters the gate of each prefix with a quota below which the write copies values.
+    /// A put with `ignore_value` copies the key's current value. Each prefix with a quota has a gate for these copies.
+    /// Enters the gate of each prefix below which the write copies a value.
     async fn enter_copy_gates(&self, plan: &Plan<'_>, held: &mut Held) -> Result<(), Error> {
         let value_bytes_max = self.local.settings().max_request_bytes;
         for (prefix, gate) in self.budgets().copy_gates() {

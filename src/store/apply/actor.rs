@@ -39,7 +39,7 @@ use crate::{
     writer::StoreWriter,
 };
 
-/// What the applier tells the other parts of a member, and asks of them. Only [`Self::install`] may block.
+/// The calls that the applier makes to other parts of the member. Only [`Self::install`] may block.
 pub trait Outputs: Send {
     fn notify_raft(&self, notice: ApplyNotice);
 
@@ -57,7 +57,7 @@ pub trait Outputs: Send {
     /// Called with the new member list after each membership change, before raft is notified.
     fn on_members_changed(&self, members: &Members);
 
-    /// Called with [`Effects::first_request_id`], which becomes the identity of the cluster.
+    /// Called with [`Effects::first_request_id`]. This request id becomes the identity of the cluster.
     fn on_first_request(&self, request_id: u64);
 }
 
@@ -79,26 +79,31 @@ pub struct Wiring {
     pub clean_up: CleanUpSettings,
 }
 
-/// Interval at which the applier checks whether the store has room for changes again.
+/// While the store's memory for changes is full, the applier checks at this interval whether there is room again.
 const FULL_STORE_POLL: Duration = Duration::from_millis(2);
 
-/// After this much work, a batch is committed although more entries wait, so that its answers do not wait for them.
+/// Maximum time that the applier spends on the entries of one batch. It then commits the batch even if more entries are
+/// queued, so that the callers of the applied entries get their answers without further delay.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// The computation of a hash checks the knob `compaction_percent` after this much work.
+/// The thread that computes a compaction's hash works this long at a time. Between two steps, it sleeps if the knob
+/// `compaction_percent` requires a pause.
 const HASH_STEP: Duration = Duration::from_millis(1);
-/// After this time, a compaction ignores `compaction_percent`. Its hash must be complete before the next compaction,
-/// which Kubernetes requests every five minutes. Until then, the store also cannot free the disk space of old rows.
+/// A compaction that has run this long ignores the knob `compaction_percent` and runs at full speed. Its hash must be
+/// complete before the next compaction, which Kubernetes requests every five minutes. Also, the store cannot free the
+/// disk space of old rows until the hash is complete.
 const COMPACTION_DEADLINE: Duration = Duration::from_secs(180);
 
-/// Returns the fraction of a compaction's work that counts against `compaction_percent`. It is 1 for the first half of
-/// the time until the deadline, and then falls steadily to 0, so that the work does not suddenly take a whole core.
+/// Returns the fraction of a compaction's work that counts against the knob `compaction_percent`. `age` is how long the
+/// compaction has run. The fraction is 1 for the first half of `COMPACTION_DEADLINE`, and then falls steadily to 0. So
+/// a late compaction speeds up gradually, instead of suddenly taking a whole core.
 fn throttled_fraction(age: Duration) -> f64 {
     let fraction_of_deadline = age.div_duration_f64(COMPACTION_DEADLINE);
     (2.0 - 2.0 * fraction_of_deadline).clamp(0.0, 1.0)
 }
 
-/// Set if a compaction must free its space quickly, so that it ignores `compaction_percent`.
+/// A flag that the applier shares with the hash thread. It is set while a defragmentation waits or the quota is nearly
+/// used up. The compaction then ignores the knob `compaction_percent`, to free space quickly.
 type IsUrgent = Arc<AtomicBool>;
 
 /// Limits how fast obsolete rows are deleted after a compaction, so that requests are not delayed.
@@ -108,7 +113,8 @@ pub struct CleanUpSettings {
     pub keys: usize,
     /// Minimum pause between two clean-up steps.
     pub pause: Duration,
-    /// The knob `compaction_percent`. It applies while entries are applied.
+    /// The knob `compaction_percent`: the share of one core that a compaction may use. The limit applies only while new
+    /// entries arrive.
     pub share: Knob,
 }
 
@@ -132,7 +138,7 @@ pub trait Hub: Send {
     }
 }
 
-/// Records what the applier has changed and when, for backups. It never blocks.
+/// Records what the applier has changed and when, for backups. No function blocks.
 pub trait Recorder: Send {
     /// Returns whether [`Self::record`] needs the rows of the next commit.
     fn needs_rows(&self) -> bool;
@@ -191,7 +197,8 @@ fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) 
             let index = applied.load(Ordering::Relaxed);
             let is_applier_busy = index != last_applied;
             last_applied = index;
-            // The knob protects the writes of clients. While there are none, the job runs at full speed.
+            // The knob `compaction_percent` keeps client writes fast. Without writes, or if the compaction is urgent,
+            // the job runs at full speed.
             if is_applier_busy && !is_urgent.load(Ordering::Relaxed) {
                 share.spend_time(step_began, Instant::now(), throttled_fraction(began.elapsed()));
                 share.sleep();
@@ -213,7 +220,7 @@ pub struct ApplierActor {
     core: Applier,
     wiring: Wiring,
     answers: AnswerBatch,
-    /// They get a reply when no obsolete rows are left to delete.
+    /// The callers of `Control::Defragment`. They get a reply when no obsolete rows are left to delete.
     defragment_waiters: Vec<tokio::sync::oneshot::Sender<()>>,
     /// When the running compaction began.
     compacting_since: Option<Instant>,
@@ -222,14 +229,16 @@ pub struct ApplierActor {
     clean_up_paused_until: Option<Instant>,
     /// Whether entries were applied since the last clean-up step.
     is_busy: bool,
-    /// The time of the last turn, if the store's memory was full then. Entries wait meanwhile.
+    /// The time of the last turn, if the store's memory for changes was full in that turn. While this field is set, the
+    /// applier takes no entries from its mailbox.
     store_full_at: Option<Instant>,
-    /// Whether the last turn found that the store has room again. The queued entries then need another turn.
+    /// Whether the last turn found that the store's memory is no longer full. The actor then asks for another turn, to
+    /// apply the entries that are queued in its mailbox.
     has_resumed: bool,
     entry_timer: EntryTimer,
-    /// The time that the entries since the last commit have taken.
+    /// The time spent on applying the entries of the current batch.
     batch_time: Duration,
-    /// When raft sent the first of these entries.
+    /// When raft sent the first entry of the current batch to the applier.
     committed_at: Option<Instant>,
     apply_times: RequestDurations,
     /// Dropped together with this actor. The receiver of the channel then knows that the actor has ended.
@@ -277,7 +286,8 @@ fn queue_for_hubs<'a>(
         raft_term: view.applied_term,
         times,
     };
-    // Hubs must check new permissions at once, and release the views that keep compacted revisions in memory.
+    // A hub may sleep through changes of keys that it does not watch. Wake it for a new term, for new permissions,
+    // which it must check at once, and during a compaction, because its old view keeps compacted revisions in memory.
     let has_only_key_changes = view.auth.is_same(&old.auth)
         && view.applied_term == old.applied_term
         && view.kv.compact_revision == old.kv.compact_revision
@@ -323,7 +333,7 @@ impl ApplierActor {
         }
         self.committed_at.get_or_insert(sent_at);
 
-        // The core consumes the entry, so take what is needed afterwards.
+        // `core.apply` consumes the entry, so first take the fields that are needed after that call.
         let index = entry.index;
         let bytes = entry.data.len();
         let mut owner = None;
@@ -362,7 +372,8 @@ impl ApplierActor {
             }
         }
 
-        // Hubs read a large revision from the view of its batch, so that batch must end before a compaction can follow.
+        // A large revision deletes too many keys to list its changes, so the hubs read them from the view of this
+        // batch. End the batch now, so that a compaction in a later entry cannot become part of that view.
         if has_changed_keys && self.core.is_newest_revision_large() {
             self.commit_between_entries();
         }
@@ -378,7 +389,8 @@ impl ApplierActor {
     /// function runs at the beginning of a turn, and the previous turn ended with a commit.
     fn install(&mut self, snapshot: InstallSnapshot) {
         self.wiring.metrics.snapshot_installs_running.set(1);
-        // A list that is being sent may still need rows that the new store lacks.
+        // Pin the rows of the old store. A range response that is still being sent may need rows that the new store
+        // lacks.
         let old_rows = self.core.pin(&self.wiring.view.load());
         let mut core = match self.wiring.outputs.install(snapshot) {
             Ok(core) => core,
@@ -429,8 +441,8 @@ impl ApplierActor {
         let effects = match self.core.commit_and_copy(needs_rows) {
             Ok(Some(effects)) => effects,
             Ok(None) => return,
-            // This panic loses no acknowledged write, because the write-ahead log contains all of them. Those that are
-            // not in the store are applied again after a restart.
+            // This panic loses no acknowledged write, because the write-ahead log contains all of them. After a
+            // restart, the writes that are missing from the store are applied again.
             Err(e) => panic!("cannot write to the store: {e}"),
         };
         // The tokens are updated before the view is published. A caller with a new token waits until the view has
@@ -449,7 +461,8 @@ impl ApplierActor {
         }
         let old_view = self.wiring.view.load_full();
         if view.kv.compact_revision > old_view.kv.compact_revision {
-            // The clean-up begins only after this commit, so all rows of the old view still exist.
+            // Pin the old view for readers that still use it. All its rows still exist, because the compaction starts
+            // to delete rows only after this commit.
             let old_rows = self.core.pin(&old_view);
             self.wiring.view.publish_compaction(view.clone(), old_rows);
         } else {
@@ -472,7 +485,8 @@ impl ApplierActor {
             let rows = self.core.pin(&view);
             large_revision = Some(Arc::new(LargeRevision::new(view.kv.revision, rows)));
         }
-        // Queue the changes before the answers, so that one wake-up of a runtime serves its callers and its hub.
+        // Queue the changes for the hubs before sending the answers. A hub can share its runtime with callers, and one
+        // wake-up of that runtime then serves both.
         let hubs_to_wake =
             queue_for_hubs(&self.wiring.hubs, &old_view, &view, effects.changes, large_revision, committed_at);
         self.answers.send();
@@ -514,12 +528,14 @@ impl ApplierActor {
 
     /// Executes one clean-up step: deletes some obsolete rows, and starts the pause before the next step.
     fn clean_up(&mut self, now: Instant) {
-        // While checkpoints wait for a slow disk, the rest of the memory is for the writes of clients.
+        // Deletions occupy the store's memory until the next checkpoint, which a slow disk delays. Pause the deletions
+        // when that memory is half full, to leave room for client writes.
         if self.core.backlog() == Backlog::HalfFull {
             self.clean_up_paused_until = Some(now + FULL_STORE_POLL);
             return;
         }
-        // The key index cannot be saved during a clean-up, so the store writer gets the last view before it.
+        // The store writer saves the key index, but cannot use a view from the middle of a clean-up for that. So give
+        // it the last view from before the clean-up.
         if self.core.has_saveable_index() {
             self.wiring.store_writer.before_clean_up(self.wiring.view.load_full());
         }
@@ -537,7 +553,8 @@ impl ApplierActor {
 
         let CleanUpSettings { pause, share, .. } = &self.wiring.clean_up;
         let mut paused_until = if pause.is_zero() { None } else { Some(now + *pause) };
-        // The knob protects the writes of clients. While there are none, only the minimum pause applies.
+        // The knob `compaction_percent` keeps client writes fast. Without writes, or if the compaction is urgent, only
+        // the configured minimum pause applies.
         if is_busy && !self.is_urgent.load(Ordering::Relaxed) {
             let age = match self.compacting_since {
                 Some(since) => since.elapsed(),
@@ -661,7 +678,8 @@ impl Actor for ApplierActor {
     }
 
     fn next_wake(&self) -> Option<Instant> {
-        // No clean-up step runs while the store is full, so the end of its pause needs no turn.
+        // While the store's memory is full, wake only to check for room. No clean-up step can run then, so the end of
+        // the clean-up's pause does not matter.
         if let Some(last_turn) = self.store_full_at {
             return Some(last_turn + FULL_STORE_POLL);
         }

@@ -16,7 +16,7 @@ pub struct Alarms {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Alarm {
     member: u64,
-    /// An [`AlarmType`], which this release may not know.
+    /// The number of an [`AlarmType`]. It is kept as a number, because this release may not know the type.
     kind: i32,
 }
 

@@ -42,9 +42,10 @@ pub const APPLIED_TERM_KEY: &[u8] = b"term";
 /// The result of a request that cannot be refused and has no response.
 const DONE: Result<(), Error> = Ok(());
 
-/// Settings of the applier. As in etcd, some of them affect the results of entries. If all members run actd, such an
-/// entry has a [`Mark`] with the values of the proposing member, and these override the local ones. Otherwise all
-/// members must have the same values. They log a warning if the values differ (`peer::probe`).
+/// Settings of the applier. As in etcd, some settings affect the results of entries. If all members run actd, an entry
+/// that depends on settings carries a [`Mark`]: the settings of the proposing member, which override the local ones.
+/// Without marks, all members must have the same settings. Members log a warning if their settings differ
+/// (`peer::probe`).
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub member_id: u64,
@@ -66,12 +67,14 @@ pub struct Settings {
 pub struct Effects {
     pub answers: Vec<(ReplySender, Outcome)>,
     pub token_changes: Vec<TokenChange>,
-    /// The changes of keys in the order of their revisions, for the watch hubs. Those of large revisions are left out.
+    /// The changes of keys in the order of their revisions, for the watch hubs. The changes of a large revision (one
+    /// that deletes very many keys) are left out, to save memory.
     pub changes: Vec<Change>,
     /// Tells the lease expirer which leases were granted or revoked.
     pub lease_notices: Vec<LeaseNotice>,
     pub conf_changed: Option<ConfChanged>,
-    /// The id of the request with which the first member of a new or restored cluster has published its name.
+    /// Set if the batch contains the first request in which a member of a new or restored cluster publishes its name.
+    /// The value is the id of that request.
     pub first_request_id: Option<u64>,
     /// Whether the store is nearly full, so that a NOSPACE alarm must be requested.
     pub needs_space_alarm: bool,
@@ -111,7 +114,7 @@ pub struct Applier {
     stored_term: u64,
     effects: Effects,
     /// Callers that wait until a compaction has deleted all obsolete rows. While no client writes, they also wait for
-    /// its hash. Their permits limit how many can wait.
+    /// the compaction's hash. The list is bounded, because each caller holds a permit of admission control.
     compact_waiters: Vec<(ReplySender, Outcome)>,
     /// Whether the hash of a compaction was computed, but is not in a published view yet. If so, the next
     /// [`Applier::commit`] leads to a new view even if no entry was applied.
@@ -182,7 +185,7 @@ impl Applier {
         self.applied_index
     }
 
-    /// The revision after the entries that were applied so far, even if they are not committed to the store yet.
+    /// Returns the revision after all applied entries, including entries that are not committed to the store yet.
     pub(super) fn revision(&self) -> i64 {
         self.store.revision()
     }
@@ -212,7 +215,8 @@ impl Applier {
 
     /// Applies a committed entry. Returns `None` if it is empty, is a membership change, or was applied before.
     pub fn apply(&mut self, entry: CommittedEntry) -> Option<AppliedRequest> {
-        // This member's own requests are already decoded, and never nested deeply.
+        // Decoding a deeply nested request needs a large stack. Skip that precaution for this member's own requests:
+        // they are already decoded, and never nested deeply.
         if let Some(ticket) = &entry.ticket
             && ticket.request.is_some()
         {
@@ -249,8 +253,9 @@ impl Applier {
         Some(self.apply_request(entry, is_new_term))
     }
 
-    /// Handles an entry whose effect is already in the store. Raft dispatches such entries again after a restart, and a
-    /// snapshot can overtake them. The store does not have the result of the request, so a caller gets a timeout.
+    /// Handles an entry whose effect is already in the store. This happens when raft dispatches entries again after a
+    /// restart, or when a snapshot is installed while older entries are still queued. The store does not have the
+    /// result of the request, so a waiting caller gets a timeout.
     fn skip_applied_entry(&mut self, entry: CommittedEntry) {
         let answer = entry.ticket.map(|ticket| (ticket.reply, Err(Error::Timeout)));
         if entry.is_conf_change {
@@ -368,7 +373,8 @@ impl Applier {
                 set.outcome(DONE)
             }
             Request::LimitChange(change) => {
-                // The proposing member may have checked a password that has changed since.
+                // Refuse the change if users or roles have changed since the proposal. The proposing member may have
+                // checked a password that is no longer valid.
                 auth.check_unchanged(header.auth_revision)?;
                 Arc::make_mut(&mut self.limits).apply(&change, index);
                 batch.put(Bucket::Meta, LIMITS_KEY, self.limits.encode());
@@ -415,7 +421,8 @@ impl Applier {
     }
 
     fn apply_v2(&mut self, request: &v2::Request) -> Result<Option<Arc<v2::Event>>, v2::Error> {
-        // The first write is allowed only if all members support v2 keys. One may have been added since the proposal.
+        // The first write of a v2 key is allowed only if all members support v2 keys. Check the members again here,
+        // because a member may have been added since the proposal.
         let is_first = self.v2.index() == 0;
         if is_first && self.members.iter().any(|member| !request.supported_by.contains(&member.id)) {
             return Err(v2::Error::new(v2::ErrorCode::Raft, "the members have changed; try again"));
@@ -465,7 +472,7 @@ impl Applier {
         }
     }
 
-    /// Whether four fifths of the quota are used, so that space must be freed quickly.
+    /// Returns whether four fifths of the quota are used. A compaction must then free its space quickly.
     pub(crate) fn is_nearly_full(&self) -> bool {
         let Some(quota) = self.settings.quota_bytes else { return false };
         self.store.sizes().total >= quota / 5 * 4
@@ -502,7 +509,8 @@ impl Applier {
         grant: &pb::LeaseGrantRequest,
         mark: Option<Mark>,
     ) -> Result<pb::LeaseGrantResponse, Error> {
-        // With a mark, all members use the minimum TTL of the proposing member, and so grant the same TTL.
+        // A mark carries the minimum TTL of the proposing member. All members use that minimum instead of their own
+        // setting, so they all grant the same TTL.
         let granted = match mark {
             Some(mark) => self.leases.grant_exactly(grant.id, grant.ttl.max(mark.min_lease_ttl), &mut self.batch),
             None => self.leases.grant(grant.id, grant.ttl, &mut self.batch),
@@ -545,7 +553,8 @@ impl Applier {
         }
 
         let result = self.members.apply(member_change, self.settings.max_learners, &mut self.batch);
-        // Raft gets a notice in any case, but must not change its configuration after a refusal.
+        // Raft gets a notice in any case. If the membership change was refused, `change` stays `None`, so that raft
+        // keeps its configuration.
         let mut change = None;
         if result.is_ok() {
             let node_id = logged.node_id.unwrap_or(0);
@@ -576,8 +585,8 @@ impl Applier {
         }
     }
 
-    /// Returns the answers for all callers that still wait for a compaction. Must be called when another core replaces
-    /// this one.
+    /// Returns the answers for all callers that still wait for a compaction. Must be called when the core of a snapshot
+    /// replaces this core, or these callers would get no answer.
     pub(crate) fn into_answers(self) -> impl Iterator<Item = (ReplySender, Outcome)> {
         self.compact_waiters.into_iter()
     }
@@ -625,7 +634,8 @@ impl Applier {
     /// Like [`Self::commit`]. If `copies_batch` is set, the effects contain the written rows.
     pub(crate) fn commit_and_copy(&mut self, copies_batch: bool) -> Result<Option<Effects>, crate::storage::Error> {
         let (mut batch, changes) = self.store.take_batch();
-        // A large revision is left out of `changes`, so it cannot be checked here.
+        // Check that the changes end at the store's revision. Skip the check after a large revision (one that deletes
+        // very many keys), because `changes` leaves it out.
         if let Some(newest) = changes.last()
             && !self.store.is_newest_revision_large()
         {
@@ -661,8 +671,9 @@ impl Applier {
         if !batch.is_empty() {
             self.storage.commit(batch)?;
         }
-        // A restart must not forget a membership change. Its index may be recorded at once: raft dispatches such a
-        // change only when it is durable, and no later entries with it.
+        // Record the applied index now, so that a restart does not forget the membership change. This is safe because
+        // the log is durable up to this index: raft dispatches a membership change only when it is durable, and
+        // dispatches no later entries with it.
         if self.effects.conf_changed.is_some() && has_applied {
             self.storage.record_applied(self.applied_index)?;
         }
@@ -673,8 +684,8 @@ impl Applier {
         let mut effects = std::mem::take(&mut self.effects);
         effects.changes = changes;
         effects.counts = self.store.take_counts();
-        // While clients write, the computation of the hash pauses and can take long. The callers of a compaction then
-        // wait only until its obsolete rows are deleted.
+        // While clients write, the computation of a compaction's hash is throttled and can take long. So answer the
+        // callers of the compaction as soon as its obsolete rows are deleted, without waiting for the hash.
         let can_answer_without_hash = has_applied && !self.store.is_cleaning();
         if !self.store.is_compacting() || can_answer_without_hash {
             effects.answers.append(&mut self.compact_waiters);

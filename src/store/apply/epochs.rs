@@ -12,8 +12,10 @@
 //! Each epoch has a [`Link`] to the state from which it began. The links of all copies form a tree, in which the
 //! continuous backup finds out whether one state descends from another (`backup::ancestry`).
 //!
-//! etcd does not update these rows, and a restore changes the index. Both numbers are then unknown until the next
-//! published name. The old row still names an ancestor, so it becomes the parent of the next epoch.
+//! The store keeps both numbers in the row `EPOCH_KEY`, together with the log index to which they belong. The row
+//! becomes outdated if etcd applies entries to the store, because etcd does not update it, or if a restore changes the
+//! applied index. Both numbers are then unknown until a member publishes its name again. The outdated row still
+//! describes an earlier state of this store, so its epoch becomes the parent of the next epoch.
 
 use std::sync::Arc;
 
@@ -26,10 +28,10 @@ use crate::{
     storage::{Bucket, WriteBatch},
 };
 
-/// Number of links that a member remembers. The backup has the older ones.
+/// Number of links between epochs that a member remembers. The continuous backup has the older links.
 const LINKS_MAX: usize = 64;
 
-/// The state after the log entry `index`. This is the row [`EPOCH_KEY`].
+/// The epoch and the running hash after the log entry `index`. The store keeps them in the row [`EPOCH_KEY`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     pub index: u64,
@@ -44,7 +46,8 @@ impl LogState {
     }
 }
 
-/// All states of `epoch` descend from the state of `parent` at `parent_index`. `parent` is 0 if it is unknown.
+/// Records where an epoch began: all states of `epoch` descend from the state that the epoch `parent` had at the log
+/// index `parent_index`. `parent` is 0 if it is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
     pub epoch: u64,
@@ -54,16 +57,17 @@ pub struct Link {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Epochs {
-    /// The last state that is known.
+    /// The newest state whose epoch and running hash are known.
     last: LogState,
     /// Whether `last` is the state of the store, and not only an ancestor of it.
     is_current: bool,
-    /// From old to new.
+    /// The links of the most recent epochs to their parents, oldest first.
     pub links: Arc<[Link]>,
 }
 
 impl Epochs {
-    /// Takes the rows [`EPOCH_KEY`] and [`EPOCH_LINKS_KEY`] of a store.
+    /// Decodes the epochs of a store. `state` is the value of its row [`EPOCH_KEY`], and `links` is the value of its
+    /// row [`EPOCH_LINKS_KEY`].
     pub fn decode(state: Option<&[u8]>, links: Option<&[u8]>, applied_index: u64) -> Self {
         let last = LogState::decode(state.unwrap_or_default()).unwrap_or_default();
         let links = decode_triples(links.unwrap_or_default());
@@ -78,14 +82,16 @@ impl Epochs {
         if self.is_current { self.last } else { LogState::default() }
     }
 
-    /// Adds an entry in which a member publishes its name.
+    /// Restarts the running hash and begins a new epoch. Called for an entry in which a member publishes its name.
     pub(super) fn add_published_name(&mut self, entry: &CommittedEntry, batch: &mut WriteBatch) {
-        // This hash does not depend on the previous one, so members that do not know that one get the same result.
+        // Hash only this entry, without the previous running hash. Members that do not know the previous hash then get
+        // the same result as all other members.
         let hash = xxh3_64_with_seed(&entry.data, entry.index);
         self.begin_epoch(entry.index, hash, batch);
     }
 
-    /// Adds any other entry.
+    /// Adds an entry to the running hash. The first entry of a term and a membership change also begin a new epoch. For
+    /// an entry in which a member publishes its name, call `add_published_name` instead.
     pub(super) fn add(&mut self, entry: &CommittedEntry, is_new_term: bool, batch: &mut WriteBatch) {
         // The running hash stays unknown until the next published name.
         if !self.is_current {
@@ -115,7 +121,8 @@ impl Epochs {
         batch.put(Bucket::Meta, EPOCH_LINKS_KEY, row);
     }
 
-    /// Must be called for each batch that changes the applied index.
+    /// Writes the current epoch and running hash to `batch`, if they are known. Must be called for each batch that
+    /// changes the applied index.
     pub(super) fn write_state(&self, batch: &mut WriteBatch) {
         if self.is_current {
             let LogState { index, epoch, hash } = self.last;

@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug)]
 pub struct CommittedEntries {
     pub entries: Vec<CommittedEntry>,
-    /// When raft sent them.
+    /// When raft sent the entries to the applier.
     pub sent_at: Instant,
 }
 
@@ -40,7 +40,7 @@ pub enum Control {
     /// The random parts of simple tokens that have expired. The applier frees their memory.
     RemoveTokens(Vec<Arc<str>>),
     /// Tells the applier to stop. Queued entries are applied after the next start, and their callers get an error. The
-    /// applier drops this sender when it has ended, so that the other side can wait for the end.
+    /// applier drops the `StopSignal` when it has ended, so that the sender of this message can wait for the end.
     Stop(StopSignal),
 }
 

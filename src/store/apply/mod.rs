@@ -3,9 +3,18 @@
 //! It owns the key-value store, leases, users, alarms and members, and makes all writes to storage. It uses neither
 //! sockets nor raft-rs.
 //!
-//! Raft sends [`CommittedEntries`] to the data lane of its mailbox, which holds 1,024 such messages and up to 64 MiB.
-//! While it is full, raft dispatches no further entries, and new proposals wait. The applier also takes no entries
-//! while the store's memory is full. Snapshots, defragmentations and the stop arrive as [`Control`] messages.
+//! Raft sends [`CommittedEntries`] to the data lane of the applier's mailbox. While the mailbox is full, raft
+//! dispatches no further entries, and new proposals wait. The applier takes no entries while the store's memory for
+//! changes is full. Snapshots, defragmentations and the stop arrive as [`Control`] messages.
+//!
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | mailbox | 1,024 messages; 64 MiB, less if memory is scarce | `MAILBOX_*_MAX` in `actor.rs` |
+//! | time to apply one batch | 20 ms | `BATCH_TIME_MAX` in `actor.rs` |
+//! | knob `compaction_percent` | 10 % of one core while clients write | `src/kit/actor/knobs.rs` |
+//! | time for which a compaction is throttled | 180 s | `COMPACTION_DEADLINE` in `actor.rs` |
+//! | keys per clean-up step of a compaction | 200 | `--compaction-batch-limit` |
+//! | minimum pause between clean-up steps | none | `--compaction-sleep-interval` |
 //!
 //! The applier takes all queued entries at once: it applies them, commits one storage batch that includes the applied
 //! index and term, publishes a new view, sends the answers to the callers, and passes the changes to the watch hubs.

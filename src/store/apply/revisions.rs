@@ -1,12 +1,13 @@
 //! Remembers the revision after recent log entries, so that members can compare their revisions.
 //!
-//! The same entries lead to the same revision. But while clients write, two members are rarely at the same entry. So a
-//! member keeps three rings: for every entry, every 64th and every 4,096th. At any write rate, two members then have a
-//! recent entry in common. Only the applier writes to the rings.
+//! The same entries must lead to the same revision on all members. But while clients write, two members are rarely at
+//! the same entry. So a member keeps three ring buffers of revisions: after every entry, after every 64th entry and
+//! after every 4,096th entry. At any write rate, two members then have a recent entry in common. Only the applier
+//! writes to the rings.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// For each ring, the distance between the indexes of its entries.
+/// Ring `i` records the revision after each log entry whose index is a multiple of `STEPS[i]`.
 const STEPS: [u64; RINGS] = [1, 64, 4096];
 const RINGS: usize = 3;
 const SLOTS_PER_RING: usize = 256;
@@ -34,14 +35,15 @@ impl RevisionMarks {
         }
     }
 
-    /// Must be called when another store replaces this member's.
+    /// Forgets all recorded revisions. Must be called when a snapshot replaces this member's store.
     pub(super) fn clear(&self) {
         for slot in self.rings.as_flattened() {
             slot.clear();
         }
     }
 
-    /// Returns the newest mark of each ring up to the index `applied`, the newest first.
+    /// Returns the newest pair of index and revision from each ring, up to the index `applied`. The newest pair comes
+    /// first.
     pub fn newest(&self, applied: u64) -> Vec<RevisionMark> {
         let mut marks = Vec::new();
         for step in STEPS {
@@ -53,8 +55,9 @@ impl RevisionMarks {
         marks
     }
 
-    /// Returns another member's revision minus this member's, after the same entry. `marks` is the other's result of
-    /// [`Self::newest`]. Returns `None` if this member knows none of these entries.
+    /// Returns another member's revision minus this member's revision, both after the same log entry. `marks` is what
+    /// [`Self::newest`] returned on the other member. Returns `None` if this member has no revision for any entry in
+    /// `marks`.
     pub fn difference(&self, marks: &[RevisionMark]) -> Option<i32> {
         for &(index, other_revision) in marks {
             if let Some(own_revision) = self.revision_at(index) {

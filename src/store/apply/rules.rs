@@ -33,7 +33,7 @@ pub(crate) fn needs(request: &Request, access: &Access) -> Needs {
         Request::Txn(txn) => data_request(access.check_txn(txn), txn_cost(txn)),
         Request::DeleteRange(delete) => data_request(access.check_delete(delete), 0),
         Request::LeaseRevoke(revoke) => data_request(access.check_lease(revoke.id), 0),
-        // The member that has proposed these requests has checked the permission.
+        // The next three requests need no permission check here, because the proposing member has made it.
         Request::LeaseGrant(_) => data_request(Ok(()), LEASE_GRANT_COST),
         Request::V2(request) => data_request(Ok(()), request.cost()),
         Request::Compaction(_) => data_request(Ok(()), 0),

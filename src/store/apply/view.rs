@@ -34,7 +34,9 @@ pub struct View {
     pub applied_index: u64,
     pub applied_term: u64,
     pub epochs: Epochs,
-    /// The last entry since the start whose result may depend on this member's [`super::Settings`], or 0.
+    /// The index of the last entry whose result may depend on this member's [`super::Settings`], because the entry did
+    /// not carry the settings of its proposer. 0 if no such entry was applied since this member started or installed a
+    /// snapshot.
     pub last_unmarked_index: u64,
 }
 
@@ -78,7 +80,8 @@ pub struct ViewCell {
     v2_changed: Arc<Notify>,
     limits_changed: Arc<Notify>,
     next_compaction: Arc<ArcSwap<SetOnce<Compaction>>>,
-    /// The revisions after recent entries, including those between two views.
+    /// The store's revision after recent log entries, so that members can compare their revisions. It also covers
+    /// entries in the middle of a batch, which have no view of their own.
     pub revisions: Arc<RevisionMarks>,
     pub last_commit: Arc<LastCommit>,
 }
@@ -107,7 +110,8 @@ impl LastCommit {
     }
 }
 
-/// Keeps the rows that a compaction deletes, for readers that still need them. It is freed when no reader holds it.
+/// Keeps the rows that a compaction deletes, for readers that still need them. The rows are released when the last
+/// reader drops this value.
 pub struct Compaction {
     pub revision: i64,
     /// The last view without this compaction.
@@ -168,7 +172,8 @@ impl ViewCell {
         }
     }
 
-    /// Like [`Self::publish`], for a view with a new compaction. `before` has the rows of the current view.
+    /// Like [`Self::publish`], for a view with a new compaction. `before` keeps the rows of the view that is being
+    /// replaced, for its remaining readers.
     pub(super) fn publish_compaction(&self, view: Arc<View>, before: PinnedView) {
         let next = NextCompaction::default();
         let compaction =
@@ -190,7 +195,7 @@ impl ViewCell {
     /// Returns the current view if `condition` returns true for it. Otherwise waits until a view that meets the
     /// condition is published, and returns this view.
     pub async fn until(&self, condition: impl FnMut(&View) -> bool) -> Arc<View> {
-        /// Lowers the count again, also if the caller drops this future.
+        /// Decrements the number of subscribers when the wait ends, even if the caller drops the future.
         struct Subscription<'a> {
             count: &'a AtomicUsize,
         }
@@ -257,14 +262,16 @@ pub struct PublishedView {
     pub view: Arc<mvcc::View>,
     /// The changes in the order of their revisions.
     pub changes: Arc<[mvcc::change::Change]>,
-    /// Set if the revision of `view` is large. `changes` then end before it.
+    /// Set if the newest revision of `view` deletes too many keys to list its changes. `changes` then ends before that
+    /// revision, and the hubs read its changes through this field.
     pub large_revision: Option<Arc<LargeRevision>>,
     /// Term of the last applied entry. Watch responses contain it in their headers.
     pub raft_term: u64,
     pub times: Option<BatchTimes>,
 }
 
-/// When a batch of entries was committed and applied. The stages of its events begin here.
+/// When a batch of entries was committed and applied. The latency of the batch's watch events is measured from these
+/// times.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchTimes {
     pub committed_at: Instant,

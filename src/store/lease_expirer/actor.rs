@@ -27,12 +27,14 @@ use crate::lease::LeaseSet;
 const REQUESTS_MAX: usize = 10_000;
 /// How often the actor wakes while a deadline is near, or while renewals wait for the applier.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// If the next deadline is further away than this, the actor wakes only once a second. It may then miss a short stall,
-/// but such a stall expires no lease.
+/// A lease deadline within this time counts as near. While no deadline is near, the actor wakes only once a second. It
+/// may then miss a short stall, but no lease is close enough to its deadline to expire because of that stall.
 const NEAR_DEADLINE_MS: u64 = 3_000;
-/// With the knob `revocations_per_second`, leases are revoked in this many batches per second.
+/// If the knob `revocations_per_second` sets a rate, the actor spreads the revocations of each second over up to this
+/// many batches.
 const BATCHES_PER_SECOND: u64 = 200;
-/// Timeout of a [`Revoke`] effect. Its proposals time out earlier, unless the election timeout is very long.
+/// Timeout of a [`Revoke`] effect. It is only a safeguard: the effect's proposals have their own timeout, which is
+/// shorter unless the election timeout is very long.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Creates the mailbox of the lease expirer. The mailbox must exist before the actor: the `Node` sends requests to this
@@ -67,8 +69,8 @@ pub trait Host: Unpin + 'static {
     /// Proposes to replicate the remaining times of leases. Does nothing if this member is no longer the leader of
     /// `term`.
     ///
-    /// This is not an effect, because effects start later. A renewal that clears the checkpoint must follow it in the
-    /// log.
+    /// This is a direct call and not an effect of the actor, because an effect would start later. A renewal could then
+    /// propose to clear the checkpoint first, and the outdated checkpoint would follow it in the log and stay.
     fn checkpoint(&mut self, checkpoints: Vec<LeaseCheckpoint>, term: u64);
     /// Called when an expired lease was revoked. `delay` is the time since the lease's deadline, for metrics.
     fn record_revocation_delay(&mut self, _delay: Duration) {}
@@ -79,7 +81,7 @@ pub struct LeaseExpirerActor<H> {
     expirer: LeaseExpirer,
     /// The knob `revocations_per_second`.
     rate: Knob,
-    /// Until this time, expired leases wait for `rate`.
+    /// Set while the knob `revocations_per_second` delays revocations: the time at which they may continue.
     revoke_at: Option<Instant>,
     /// The last result of [`Host::leading_term`].
     term: Option<u64>,
@@ -116,7 +118,7 @@ impl<H: Host> LeaseExpirerActor<H> {
         let term = self.host.leading_term();
         if term != self.term {
             self.term = term;
-            // Even if this member leads again, another one may have renewed leases in between.
+            // Drop all deadlines, even if this member leads again. Another leader may have renewed leases in between.
             self.expirer.on_demoted();
             for (_, answers) in self.pending_renewals.drain() {
                 for answer in answers {
@@ -174,8 +176,9 @@ impl<H: Host> LeaseExpirerActor<H> {
         let _ = answer.send(result);
     }
 
-    /// Decides whether the handler must clear the checkpoint of a renewed lease. If not, lets handlers renew the lease
-    /// directly from now on. `had_checkpoint` is whether the core knew of a checkpoint.
+    /// Builds the answer to a successful renewal, which tells the API handler whether it must clear the lease's
+    /// checkpoint. If there is no checkpoint to clear, API handlers may renew the lease directly from now on, without a
+    /// message to this actor. `had_checkpoint` is whether the core knew of a checkpoint.
     fn finish_renewal(&mut self, id: i64, ttl: i64, had_checkpoint: bool) -> RenewalAnswer {
         // The core reports a checkpoint only once. If the view still contains one, clear it again, because an earlier
         // request to clear it may have failed.
@@ -190,7 +193,7 @@ impl<H: Host> LeaseExpirerActor<H> {
     }
 
     fn on_revoked(&mut self, id: i64, now: u64) {
-        // A lease that its client revokes before the deadline has no delay.
+        // Record the delay only for an expired lease. A client can also revoke its lease before the deadline.
         if let Some(remaining_ms) = self.expirer.remaining_ms(id, now)
             && remaining_ms < 0
         {
@@ -217,10 +220,11 @@ impl<H: Host> LeaseExpirerActor<H> {
     fn propose_revocations(&mut self, term: u64, turn: &mut Turn<Self>) {
         let now = self.elapsed_ms(turn.now);
         loop {
-            // Ask the knob only if a lease waits for it, because it counts the time as a wait.
+            // `rate.wait` does not block: it returns the time until which the rate limit delays revocations. Call it
+            // only if a lease is due, because the knob reports that delay in its statistics.
             self.revoke_at = if self.expirer.has_due_lease(now) { self.rate.wait(turn.now) } else { None };
             let is_throttled = self.revoke_at.is_some();
-            // Even with a count of 0, `take_expired` must run: it queues the revocations again that have timed out.
+            // Call `take_expired` even with a count of 0, because it also requeues revocations that have timed out.
             let count_max = if is_throttled { 0 } else { self.rate.value().div_ceil(BATCHES_PER_SECOND) };
             let ids = self.expirer.take_expired(now, count_max as usize);
             if ids.is_empty() {
@@ -241,7 +245,7 @@ impl<H: Host> LeaseExpirerActor<H> {
         }
     }
 
-    /// Returns whether the core has work within [`NEAR_DEADLINE_MS`].
+    /// Returns whether a lease deadline, a retry of a revocation or a checkpoint is due within [`NEAR_DEADLINE_MS`].
     fn is_deadline_near(&self, now: u64) -> bool {
         let Some(next_tick_at) = self.expirer.next_tick_at() else { return false };
         next_tick_at < now + NEAR_DEADLINE_MS
@@ -309,7 +313,8 @@ impl<H: Host> Actor for LeaseExpirerActor<H> {
             self.remove_renewals_of_disconnected_clients();
         }
 
-        // Extend the leases first. Otherwise those that clients could not renew during a stall would be revoked.
+        // Extend the leases before revoking any. Otherwise leases that clients could not renew during a stall would be
+        // revoked.
         self.extend_after_stall(turn.now);
         self.revoke_at = None;
         if let Some(term) = self.term {
@@ -319,7 +324,7 @@ impl<H: Host> Actor for LeaseExpirerActor<H> {
 
         let is_deadline_near = self.is_deadline_near(now);
         if !is_check_due {
-            // A near deadline ends the long pause between two checks.
+            // If a deadline has come near during the long pause between two stall checks, check again at once.
             let is_in_long_pause = self.stalls.expected_pause_ms > 0;
             if is_deadline_near && is_in_long_pause {
                 self.check_at = turn.now;
@@ -327,7 +332,7 @@ impl<H: Host> Actor for LeaseExpirerActor<H> {
         } else if is_deadline_near || is_applier_behind {
             self.check_at = turn.now + CHECK_INTERVAL;
         } else {
-            // Announce the long pause, or the next check would count it as a stall.
+            // Tell the stall detector about the long pause. Otherwise its next check would count the pause as a stall.
             self.stalls.expected_pause_ms = QUIET_INTERVAL.as_millis() as u64;
             self.check_at = turn.next_tick(QUIET_INTERVAL);
         }

@@ -86,7 +86,7 @@ impl Checkpoints {
     /// Returns the time at which [`Self::next_batch`] must be called again.
     pub(crate) fn next_tick_at(&self) -> Option<u64> {
         let &(check_at, _) = self.queue.first()?;
-        // If the proposals of this second are used up, a checkpoint that is due in it waits for the next second.
+        // If this second has reached its limit of checkpoint proposals, due checkpoints wait for the next second.
         let is_limit_reached = self.batches_in_second >= BATCHES_PER_SECOND_MAX;
         let next_second_at = (self.current_second + 1) * 1000;
         if is_limit_reached && check_at < next_second_at {

@@ -12,9 +12,10 @@
 //! 3. `revoking` contains at most `revoking_max` leases.
 //! 4. In a cluster, a new leader ends no lease before its remaining time and two election timeouts have passed.
 //!
-//! The reason for invariant 4: a partitioned leader renews leases for up to two election timeouts, and its successor
-//! may be elected at once. A new leader cannot rule this out, because a vote in its own election or the previous one
-//! may have been early. etcd adds only one election timeout, because its election takes the other one.
+//! The reason for invariant 4: a partitioned leader goes on renewing leases for up to two election timeouts, and its
+//! successor may be elected at once. A new leader must always assume this overlap, because a member may have voted
+//! before its election timeout had passed, in this election or in the previous one. etcd extends leases by only one
+//! election timeout, because another one has passed before its election begins.
 //!
 //! Leases are revoked in large batches, because small ones cost more CPU per lease. So [`LeaseExpirer::take_expired`]
 //! returns no leases while more than half of `revoking_max` revocations are in flight.
@@ -31,7 +32,8 @@ use crate::lease::{Deadline, LeaseSet, LeaseSummary, secs_to_ms};
 /// yet. At most a fifth of these entries may be revocations, so that other requests still succeed when many leases
 /// expire.
 pub const REVOKING_MAX: usize = 1_000;
-/// The `check_at` of an expired lease that is revoked before all others, regardless of `revocations_per_second`.
+/// The `check_at` that puts an expired lease at the front of the queue. It is used when a client tries to renew the
+/// lease and so waits for its revocation. The lease does not wait for the knob `revocations_per_second`.
 const AT_ONCE: u64 = 0;
 
 /// If there are at least this many leases, a new leader spreads their deadlines over time.
@@ -39,7 +41,7 @@ const SPREAD_LEASES_MIN: usize = 1_000;
 /// When deadlines are spread over time, at most this many leases expire in any one second.
 const SPREAD_LEASES_PER_SECOND_MAX: u64 = 750;
 
-/// The deadlines of all leases. It has none unless this member is the leader.
+/// Holds the deadlines of all leases while this member is the leader. On a follower, it is empty.
 #[derive(Debug)]
 pub struct LeaseExpirer {
     is_leader: bool,
@@ -69,7 +71,7 @@ struct Timer {
 
 impl Timer {
     fn new(deadline: u64, ttl: i64) -> Self {
-        Self { deadline, shared_deadline: None, ttl, state: TimerState::Queued(deadline) }
+        Self { deadline, shared_deadline: None, ttl, state: TimerState::Queued { check_at: deadline } }
     }
 
     /// Returns the deadline that is valid, including renewals by API handlers.
@@ -93,7 +95,8 @@ impl Timer {
     }
 }
 
-/// Views outlive the timer. Handlers must not go on renewing the lease in them after a revocation or a demotion.
+/// Disables direct renewals when the lease is revoked or this member loses the leadership. API handlers reach the
+/// shared deadline through views, which outlive the timer. Without this step, they could go on renewing the lease.
 impl Drop for Timer {
     fn drop(&mut self) {
         if let Some(shared_deadline) = &self.shared_deadline {
@@ -104,10 +107,10 @@ impl Drop for Timer {
 
 #[derive(Clone, Copy, Debug)]
 enum TimerState {
-    /// The lease waits in `queue`. The number is its `check_at`.
-    Queued(u64),
-    /// The lease is in `revoking`. The number is its `proposed_at`.
-    Revoking(u64),
+    /// The lease waits in `queue`. At `check_at`, the expirer checks whether it has expired.
+    Queued { check_at: u64 },
+    /// The lease is in `revoking`. Its revocation was proposed at `proposed_at`.
+    Revoking { proposed_at: u64 },
 }
 
 /// The result of an attempt to renew a lease.
@@ -157,7 +160,8 @@ impl LeaseExpirer {
         self.on_demoted();
         self.is_leader = true;
 
-        // A former leader may still renew leases for two election timeouts (invariant 4).
+        // A partitioned former leader may still renew leases for two election timeouts. Count the leases' time only
+        // from then on, so that no lease expires earlier than its client was promised (invariant 4).
         let may_overlap = has_other_voters && !sim::has(Bug::ShortLeaseExtension);
         self.overlap_end = if may_overlap { now + 2 * self.election_timeout_ms } else { 0 };
         // As in etcd, all leases get at least one more election timeout.
@@ -175,14 +179,15 @@ impl LeaseExpirer {
             self.checkpoints.insert(id, secs_to_ms(ttl), has_checkpoint, now);
         }
 
-        // All leases start again at the same time, so those with the same TTL would all expire at once.
+        // All leases restart at the same time, so leases with the same TTL would all expire at once. If there are many
+        // leases, spread their deadlines to avoid a burst of revocations.
         if deadlines.len() >= SPREAD_LEASES_MIN {
             spread_deadlines(&mut deadlines);
         }
         for (deadline, id) in &deadlines {
             let timer = self.timers.get_mut(id).expect("inserted above");
             timer.deadline = *deadline;
-            timer.state = TimerState::Queued(*deadline);
+            timer.state = TimerState::Queued { check_at: *deadline };
         }
         self.queue = deadlines.into_iter().collect();
         debug_assert_eq!(self.queue.len(), self.timers.len(), "a new leader queues each lease once");
@@ -216,11 +221,11 @@ impl LeaseExpirer {
 
     /// Must be called when a lease was revoked, or when its revocation has failed because the lease does not exist.
     pub(crate) fn on_revoked(&mut self, id: i64) {
-        // A follower has no timers, and the leader can be told twice.
+        // The timer may be missing: a follower has no timers, and the leader can learn of one revocation twice.
         let Some(timer) = self.timers.remove(&id) else { return };
         let was_listed = match timer.state {
-            TimerState::Queued(check_at) => self.queue.remove(&(check_at, id)),
-            TimerState::Revoking(proposed_at) => self.revoking.remove(&(proposed_at, id)),
+            TimerState::Queued { check_at } => self.queue.remove(&(check_at, id)),
+            TimerState::Revoking { proposed_at } => self.revoking.remove(&(proposed_at, id)),
         };
         debug_assert!(was_listed, "the state of a timer names its entry in `queue` or `revoking`");
         self.checkpoints.remove(id);
@@ -233,15 +238,17 @@ impl LeaseExpirer {
         }
         let Some(timer) = self.timers.get_mut(&id) else { return Renewal::Unknown };
         // A revocation that was proposed cannot be withdrawn.
-        let TimerState::Queued(check_at) = timer.state else { return Renewal::Expired };
+        let TimerState::Queued { check_at } = timer.state else { return Renewal::Expired };
         if timer.deadline() <= now {
-            // Revoke this lease first. Its client waits for that, and so do the other renewals on the same stream.
+            // Move the lease to the front of the queue. The client gets its answer only after the revocation, and the
+            // other renewals on the same stream wait behind that answer.
             self.queue.remove(&(check_at, id));
             self.queue_lease(id, AT_ONCE);
             return Renewal::Expired;
         }
 
-        // A former leader may renew the lease until `overlap_end`. Keep the part of the deadline that covers this.
+        // A former leader may renew the lease until `overlap_end`, and so promise it until `overlap_end` plus one TTL.
+        // This renewal must not move the deadline back before that time.
         let ttl_ms = secs_to_ms(timer.ttl);
         let overlap_deadline = timer.deadline.min(self.overlap_end + ttl_ms);
         timer.deadline = overlap_deadline.max(now + ttl_ms);
@@ -250,7 +257,7 @@ impl LeaseExpirer {
         if timer.deadline < check_at {
             self.queue.remove(&(check_at, id));
             self.queue.insert((timer.deadline, id));
-            timer.state = TimerState::Queued(timer.deadline);
+            timer.state = TimerState::Queued { check_at: timer.deadline };
         }
         let clear_checkpoint = self.checkpoints.on_renewed(id, now);
         Renewal::Renewed { ttl: timer.ttl, clear_checkpoint }
@@ -274,7 +281,7 @@ impl LeaseExpirer {
     pub(crate) fn on_stalled(&mut self, stalled_ms: u64, now: u64) {
         for timer in self.timers.values_mut() {
             // A revocation that was proposed cannot be withdrawn.
-            if matches!(timer.state, TimerState::Revoking(_)) {
+            if matches!(timer.state, TimerState::Revoking { .. }) {
                 continue;
             }
             let old_deadline = timer.deadline();
@@ -325,7 +332,7 @@ impl LeaseExpirer {
             let timer = self.timers.get_mut(&id).expect("every lease in `queue` has a timer");
             let has_expired = timer.disable_renewals_if_expired(now);
             if has_expired {
-                timer.state = TimerState::Revoking(now);
+                timer.state = TimerState::Revoking { proposed_at: now };
                 self.revoking.insert((now, id));
                 to_revoke.push(id);
             } else {
@@ -347,7 +354,8 @@ impl LeaseExpirer {
             && proposed_at + self.request_timeout_ms <= now
         {
             self.revoking.pop_first();
-            // With `now` instead of its deadline, a lease whose revocation always fails cannot hold up the others.
+            // Queue the lease at `now`, behind the other expired leases. At its old deadline, a lease whose revocation
+            // always fails would stay first and hold up the others.
             self.queue_lease(id, now);
         }
     }
@@ -359,8 +367,8 @@ impl LeaseExpirer {
         let remaining_seconds = |id: i64| {
             let timer = timers.get(&id)?;
             let seconds = timer.deadline().saturating_sub(now).div_ceil(1000) as i64;
-            // An expired lease gets no checkpoint, because 0 would mean the full TTL. A lease with its full TTL needs
-            // none.
+            // An expired lease gets no checkpoint, because a remaining time of 0 would mean the full TTL. A lease that
+            // still has its full TTL needs no checkpoint.
             if seconds == 0 || seconds >= timer.ttl {
                 return None;
             }
@@ -376,8 +384,9 @@ impl LeaseExpirer {
         [retry_at, self.next_check_at(), checkpoint_at].into_iter().flatten().min()
     }
 
-    /// Returns whether the next lease may have expired, and could be revoked now if the rate allows it. A lease that is
-    /// queued with [`AT_ONCE`] does not count, because it does not wait for the rate.
+    /// Returns whether the first queued lease may have expired, and could be revoked now if the knob
+    /// `revocations_per_second` allows it. A lease that is queued with [`AT_ONCE`] does not count, because it does not
+    /// wait for that knob.
     pub(crate) fn has_due_lease(&self, now: u64) -> bool {
         let Some(check_at) = self.next_check_at() else { return false };
         check_at != AT_ONCE && check_at <= now
@@ -392,7 +401,8 @@ impl LeaseExpirer {
         Some(check_at)
     }
 
-    /// Whether there is room for a new batch of revocations.
+    /// Returns whether a new batch of revocations may start. At least half of `revoking_max` must be free, because
+    /// small batches cost more CPU per lease.
     fn can_revoke(&self) -> bool {
         self.revoking.len() <= self.revoking_max / 2
     }
@@ -419,7 +429,7 @@ impl LeaseExpirer {
     /// Queues a lease that the caller has removed from `queue` or `revoking`.
     fn queue_lease(&mut self, id: i64, check_at: u64) {
         let timer = self.timers.get_mut(&id).expect("the caller has removed this lease from a queue");
-        timer.state = TimerState::Queued(check_at);
+        timer.state = TimerState::Queued { check_at };
         self.queue.insert((check_at, id));
     }
 }

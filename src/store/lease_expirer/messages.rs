@@ -14,7 +14,8 @@ pub enum LeaseMessage {
     List { answer: oneshot::Sender<Vec<i64>> },
     /// The result of [`super::Host::leading_term`] has changed.
     LeadershipChanged,
-    /// A [`super::Revoke`] has ended. The actor learns its results as notices.
+    /// A [`super::Revoke`] effect has ended. This message has no result: the applier reports each revoked lease with a
+    /// `LeaseNotice`.
     RevokeEnded,
 }
 

@@ -4,15 +4,22 @@
 //! (L-25). It does not change the [leases](crate::lease) themselves: it proposes a revocation, the applier executes it,
 //! and a notice comes back. The server checks the leadership, and forwards the requests of followers to the leader.
 //!
-//! Senders and limits:
-//! - API handlers send a [`LeaseMessage`] to the data lane, which holds 10,000 of them. If it is full, a renewal is
-//!   retried. After a renewal, the handler must check that the current view still contains the lease, because the lease
-//!   may have been revoked meanwhile.
-//! - The applier sends each [`LeaseNotice`] to the control lane, which has no limit.
-//! - At most [`REVOKING_MAX`] revocations are in flight, and the knob `revocations_per_second` limits their rate.
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | mailbox | 10,000 requests; no limit for notices | `REQUESTS_MAX` in `actor.rs` |
+//! | knob `revocations_per_second` | unlimited | `src/kit/actor/knobs.rs` |
+//! | revocations in flight | 1,000 | [`REVOKING_MAX`] in `core.rs` |
+//! | checkpoint proposals | 1,000 per second, of 1,000 leases each | `checkpoints.rs` |
+//! | extension of leases after one stall | 60 s | `STALL_MS_MAX` in `stalls.rs` |
 //!
-//! Most renewals need no message. After the first one, handlers extend the lease's [`Deadline`](crate::lease::Deadline)
-//! directly.
+//! Senders:
+//! - API handlers send a [`LeaseMessage`] to the data lane, and retry a renewal if the lane is full. After a renewal,
+//!   the handler must check that the current view still contains the lease, because the lease may have been revoked
+//!   meanwhile.
+//! - The applier sends each [`LeaseNotice`] to the control lane.
+//!
+//! Most renewals need no message. After the first renewal of a lease, API handlers extend its
+//! [`Deadline`](crate::lease::Deadline) directly.
 //!
 //! Files:
 //! - `messages.rs`: the messages of both lanes.

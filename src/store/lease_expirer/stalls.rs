@@ -1,15 +1,16 @@
 //! Detects stalls: periods in which the leader cannot answer renewals. All times are in milliseconds since the start.
 //!
-//! In a stall, either the process is paused (for example, its machine is suspended), or renewals need the applier and
-//! it is more than a second late. The lease expirer extends all leases by the length of the stall, but by at most a
-//! minute, and not beyond their full TTL. A slow disk alone is no stall: with FastLeaseKeepAlive (the default),
-//! renewals of known leases do not wait for an applier that is half a second late.
+//! A stall has one of two causes. Either the process is paused (for example, its machine is suspended), or renewals
+//! wait for the applier and the applier is more than a second late. The lease expirer extends all leases by the length
+//! of the stall, but by at most a minute, and not beyond their full TTL. A slow disk alone is no stall: with the
+//! feature gate FastLeaseKeepAlive (the default), renewals of known leases do not wait for an applier that is half a
+//! second late.
 
 use std::{collections::VecDeque, time::Duration};
 
-/// If the process stood still for at least this time, leases are extended by it. Shorter pauses are normal.
+/// Minimum length of a pause of the process that counts as a stall, and so extends leases. Shorter pauses are normal.
 const STALL_MS_MIN: u64 = 500;
-/// How long a call about a lease waits for the leader to apply committed entries.
+/// How long a lease request, such as a renewal, waits for the leader to apply committed entries.
 pub const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time by which one stall extends leases.
 const STALL_MS_MAX: u64 = 60_000;
@@ -27,9 +28,10 @@ pub(crate) struct Stalls {
     checked_at: u64,
     /// The stall time that [`Self::take`] has not returned yet.
     unreported_ms: u64,
-    /// The counted part of the current stall.
+    /// How much of the current stall has been counted so far. At most `STALL_MS_MAX`.
     counted_ms: u64,
-    /// The time from the last check to the next one, if that is longer than usual.
+    /// How long the actor plans to sleep after the last check, or 0 if it checks at its usual short interval. A planned
+    /// sleep alone is no stall.
     pub expected_pause_ms: u64,
     /// The commit indexes that are not applied yet, oldest first.
     commits: VecDeque<Commit>,
@@ -41,14 +43,15 @@ struct Commit {
 }
 
 impl Stalls {
-    /// Must be called regularly. A call that comes late shows a stall.
+    /// Checks for a stall, and adds its length to the time that `take` returns. Must be called regularly, because a
+    /// late call is taken as a sign that the process was paused.
     pub(crate) fn check(&mut self, now: u64, backlog: Option<Backlog>) {
         self.count_late_check(now);
         self.expected_pause_ms = 0;
         if self.is_applier_late(now, backlog) {
             self.count_until(now);
         } else {
-            // 0 would mean that there was no check yet.
+            // Store at least 1, because a `checked_at` of 0 means that there was no check yet.
             self.checked_at = now.max(1);
             self.counted_ms = 0;
         }
@@ -95,7 +98,8 @@ impl Stalls {
         }
 
         let is_overdue = |seen: &Commit| now - seen.first_seen_at > APPLY_TIMEOUT.as_millis() as u64;
-        // The newest overdue index is applied last, so the older ones are not needed.
+        // Keep only the newest overdue commit index. Entries are applied in order, so the applier stays late until it
+        // reaches that index, and the older indexes add no information.
         while let Some(second) = self.commits.get(1)
             && is_overdue(second)
         {

@@ -7,9 +7,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
-/// Time between two ticks if the schedule keeps a fixed number of revisions.
+/// Time between two calls of `Schedule::tick` in revision mode, which keeps a fixed number of revisions.
 const REVISION_MODE_TICK_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Number of ticks between two compactions if the schedule keeps each revision for a fixed time.
+/// Number of calls of `Schedule::tick` between two compactions in periodic mode, which keeps each revision for a fixed
+/// time.
 const TICKS_PER_COMPACTION: u32 = 10;
 
 /// Decides when automatic compactions happen.
@@ -38,8 +39,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the revision to compact to, or `None` if no compaction is due. Only the leader compacts. But all members
-    /// must call this function, so that a new leader knows the past revisions.
+    /// Returns the revision to compact to, or `None` if no compaction is due. Only the leader compacts. Followers must
+    /// call this function too: it records the past revisions, which a follower needs once it becomes leader.
     pub fn tick(&mut self, now: Duration, current_revision: i64, is_leader: bool) -> Option<i64> {
         match self {
             Self::Periodic(periodic) => periodic.tick(now, current_revision, is_leader),

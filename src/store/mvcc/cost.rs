@@ -1,9 +1,9 @@
-//! Estimates what a write causes beyond its own size. A request of a few bytes can read all keys, store large values
-//! again, or add a row for each key that it deletes.
+//! Estimates the work, memory and disk space that a write needs beyond its own size. A request of a few bytes can read
+//! all keys, store large values again, or add a row for each key that it deletes.
 //!
-//! The member that receives a write uses the estimate to admit it. No result of the applier depends on it. It comes
-//! from the key index alone, and is quick enough for the thread of a connection: large ranges are estimated from their
-//! totals.
+//! The member that receives a write uses the estimate for admission control. A wrong estimate never changes the result
+//! of a write. The estimate uses only the key index, and is quick enough for the thread of a connection: for a large
+//! range, it uses the totals of the range instead of visiting each key.
 
 use actd_client::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, compare::CompareTarget,
@@ -13,7 +13,8 @@ use actd_client::pb::etcdserverpb::{
 use super::{KeyRange, View, memory, range};
 use crate::storage::CHANGE_OVERHEAD_BYTES;
 
-/// The estimate of one request looks at no more than this number of keys in its ranges.
+/// Maximum number of keys whose row sizes the estimate of one request looks up one by one. A range that would exceed
+/// this number is estimated from its totals.
 const EXAMINED_KEYS_MAX: u64 = 1_000;
 /// The size of a record without its key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
@@ -22,19 +23,21 @@ const RECORD_OVERHEAD_BYTES: u64 = 48;
 pub struct Cost {
     /// Keys that the applier visits in the index.
     pub visited_keys: u64,
-    /// Rows that it reads from the store, and their size.
+    /// Number of rows that the applier reads from the store. `read_bytes` is their total size.
     pub read_rows: u64,
     pub read_bytes: u64,
     /// The size of the rows in the response.
     pub response_bytes: u64,
     pub puts: u64,
-    /// Puts with `ignore_value`, and the size of the rows that they store again.
+    /// Number of puts with `ignore_value`. Each stores the old value again; `copied_bytes` is the total size of those
+    /// rows.
     pub copied_values: u64,
     pub copied_bytes: u64,
     /// Deleted keys, and the disk space that a checkpoint requires for their tombstones.
     pub deleted_keys: u64,
     pub tombstone_bytes: u64,
-    /// An upper bound for the memory of all this. For a part of a large range, [`memory`] finds a much lower one.
+    /// An upper bound for the memory that the reads, the deletions and the response need. If the request reads only a
+    /// part of a large range, this bound is far too high; [`memory`] then computes a closer one.
     pub memory_bytes: u64,
 }
 
@@ -47,12 +50,14 @@ impl Cost {
         Estimator::new(view).delete(delete)
     }
 
-    /// Each number comes from the branch in which it is higher.
+    /// Returns the cost of a transaction without evaluating its compares. Each field is the higher of the values for
+    /// the success branch and the failure branch, plus the cost of the compares.
     pub fn of_txn(view: &View, txn: &TxnRequest) -> Self {
         Estimator::new(view).txn(txn)
     }
 
-    /// Returns the cost of a transaction if its compares have this result.
+    /// Returns the cost of a transaction that executes its success branch if `succeeded` is true, and its failure
+    /// branch otherwise.
     pub fn of_branch(view: &View, txn: &TxnRequest, succeeded: bool) -> Self {
         let mut estimator = Estimator::new(view);
         let operations = if succeeded { &txn.success } else { &txn.failure };
@@ -61,7 +66,8 @@ impl Cost {
         compares.plus(branch)
     }
 
-    /// Returns about how much memory each member needs to apply the write. That leaves out the response.
+    /// Estimates the memory that each member needs to apply the write. The response is not included, because only the
+    /// member that received the request builds it.
     pub fn replicated_memory_bytes(&self) -> u64 {
         self.deleted_keys * memory::DELETED_KEY_BYTES + self.new_row_bytes()
     }
@@ -101,7 +107,7 @@ pub fn row_bytes(view: &View, key: &[u8]) -> u64 {
 
 /// Returns the disk space that a checkpoint requires for the tombstone of an average key in `range`.
 pub fn bytes_per_tombstone(view: &View, range: KeyRange<'_>) -> u64 {
-    /// The tag and the length of the key.
+    /// Bytes that protobuf needs for the tag and the length of the key in a tombstone.
     const ENCODING_BYTES: u64 = 3;
     let sum = view.index.summary(range);
     let average_key_bytes = sum.key_bytes.div_ceil(sum.keys.max(1)) as u64;
@@ -113,7 +119,7 @@ pub fn bytes_per_tombstone(view: &View, range: KeyRange<'_>) -> u64 {
 struct Rows {
     count: u64,
     bytes: u64,
-    /// The size of the largest one. For a large range, only the average is known.
+    /// The size of the largest row. For a range that is estimated from its totals, this is the average size instead.
     largest_bytes: u64,
     /// An upper bound for `bytes`.
     bytes_max: u64,
@@ -153,7 +159,7 @@ impl Rows {
 struct Estimator<'a> {
     view: &'a View,
     examined_keys: u64,
-    /// The puts of the transaction so far. Its later ranges may return them.
+    /// The rows that the transaction has put so far. Later ranges of the same transaction may return these rows.
     written: Rows,
 }
 
@@ -255,8 +261,8 @@ impl<'a> Estimator<'a> {
         } else {
             returned.bytes + self.written.limited_to(limit).bytes
         };
-        // A sort by value reads the rows of all visited keys. The rows count even with `keys_only`, because an older
-        // row with a lease must still be read.
+        // A sort by value reads the rows of all visited keys; other requests read only the returned rows. Count these
+        // rows even with `keys_only`: the index lacks the lease of a key's older rows, so they may still be read.
         let read = if request.sort_target() == SortTarget::Value { visited } else { returned };
         let memory_bytes = returned.memory_bytes() + self.written.memory_bytes();
         Cost { visited_keys, response_bytes, memory_bytes, ..read.read_cost() }
@@ -271,7 +277,8 @@ impl<'a> Estimator<'a> {
         // If there are too many keys to look at each one, estimate from the totals of the range.
         if count > 1 && self.examined_keys + count > EXAMINED_KEYS_MAX {
             let sum = self.view.index.summary(range);
-            // The last row of a deleted key is a tombstone, which would lower the average.
+            // The newest row of a deleted key is a small tombstone. Do not count these rows, because they would lower
+            // the average size.
             let deleted_keys = sum.keys - sum.live_keys;
             let puts = sum.rows - deleted_keys;
             let average_bytes = sum.row_bytes / puts.max(1) as u64;

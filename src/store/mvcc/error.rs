@@ -23,7 +23,8 @@ pub enum Error {
     /// The read would exceed its limits, see [`ReadLimits`](super::range::ReadLimits).
     #[error("mvcc: the response is too long")]
     TooLong,
-    /// The read may use only rows in memory, but needs the disk. The caller must repeat it on another thread.
+    /// The read was restricted to rows in memory, but a row is only on disk. The caller must repeat the read on a
+    /// thread that may wait for the disk.
     #[error("mvcc: a row is not in memory")]
     NotInMemory,
     #[error(transparent)]

@@ -6,10 +6,10 @@ use super::{index::Index, prefix_sizes::large_prefixes};
 
 /// Number of samples that the caller must add per hour, at regular intervals.
 pub const SAMPLES_PER_HOUR: usize = 60;
-/// The growth of a prefix is unknown until there are this many samples. Over a shorter time, growth may just mean that
-/// the next compaction is due: clients such as Kubernetes compact every five minutes.
+/// Minimum number of samples (ten minutes) before the growth of a prefix is reported. Old revisions pile up between two
+/// compactions, so over a shorter time even a stable prefix seems to grow. Kubernetes compacts every five minutes.
 const SAMPLES_MIN: usize = 11;
-/// A prefix is included if it has at least `1 / PARTS` of all bytes.
+/// A sample includes a prefix only if the prefix has at least `1 / PARTS` of all bytes in the store.
 const PARTS: u64 = 100;
 
 /// The sizes of the largest prefixes during the last hour.
@@ -53,7 +53,8 @@ impl GrowthHistory {
         if highest_rate <= 0 {
             return None;
         }
-        // A prefix grows at least as fast as each of its children, unless other children shrink. So prefer longer ones.
+        // A parent prefix includes the growth of its children, so the highest rate usually belongs to a short prefix
+        // that says little. Return the longest prefix that has more than half of the highest rate.
         let main_causes = rates.into_iter().filter(|(_, rate)| *rate > highest_rate / 2);
         main_causes.max_by_key(|(prefix, _)| prefix.len())
     }

@@ -67,8 +67,9 @@ pub struct CompactionHashJob {
 }
 
 impl CompactionHashJob {
-    /// Computes the hash. This function reads all rows, so do not call it from a thread that serves requests. It calls
-    /// `after_row` for each step. It also checks that the index has the same keys and revisions as the rows.
+    /// Computes the hash, and checks that the key index has the same keys and revisions as the stored rows. Calls
+    /// `after_row` for each row of the index and each stored row. This function reads all rows, so do not call it from
+    /// a thread that serves requests.
     ///
     /// As in etcd, the result differs from that of [`compute_hash_kv`] if no key exists at the revision of the
     /// compaction.
@@ -76,8 +77,8 @@ impl CompactionHashJob {
         let mut obsolete_revisions =
             self.index.obsolete_revisions(self.compaction_revision, self.previous_compaction_revision);
 
-        // The digest of each row in the index is added, and that of each stored row is subtracted. If both have the
-        // same rows, in any order, the difference is 0.
+        // Compare the index with storage: add the digest of each row in the index to `difference`, and later subtract
+        // the digest of each stored row. If index and storage have the same rows, in any order, the result is 0.
         let mut difference = 0_u64;
         self.index.for_each(&mut |key, history| {
             for row in history.rows_up_to(self.compaction_revision) {
@@ -85,7 +86,8 @@ impl CompactionHashJob {
                 difference = difference.wrapping_add(digest(key, row.revision));
             }
         });
-        // This copy of the index keeps all nodes in memory that the clean-up replaces.
+        // Drop the job's copy of the index early. While the copy exists, the nodes that the clean-up replaces in the
+        // store's index cannot be freed.
         drop(self.index);
 
         if !self.removed_earlier.is_empty() {
@@ -177,7 +179,8 @@ pub fn compute_hash_kv_in_steps(
     }
     let mut revisions_in_hash = revisions_in_hash.into_iter().peekable();
     let rows = storage.snapshot();
-    // A compaction newer than the view may have deleted rows. It stores its revision first, so this check detects it.
+    // A compaction newer than the view may have deleted rows. A compaction stores its revision before it deletes any
+    // row, so comparing the revisions detects this case.
     if newest_compaction(storage)? > compact_revision {
         return Err(Error::ViewOutdated);
     }
@@ -188,7 +191,7 @@ pub fn compute_hash_kv_in_steps(
             after_step();
         }
         bytes += record.len() + 1024;
-        // The clean-up deletes no row above the compact revision, so all members have it.
+        // Hash every row above the compact revision. No clean-up deletes these rows, so all members have them.
         if rev.main > compact_revision {
             return true;
         }
@@ -229,7 +232,8 @@ fn hash_rows(
 pub const EPOCH_KEY: &[u8] = b"epoch";
 pub const EPOCH_LINKS_KEY: &[u8] = b"epoch_links";
 pub const LIMITS_KEY: &[u8] = b"limits";
-/// Keys of `Bucket::Meta` whose values may differ between members with the same state.
+/// Keys of `Bucket::Meta` that `hash_all_buckets` skips, because their values may differ between members with the same
+/// state.
 const LOCAL_META_KEYS: [&[u8]; 6] =
     [b"term", b"consistent_index", b"storageVersion", EPOCH_KEY, EPOCH_LINKS_KEY, LIMITS_KEY];
 

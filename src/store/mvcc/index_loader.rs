@@ -13,12 +13,13 @@ use bytes::Bytes;
 use super::{Revision, error::Error, index::Index, range::decode_key_value, store::row_bytes, view::Sizes};
 use crate::mvcc::key_revisions::Row;
 
-/// Number of rows that are sorted together. They need about 6 MiB.
+/// Maximum number of rows that the loader collects and sorts before it adds them to the index. A full batch needs about
+/// 6 MiB.
 fn batch_rows() -> usize {
     actd_kit::limit!(64 << 10, in_tests: 50)
 }
 
-/// Maximum total length of the keys that are sorted together.
+/// The loader also ends a batch when the keys of its rows reach this total length.
 const BATCH_KEY_BYTES: usize = 16 << 20;
 
 pub(super) struct IndexLoader {

@@ -93,12 +93,12 @@ enum StoredRows {
     /// A history with a single put. To save memory, some numbers have smaller types than in [`Row`].
     One {
         main: i64,
-        /// `main` minus the create revision, as the low bytes of a little-endian number. 32 bits could overflow within
-        /// days.
+        /// `main` minus the create revision, as the low five bytes of a little-endian number. Four bytes would be too
+        /// few: a busy store can write 2^32 revisions within days.
         age: [u8; AGE_BYTES],
         version: u32,
         sub: u16,
-        /// The low bytes of a little-endian number.
+        /// Size of the row key and the row value, as the low three bytes of a little-endian number.
         bytes: [u8; 3],
         lease_bytes: u8,
     },
@@ -109,7 +109,8 @@ enum StoredRows {
 struct Chunk {
     /// The rows of this chunk in ascending order. There is at least one. All are newer than the rows in `older_chunk`.
     rows: ChunkRows,
-    /// Total size of these rows. With it, the size of a long history is known without visiting all rows.
+    /// Total size of the rows in this chunk. The size of a long history is then a sum over its chunks, not over all its
+    /// rows.
     bytes: u64,
     older_chunk: Option<Arc<Chunk>>,
 }
@@ -256,8 +257,8 @@ impl History {
             StoredRows::Many(newest_chunk) => newest_chunk,
         };
 
-        // Chunks link only to older chunks, so a visit in ascending order needs a list of them. The newest chunk stays
-        // out of this list, so that a visit of recent rows allocates nothing.
+        // Chunks link only to older chunks, so collect them in a list to visit them oldest first. The newest chunk
+        // stays out of the list, so that a visit of recent rows allocates nothing.
         let mut older_chunks = Vec::new();
         for chunk in chunks(newest_chunk).skip(1) {
             if chunk.newest_row().revision.main < first {
@@ -299,7 +300,7 @@ impl History {
             return;
         }
 
-        // A view shares the chunk, and must not see the new row.
+        // A view shares the newest chunk and must not see the new row, so append the row to a copy of the chunk.
         let mut rows = Vec::with_capacity(newest_chunk.rows.len() + 1);
         rows.extend_from_slice(&newest_chunk.rows);
         rows.push(row);
@@ -358,7 +359,8 @@ impl History {
         true
     }
 
-    /// Returns the chunks whose rows a compaction at `compact_revision` need not visit, newest first.
+    /// Returns the chunks that a compaction at `compact_revision` can keep as they are, because all their rows are
+    /// newer than that revision. The newest chunk comes first.
     fn reusable_chunks(&self, compact_revision: i64) -> Vec<&Chunk> {
         let StoredRows::Many(newest_chunk) = &self.rows else { return Vec::new() };
         let mut reusable = Vec::new();
@@ -410,7 +412,8 @@ impl History {
         for rows in rows.chunks(chunk_rows_max()) {
             newest = Some(Chunk::new(rows.to_vec(), newest));
         }
-        // Each of these chunks still links to the rows before the compaction, so it needs a copy with a new link.
+        // Each of `newer_chunks` still links to the older chunks from before the compaction. Copy it, and link the copy
+        // to the rebuilt chunks.
         for chunk in newer_chunks.iter().rev() {
             newest = Some(Arc::new(Chunk { rows: chunk.rows.clone(), bytes: chunk.bytes, older_chunk: newest }));
         }

@@ -1,8 +1,9 @@
 //! A revision whose [`Change`]s would need too much memory, such as the deletion of a prefix with 20,000 keys.
 //!
-//! Neither the applier nor a watcher that catches up creates these changes all at once. Both pin a view instead. Its
-//! index has the key and the size of each change, so the size of the events is known before any row is read. Then the
-//! events are encoded one at a time.
+//! Neither the applier nor a watcher that catches up creates all changes of a large revision at once. Both pin a view
+//! instead, which keeps its rows readable after later compactions. The index of the view has the key and the size of
+//! each change, so the size of the watch events is known before any row is read. The events are then encoded one at a
+//! time.
 
 use actd_client::pb::record::RawKeyValue;
 use actd_kit::sim;
@@ -32,7 +33,7 @@ pub struct LargeRevision {
     pinned: PinnedView,
 }
 
-/// A change as the index knows it.
+/// A put or delete as the key index describes it: the key and the metadata of the row, without the value.
 #[derive(Clone, Copy)]
 pub(crate) struct IndexedChange<'a> {
     pub key: &'a [u8],
@@ -50,7 +51,7 @@ impl ChangesSize {
 }
 
 impl LargeRevision {
-    /// `pinned` must contain `revision`, and no compaction in it may have passed that revision.
+    /// The view in `pinned` must contain `revision`, and its compact revision must not be above `revision`.
     pub(crate) fn new(revision: i64, pinned: PinnedView) -> Self {
         debug_assert!(revision <= pinned.view.revision, "the view must contain the revision");
         debug_assert!(revision >= pinned.view.compact_revision, "the revision must not be compacted");
@@ -74,14 +75,14 @@ impl LargeRevision {
         });
     }
 
-    /// Returns the memory that [`Self::visit_in_order`] needs. That is 0 for the deletion of one range or of one lease,
-    /// which goes through its keys in ascending order.
+    /// Returns the memory that [`Self::visit_in_order`] needs to sort the changes of `range`. Returns 0 if the changes
+    /// were made in key order and need no sort, as in the deletion of one range or of the keys of one lease.
     pub(crate) fn bytes_to_sort(&self, range: KeyRange<'_>) -> usize {
         let mut bytes = 0;
         let mut last_sub = -1;
         let mut is_sorted = true;
         self.visit_by_key(range, |IndexedChange { key, row }| {
-            // The list may grow to twice its length.
+            // Count each entry twice, because the capacity of a growing `Vec` can be twice its length.
             bytes += 2 * size_of::<(Row, Vec<u8>)>() + key.len();
             is_sorted &= last_sub < row.revision.sub;
             last_sub = row.revision.sub;
@@ -89,7 +90,7 @@ impl LargeRevision {
         if is_sorted { 0 } else { bytes }
     }
 
-    /// Calls `visit` for each change of `range`, in the order in which they were made, until it fails.
+    /// Calls `visit` for each change of `range`, in the order in which the changes were made. Stops at the first error.
     pub(crate) fn visit_in_order(
         &self,
         range: KeyRange<'_>,
@@ -115,7 +116,8 @@ impl LargeRevision {
         result
     }
 
-    /// See [`Change::kv`].
+    /// Returns the record that watchers receive for `change`, as in [`Change::kv`]. Reads the row if the change is a
+    /// put.
     pub(crate) fn record(&self, change: IndexedChange<'_>) -> Result<RawKeyValue, Error> {
         if change.row.tombstone {
             return Ok(tombstone_record(Bytes::copy_from_slice(change.key), self.revision));
@@ -123,7 +125,8 @@ impl LargeRevision {
         self.pinned.row(WantedRow::new(change.key, change.row.revision))
     }
 
-    /// See [`Change::prev`].
+    /// Returns the row that the key had before this revision, as in [`Change::prev`]. Returns `None` if this revision
+    /// created the key, or if a compaction may have deleted the row.
     pub(crate) fn previous_row(&self, change: IndexedChange<'_>) -> Option<PrevRow> {
         let view = &self.pinned.view;
         let creates_key = change.row.created == self.revision;

@@ -1,8 +1,8 @@
 //! Estimates the memory that a request needs, from the key index alone. The member that receives the request refuses it
-//! if that memory is not free. No result of the applier depends on these estimates.
+//! if not enough memory is free. A wrong estimate never changes the result of a write.
 //!
-//! [`Cost`](super::cost::Cost) has a quick upper bound for writes. The functions here visit each key, so they run on
-//! the reader.
+//! [`Cost`](super::cost::Cost) has a quick upper bound for writes. The estimates here are closer but slower, because
+//! they visit each key. So they run in the reader actor.
 
 use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
@@ -10,17 +10,20 @@ use actd_client::pb::etcdserverpb::{
 
 use super::{KeyRange, KeySet, Revision, View, cost, range};
 
-/// What a deletion needs for each key, besides the key itself: two rows in the index, a copy of its leaf, and the
-/// tombstone.
+/// Memory that a deletion needs for each key, besides the key itself: two rows in the index, the key's share of a
+/// copied index leaf, and the tombstone.
 pub(super) const DELETED_KEY_BYTES: u64 = 300;
-/// While a row is read, it is in several lists.
+/// Memory for bookkeeping per row while a range is read. The read keeps an entry for the row in several temporary
+/// lists.
 const LISTED_ROW_BYTES: usize = 224;
-/// A smaller row is copied when its response is encoded. A larger one is shared.
+/// A row of at least this size is shared with the encoded response. A smaller row is copied, and so needs its memory
+/// twice.
 const SHARED_ROW_BYTES_MIN: usize = 1 << 10;
 /// The size of a row without its key and value.
 const ROW_OVERHEAD_BYTES: usize = 64;
 
-/// The memory of the rows of a response, by the power of two of their sizes.
+/// Adds up the memory that the rows of a response need. Rows are grouped into size classes, one for each power of two,
+/// so that the memory of the largest rows can be estimated without a list of all rows.
 pub(super) struct RowMemory {
     classes: [SizeClass; usize::BITS as usize],
 }
@@ -41,7 +44,8 @@ impl Default for RowMemory {
 impl RowMemory {
     pub(super) fn add(&mut self, row_bytes: usize) {
         let copied_bytes = if row_bytes < SHARED_ROW_BYTES_MIN { row_bytes + size_of::<bytes::Bytes>() } else { 0 };
-        // The lists are freed before the copy is made, so only the larger of the two counts.
+        // The read frees its temporary lists before the encoding copies the row. So count the list entries or the copy,
+        // whichever is larger.
         let extra_bytes = copied_bytes.max(LISTED_ROW_BYTES);
         let bytes = with_rounding(row_bytes as u64) as usize + extra_bytes;
         let class = &mut self.classes[bytes.ilog2() as usize];
@@ -62,20 +66,21 @@ impl RowMemory {
     }
 }
 
-/// The allocator rounds sizes up, by an eighth on average.
+/// Adds an eighth to `bytes`, because the allocator rounds sizes up by that much on average.
 fn with_rounding(bytes: u64) -> u64 {
     bytes + bytes / 8
 }
 
-/// Like [`RowMemory`], if only the number and the total size of the rows are known.
+/// Returns the memory that `count` rows with a total size of `bytes` need in a response. Use it instead of
+/// [`RowMemory`] if the size of each row is unknown. It assumes that every row is copied.
 pub(super) fn of_rows(count: u64, bytes: u64) -> u64 {
     with_rounding(bytes) + bytes + count * LISTED_ROW_BYTES as u64
 }
 
-/// Returns what each member needs to delete `count` keys of `range`.
+/// Returns the memory that each member needs to delete `count` keys of `range`.
 pub(super) fn of_deleted_keys(view: &View, range: KeyRange<'_>, count: u64) -> u64 {
-    // This total includes keys that are already deleted. An average from it would be too low if these are the shorter
-    // keys, so the whole total counts.
+    // Count the length of all keys in the range, including keys that are already deleted. `count` times the average
+    // length could be too low, because short deleted keys would lower the average.
     let key_bytes = view.index.summary(range).key_bytes as u64;
     count * DELETED_KEY_BYTES + with_rounding(key_bytes)
 }
@@ -96,7 +101,8 @@ pub fn of_delete(view: &View, delete: &DeleteRangeRequest) -> u64 {
     of_delete_after(view, delete, &KeySet::default())
 }
 
-/// `deleted` has the ranges that the same transaction has deleted before.
+/// Returns the memory that `delete` needs inside a transaction. Keys in `deleted` are not deleted again: an earlier
+/// operation of the same transaction has deleted them.
 fn of_delete_after(view: &View, delete: &DeleteRangeRequest, deleted: &KeySet) -> u64 {
     let mut bytes = 0;
     view.index.visit(KeyRange::new(&delete.key, &delete.range_end), view.revision, &mut |key, _| {
@@ -113,13 +119,14 @@ fn of_delete_after(view: &View, delete: &DeleteRangeRequest, deleted: &KeySet) -
     bytes
 }
 
-/// Counts the branch that needs more, because other writes may change the result of the compares. Stops above
-/// `bytes_max`.
+/// Returns the memory that a transaction needs. Uses the branch that needs more, because other writes may still change
+/// the result of the compares. Stops counting once the result exceeds `bytes_max`.
 pub fn of_txn(view: &View, txn: &TxnRequest, bytes_max: u64) -> u64 {
     of_branches(&mut view.clone(), txn, bytes_max)
 }
 
-/// Adds the puts of both branches to `view`, because later ranges may return them.
+/// Returns the memory of the branch of `txn` that needs more. Also adds the puts of both branches to `view`, because
+/// later ranges of the transaction may return the new rows.
 fn of_branches(view: &mut View, txn: &TxnRequest, bytes_max: u64) -> u64 {
     let success = of_branch(view, &txn.success, bytes_max);
     let failure = of_branch(view, &txn.failure, bytes_max);

@@ -3,18 +3,18 @@
 //! This module accesses the disk only through [`crate::storage::Storage`]. It uses no clock, threads or locks. The
 //! applier owns the [`store::Store`]; all other modules read immutable [`view::View`]s.
 //!
-//! - **Key index**: in memory, a persistent B-tree. Cloning it costs one pointer, so every view has its own. It is
-//!   saved in a file (`mvcc::saved_index`) at a normal stop, and whenever the file lacks many rows
-//!   (`writer`). A start reads this file and the newer rows. If the file is damaged, older than the last
+//! - **Key index**: in memory, a persistent B-tree. Cloning it costs one pointer, so every view has its own. The
+//!   index is saved in a file (`mvcc::saved_index`) at a normal stop, and whenever many rows were written since the
+//!   last save (`writer`). A start reads this file and the newer rows. If the file is damaged, older than the last
 //!   compaction, or newer than the store, the start builds the index from all rows (`mvcc::index_loader`). The
 //!   file, the log and the store are read by three threads at once (`lifecycle::start::data`).
 //! - **Sizes of prefixes**: the key index knows the size of each sub-tree, so the size of any range takes O(log n).
 //!   `GET /du` and `actdctl du` show which keys fill the store (`mvcc::prefix_sizes`), and a sample each minute shows
 //!   how fast they grow (`mvcc::growth`).
-//! - **Compaction** makes old revisions unreadable at once, and removes them from the index and the store in small
-//!   steps between writes. While there are writes, it pauses after each step. A separate thread computes the hash that
-//!   members compare. This thread also pauses for writes. Clients that wait for the end of a compaction wait for this
-//!   hash only while nobody writes.
+//! - **Compaction** makes old revisions unreadable at once. Its *clean-up* then removes their rows from the index and
+//!   the store in small steps between writes, and pauses after each step while clients write. A separate thread
+//!   computes the hash that members compare, and also pauses for writes. A client that waits for the end of a
+//!   compaction also waits for the hash, but only while nobody writes.
 
 pub mod auto_compaction;
 pub(crate) mod change;

@@ -16,15 +16,17 @@ use super::{
 
 /// Maximum number of children that [`children`] lists.
 const LISTED_MAX: usize = 100;
-/// If a prefix has more children than this, they are grouped by their first letters, because a visit of all children
-/// would take too long.
+/// Maximum number of children of a prefix that are measured one by one. More children would take too long, so they are
+/// grouped by their first letters instead.
 fn children_max() -> usize {
     actd_kit::limit!(1_000, in_tests: 200)
 }
 
-/// A group of children is split if it has more than a tenth of their bytes.
+/// When the children of a prefix are grouped by their first letters, a group is split further if it has more than
+/// `1 / GROUP_PARTS` of the bytes of the prefix.
 const GROUP_PARTS: u64 = 10;
-/// Only this many bytes of a name are considered. If names are longer, those with the same beginning are one child.
+/// Maximum length of a child's name, which is the part of a key after the parent prefix. Longer names that agree in
+/// this many bytes count as one child.
 const NAME_BYTES_MAX: usize = 1_024;
 /// Maximum number of slashes in a prefix that [`large_prefixes`] returns.
 const LEVELS_MAX: usize = 16;
@@ -64,12 +66,13 @@ pub fn prefix_summary(index: &Index, prefix: &[u8]) -> Summary {
     index.summary(KeyRange::new(prefix, &prefix_end(prefix)))
 }
 
-/// Picks `count` of the stored bytes below `prefix`, evenly spread, and returns the revisions that have written them.
+/// Returns the revisions of a sample of `count` rows whose keys begin with `prefix`. The sample picks byte positions
+/// that are evenly spread over these rows, so a larger row is more likely to be picked.
 pub fn sample_revisions(index: &Index, prefix: &[u8], count: u64) -> Vec<i64> {
     let first = index.first_byte_from(prefix);
     let bytes = prefix_summary(index, prefix).stored_bytes();
-    // Returns a pseudo-random number below `bytes`. With equal distances, the sample could miss one of two clients
-    // whose keys alternate.
+    // Returns a pseudo-random number below `bytes`, which shifts a position within its part. If the positions were
+    // equally far apart and the keys of two clients alternated, the sample could hit only one client's keys.
     let offset = |part: u64| {
         let hash = (part * part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         ((u128::from(hash) * u128::from(bytes)) >> 64) as u64
@@ -92,8 +95,8 @@ pub fn children(index: &Index, prefix: &[u8]) -> Children {
     let all = KeyRange::new(prefix, &end);
     let Some(first) = index.first_key(all) else { return Children::default() };
     let Some(last) = index.last_key(all) else { return Children::default() };
-    // All keys share the bytes that the first and the last one share. Each slash in these bytes ends a level with only
-    // one child, which is skipped.
+    // Skip the levels that have only one child. Keys are sorted, so the common prefix of the first and the last key is
+    // common to all keys. Its last slash ends the deepest level that can be skipped.
     let common_len = common_prefix_len(&first, &last, prefix.len());
     let last_slash = first[prefix.len()..common_len].iter().rposition(|byte| *byte == b'/');
     let parent = match last_slash {
@@ -141,8 +144,8 @@ fn groups(index: &Index, parent: &[u8]) -> Vec<PrefixSize> {
     groups
 }
 
-/// Returns the part of a group that begins with the key `first`. The prefix of the group has `group_len` bytes, and
-/// that of its parent has `parent_len` bytes.
+/// Helps to split a group of keys by the next letter after the group's prefix. Returns the part whose first key is
+/// `first`. The group's prefix has `group_len` bytes, and the parent prefix has `parent_len` bytes.
 fn part_of_group(index: &Index, parent_len: usize, group_len: usize, first: &[u8]) -> Part {
     if first.len() == group_len {
         return Part::Key;
@@ -161,7 +164,7 @@ fn part_of_group(index: &Index, parent_len: usize, group_len: usize, first: &[u8
     }
 }
 
-/// Returns how many bytes two keys have in common, but not more than [`NAME_BYTES_MAX`] after the first `parent_len`.
+/// Returns the length of the common prefix of two keys, but at most `parent_len` + [`NAME_BYTES_MAX`].
 fn common_prefix_len(a: &[u8], b: &[u8], parent_len: usize) -> usize {
     a.iter().zip(b).take(parent_len + NAME_BYTES_MAX).take_while(|(a, b)| a == b).count()
 }
@@ -219,7 +222,7 @@ pub(super) fn large_prefixes(index: &Index, parts: u64) -> BTreeMap<Vec<u8>, u64
                 continue;
             }
             let bytes = prefix_summary(index, prefix).stored_bytes();
-            // A longer prefix of the same key cannot have more bytes.
+            // This prefix is too small. Stop, because a longer prefix of the same key cannot have more bytes.
             if bytes < part_bytes {
                 break;
             }

@@ -38,7 +38,8 @@ pub fn range_with_limits(
     fetch: Fetch,
     req: &RangeRequest,
 ) -> Result<RangeResponse, Error> {
-    // Even a short response can be one page of a list that is too large for the cache.
+    // A request with a limit may be one page of a list that is too large for the cache. So check the size of the whole
+    // range, even if this response is short.
     let may_be_page = req.limit > 1;
     let fetch = if fetch == Fetch::Disk && may_be_page { fetch_for_list(view, req) } else { fetch };
     let rows = StorageRows::new(view, storage, fetch);
@@ -46,10 +47,11 @@ pub fn range_with_limits(
     state.range(req)
 }
 
-/// Decides whether a list is so large that its rows are read in bulk. The size of the whole range decides, whatever
-/// the limit of the request is, because the client will probably read the other pages, too.
+/// Decides how the rows of a range are read. A large range is read in bulk, so that its rows do not evict other rows
+/// from the cache. The size of the whole range decides, whatever the limit of the request is, because the client will
+/// probably read the other pages, too.
 fn fetch_for_list(view: &View, req: &RangeRequest) -> Fetch {
-    /// An eighth of the smallest default cache.
+    /// A larger range is read in bulk. This size is an eighth of the smallest default cache.
     const CACHED_BYTES_MAX: u64 = 4 << 20;
     let sum = view.index.summary(KeyRange::new(&req.key, &req.range_end));
     // A read of an older revision may return rows that were replaced or deleted since, so all rows count.
@@ -68,7 +70,8 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
     let plan = RangePlan::new(req);
     let mut matching = 0;
     let mut rows = RowMemory::default();
-    // The rank, the position and the size of the best rows so far, if the sort drops keys. The worst one is on top.
+    // For a sort by version or revision with a limit: the rank, position and size of each row that would be in the
+    // response so far. The row that sorts last is on top of the heap, so it is dropped first.
     let mut best = BinaryHeap::new();
     view.index.walk(range, &plan.walk(req, revision), &mut |key, meta| {
         if matches_filters(req, &meta) {
@@ -88,19 +91,20 @@ pub fn estimate_bytes(view: &View, req: &RangeRequest) -> usize {
     if plan.target == SortTarget::Value {
         // The index does not know which rows the sort keeps, so assume the largest ones.
         let kept_bytes = rows.of_largest(plan.sorted_values_max());
-        // Each key of a batch is in two lists, see `add_values`.
+        // `add_values` keeps each key of a batch in two lists: once with its position, and once without.
         let batch_bytes = matching.min(value_batch_keys()) * size_of::<(WantedRow, usize, WantedRow)>();
         return kept_bytes + batch_bytes;
     }
     for (_, _, row_bytes) in best {
         rows.add(row_bytes);
     }
-    // `select` collects up to twice the limit before it drops keys.
+    // `select` collects up to 2 × limit keys before it drops the worse half, so add the memory of the extra keys.
     let dropped_keys_max = matching.saturating_sub(plan.limit).min(plan.limit);
     rows.of_largest(plan.limit) + dropped_keys_max * size_of::<SelectedKey>()
 }
 
-/// A sort by value reads the rows of this many keys together, in their order on the disk. Their list needs about 5 MiB.
+/// Number of keys whose rows a sort by value reads as one batch, in their order on disk. The lists for one batch need
+/// about 5 MiB.
 fn value_batch_keys() -> usize {
     actd_kit::limit!(64 << 10, in_tests: 8)
 }
@@ -171,8 +175,8 @@ impl<'a> KeySpaceState<'a> {
         self.remaining.as_ref().map(Cell::get)
     }
 
-    /// Subtracts one key and `bytes` from the remaining limits. If they are too small, changes nothing and fails with
-    /// [`Error::TooLong`].
+    /// Charges the read of one key: subtracts one key and `bytes` from the remaining limits. If the limits would be
+    /// exceeded, changes nothing and fails with [`Error::TooLong`].
     pub(crate) fn charge_key(&self, bytes: usize) -> Result<(), Error> {
         self.charge(1, bytes)
     }
@@ -240,8 +244,9 @@ impl<'a> KeySpaceState<'a> {
         Ok(answer)
     }
 
-    /// Returns the records of the response, and the number of keys that match the filters. If this number is above the
-    /// limit, it may be too low, because the walk can stop early.
+    /// Reads a range that is sorted by key, version or revision, all of which the index knows. Returns the records of
+    /// the response, and the number of keys that match the filters. If that number is above the limit, it may be too
+    /// low, because the walk over the index can stop early.
     fn sorted_by_index(
         &self,
         req: &RangeRequest,
@@ -251,7 +256,8 @@ impl<'a> KeySpaceState<'a> {
         let (mut selected, matching) = self.select(req, plan, revision)?;
         plan.keep_best(&mut selected);
         if plan.drops_keys() {
-            // `select` has charged only the keys, because it did not know yet which rows are read.
+            // Subtract the size of the kept rows from the read limits. `select` has subtracted only the number of keys,
+            // because it did not know yet which rows the sort would keep.
             let bytes = selected.iter().map(|kept| record_bytes_max(req, &kept.key, &kept.meta)).sum();
             self.charge(0, bytes)?;
         }
@@ -259,13 +265,15 @@ impl<'a> KeySpaceState<'a> {
         Ok((records, matching))
     }
 
-    /// Returns the keys that may be in the response, and how many matching keys it has seen.
+    /// Walks the index and returns the candidates for the response, and the number of visited keys that match the
+    /// filters. Subtracts the visited keys from the read limits.
     fn select(&self, req: &RangeRequest, plan: &RangePlan, revision: i64) -> Result<(Vec<SelectedKey>, usize), Error> {
         let walk = plan.walk(req, revision);
         let is_newest_first = plan.descending && matches!(plan.target, SortTarget::Create | SortTarget::Mod);
         let mut selected = Vec::new();
         let mut matching = 0;
-        // The rank of the worst key that is still needed. A later key with the same rank loses the tie.
+        // A new key is a candidate only if its rank is below this one: the rank of the last key that fitted into the
+        // limit at the previous sort. With equal ranks, the key that the walk found first wins.
         let mut rank_to_beat = i64::MAX;
         let mut result = Ok(());
         self.index.walk(KeyRange::new(&req.key, &req.range_end), &walk, &mut |key, meta| {
@@ -273,11 +281,13 @@ impl<'a> KeySpaceState<'a> {
             if matches {
                 matching += 1;
             }
-            // The key after the limit shows that there are more. It is not charged.
+            // The walk visits one key beyond the limit, only to learn whether there are more keys. That key does not
+            // count towards the read limits.
             let is_last = plan.has_enough(matching);
             if !is_last {
-                // Only rows that are read are charged. If the sort drops keys, these rows are known only afterwards.
-                // Otherwise they are charged at once, so that a read that is too long ends early.
+                // Only rows that will be read count towards the byte limit. If a sort may still drop this key,
+                // `sorted_by_index` counts its row later. Otherwise count the row now, so that a read that is too long
+                // fails early.
                 let bytes = if matches && !plan.drops_keys() { record_bytes_max(req, key, &meta) } else { 0 };
                 if let Err(e) = self.charge_key(bytes) {
                     result = Err(e);
@@ -289,13 +299,14 @@ impl<'a> KeySpaceState<'a> {
             }
 
             selected.push(SelectedKey::new(key, meta, req.keys_only));
-            // A sort at twice the limit bounds the memory, and is needed only once for many keys.
+            // Collect up to 2 × limit keys, then keep the best half. This bounds memory without sorting after every
+            // key.
             if plan.drops_keys() && selected.len() / 2 >= plan.limit {
                 plan.keep_best(&mut selected);
                 rank_to_beat = plan.rank(&selected[plan.limit - 1].meta);
                 if is_newest_first {
-                    // The rank is the negated revision. A key that was last changed before this revision cannot beat
-                    // it, so the walk may skip that key.
+                    // In a newest-first sort, the rank is the negated revision. A key that was last modified before
+                    // `revision_to_beat` cannot enter the response, so let the walk skip such keys.
                     let revision_to_beat = -rank_to_beat;
                     walk.modified_min.set(walk.modified_min.get().max(revision_to_beat));
                 }
@@ -363,7 +374,7 @@ impl<'a> KeySpaceState<'a> {
             let record = self.rows.row(selected_key.row)?;
             return Ok(vec![record]);
         }
-        // Each row keeps its position in the response through the sort.
+        // Pair each row with its position in the response, so that the order can be restored after the sort.
         let mut disk_order: Vec<(usize, WantedRow)> = selected.iter().map(|key| key.row).enumerate().collect();
         disk_order.sort_unstable_by_key(|(_, row)| row.revision);
         let wanted: Vec<WantedRow> = disk_order.iter().map(|(_, row)| *row).collect();
@@ -377,7 +388,9 @@ impl<'a> KeySpaceState<'a> {
         Ok(records)
     }
 
-    /// Like [`Self::sorted_by_index`]. Must read the rows of all matching keys, but keeps only the best ones so far.
+    /// Reads a range that is sorted by value, with the same results as [`Self::sorted_by_index`]. The index has no
+    /// values, so this function reads the rows of all matching keys. To bound memory, it keeps only the rows that sort
+    /// first so far.
     fn sorted_by_value(
         &self,
         req: &RangeRequest,
@@ -412,7 +425,8 @@ impl<'a> KeySpaceState<'a> {
         Ok((records, matching))
     }
 
-    /// Reads the rows of `batch` into `best`. Each row comes with its position among the matching keys.
+    /// Reads the rows of `batch` and adds them to `best`. Whenever `best` is full, drops the rows that sort beyond the
+    /// limit. The number in each item of `batch` is the key's position among the matching keys.
     fn add_values(
         &self,
         mut batch: Vec<(WantedRow, usize)>,
@@ -484,7 +498,8 @@ fn record_bytes_max(req: &RangeRequest, key: &[u8], meta: &KeyMeta) -> usize {
     if req.keys_only && !is_sorted_by_value(req) { key_only_bytes_max(key, meta) } else { meta.row_bytes as usize }
 }
 
-/// Like [`record_bytes_max`], if the value is not needed. To get an unknown lease, the whole row must still be read.
+/// Like [`record_bytes_max`], for a request that needs no values. If the index does not know the lease of the key, the
+/// whole row must still be read, so its full size counts.
 fn key_only_bytes_max(key: &[u8], meta: &KeyMeta) -> usize {
     match meta.known_lease() {
         Some(_) => key.len() + RECORD_OVERHEAD_MAX + usize::from(meta.lease_bytes),
@@ -521,7 +536,7 @@ fn matches_filters(req: &RangeRequest, meta: &KeyMeta) -> bool {
 struct RangePlan {
     target: SortTarget,
     descending: bool,
-    /// `usize::MAX` if the request has none.
+    /// Maximum number of keys in the response, or `usize::MAX` if the request has no limit.
     limit: usize,
     /// Whether the response needs only the first keys of the range.
     stops_early: bool,
@@ -560,12 +575,15 @@ impl RangePlan {
         matching > self.limit && (self.stops_early || self.target == SortTarget::Key)
     }
 
-    /// Returns whether a key can lose its place in the response to a later one, without its row being read.
+    /// Returns whether the request has a limit and sorts by version, create revision or mod revision. A key that the
+    /// walk has selected can then be dropped for a later key that sorts before it. The rows of dropped keys are never
+    /// read.
     fn drops_keys(&self) -> bool {
         self.limit != usize::MAX && !matches!(self.target, SortTarget::Key | SortTarget::Value)
     }
 
-    /// Keys with a lower rank come first in the response. Those with the same rank stay in the order of the walk.
+    /// Returns the sort key ("rank") of a key. Keys with a lower rank come first in the response. Keys with equal ranks
+    /// stay in the order in which the walk over the index found them.
     fn rank(&self, meta: &KeyMeta) -> i64 {
         let number = match self.target {
             SortTarget::Key | SortTarget::Value => 0,
@@ -715,12 +733,14 @@ impl RangeCursor {
         self.read_chunk(view, &rows, max_keys, max_bytes)
     }
 
-    /// Like [`Self::next_chunk`], after a compaction has passed the revision of this cursor.
+    /// Like [`Self::next_chunk`], but reads from a pinned view. Use it after a compaction has passed the revision of
+    /// this cursor, because the newest view can then no longer read that revision.
     pub fn next_pinned_chunk(&mut self, pinned: &PinnedView, max_bytes: usize) -> Result<RangeResponse, Error> {
         self.read_chunk(&pinned.view, pinned, usize::MAX, max_bytes)
     }
 
-    /// Returns the part of `pinned` that the remaining chunks need.
+    /// Returns a copy of `pinned` that keeps only the rows of the remaining chunks readable, so that storage can free
+    /// the memory and files of other rows.
     pub fn narrow(&self, pinned: &PinnedView) -> PinnedView {
         let rows = pinned.rows.narrow(|keep_row| {
             let mut keys_left = self.keys_left;

@@ -1,9 +1,9 @@
 //! Reads earlier changes from the store, for watchers that start at an old revision or have fallen behind.
 //!
-//! Usually the index gives a [`Plan`]: the next rows of a range, so that no others are read. A search for a plan may
-//! visit all keys of the range, so a plan has enough rows for many steps. Only if that search is long, and the range
-//! has most of the store, [`scan`] reads the rows of all keys instead. Both stop before a
-//! [large revision](super::large_revision).
+//! Usually a search of the key index produces a [`Plan`]: a list of the next rows of the watched range, so that no rows
+//! of other keys are read. The search may visit all keys of the range, so one plan lists enough rows for many reads. If
+//! the search would be slow and the range holds most of the store's bytes, [`scan`] reads the rows of all keys instead.
+//! Plans and scans both stop before a [large revision](super::large_revision).
 
 use std::ops::Range;
 
@@ -22,16 +22,18 @@ use super::{
 };
 use crate::storage::{Bucket, Fetch, Storage};
 
-/// A search visits at most this number of keys for each row of its plan, unless the plan would exceed
-/// [`PLANNED_ROWS_MAX`].
+/// A plan lists about one row for this many keys in its range, up to [`PLANNED_ROWS_MAX`] rows. The search for a plan
+/// may visit every key, so a larger range gets a longer plan and is searched less often.
 const KEYS_PER_PLANNED_ROW: usize = 8;
 const PLANNED_ROWS_MAX: usize = 64 << 10;
 
-/// The rows of one range in some revisions.
+/// A list of the rows that changed keys of one range during `revisions`. It comes from the key index, and tells a
+/// watcher that catches up which rows to read.
 #[derive(Debug)]
 pub struct Plan {
     pub revisions: Range<i64>,
-    /// In ascending order. Of a large revision, only enough rows to show that it is large.
+    /// The rows, oldest first. The list may be incomplete for a large revision, but it has enough rows of that revision
+    /// to recognize it as large.
     rows: Vec<PlannedRow>,
 }
 
@@ -55,7 +57,8 @@ pub struct Replay {
     pub changes: Vec<Change>,
     /// The next call should start at this revision. All changes below it have been returned.
     pub next: i64,
-    /// Whether the revision `next` is large. A call that starts there returns no changes.
+    /// Whether the revision `next` has too many changes to hold in memory, see `large_revision`. A replay that starts
+    /// at that revision returns no changes.
     pub is_next_large: bool,
 }
 
@@ -75,7 +78,7 @@ impl ReplayLimit {
 
 /// Returns whether [`Plan::new`] may take more than about a millisecond.
 pub(crate) fn is_search_long(view: &View, range: KeyRange<'_>, first_revision: i64) -> bool {
-    /// For each changed key, the search visits a whole leaf of the index.
+    /// Number of keys that the search visits for each changed key, because it visits the whole index leaf of that key.
     const KEYS_PER_CHANGE: i64 = 32;
     let keys_max = actd_kit::limit!(50_000, in_tests: 200);
     let sum = view.index.summary(range);
@@ -104,9 +107,10 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
         return Err(Error::Compacted);
     }
     let mut replay = Replay { changes: Vec::new(), next: first_revision.max(view.revision + 1), is_next_large: false };
-    // Above the compact revision, all changes still have their rows. The rows of each revision are numbered from 0, so
-    // a gap means that a row is missing. One case is not detected: a revision has lost its last rows, but not all rows.
-    // Revision 1 is the empty store and has no rows.
+    // `expected` is the next row that the scan must find; it detects missing rows. Above the compact revision, every
+    // change still has its row, and the rows of each revision are numbered from 0. So a gap means that a row is
+    // missing. One case is not detected: a revision has lost its last rows, but not all rows. The first row has at
+    // least revision 2, because revision 1 is the empty store.
     let mut expected = Revision::new(first_revision.max(compact_revision + 1).max(2), 0);
     let mut bytes = 0;
     let mut revision_size = ChangesSize::default();
@@ -140,7 +144,8 @@ pub fn scan(view: &View, storage: &dyn Storage, first_revision: i64, limit: Repl
         }
         revision_size.add(row_bytes(key, &value));
         if revision_size.is_large() {
-            // Drop the first changes of this revision, because a replay must not have a part of one.
+            // Drop the changes that were already collected for this revision, because a replay must contain only whole
+            // revisions.
             replay.changes.retain(|change| change.revision.main < rev.main);
             replay.next = rev.main;
             replay.is_next_large = true;
@@ -177,7 +182,8 @@ fn change_of_row(view: &View, rev: Revision, tombstone: bool, row: RawKeyValue) 
 }
 
 impl Plan {
-    /// Finds the next rows of `range`, from `first_revision` on. Fails if that is below the compact revision.
+    /// Finds the next rows of `range`, from `first_revision` on. Fails if `first_revision` is below the compact
+    /// revision.
     pub(crate) fn new(view: &View, range: KeyRange<'_>, first_revision: i64) -> Result<Self, Error> {
         if first_revision < view.compact_revision {
             return Err(Error::Compacted);
@@ -196,7 +202,8 @@ impl Plan {
             if row.revision.main > last_revision {
                 return false;
             }
-            // `read` stops before a large revision, so it needs no further rows of it.
+            // Skip the remaining rows of a revision that is known to be large. `read` stops before a large revision, so
+            // it never reads them.
             if row.revision.main == last_revision && is_last_large {
                 return false;
             }

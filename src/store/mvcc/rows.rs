@@ -13,14 +13,15 @@ use super::{
 };
 use crate::storage::{Bucket, Fetch, Storage};
 
-/// Starting a scan takes about as long as this number of separate reads.
+/// Minimum number of consecutive rows for which a scan is used. Starting a scan takes about as long as reading this
+/// many rows one by one.
 const SCAN_ROWS_MIN: usize = 4;
 
 /// The revision of a row to read, and the key that the index expects in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WantedRow {
     pub revision: Revision,
-    /// A hash, because a copy of each key would make lists slower.
+    /// Hash of the expected key. Copying each key instead would slow down long range reads.
     key_hash: u64,
     pub(super) is_tombstone: bool,
 }
@@ -47,7 +48,7 @@ pub(super) struct StorageRows<'a> {
 }
 
 impl WantedRow {
-    /// For the row of a put.
+    /// Describes the row that the put of `key` at `revision` has written.
     pub fn new(key: &[u8], revision: Revision) -> Self {
         Self { revision, key_hash: xxh3_64(key), is_tombstone: false }
     }
@@ -56,15 +57,15 @@ impl WantedRow {
         self.revision.to_row_key(self.is_tombstone)
     }
 
-    /// Returns whether this row seems to be the next one in storage after `earlier`. If it is the first row of the next
-    /// write, the write of `earlier` may have more rows in between.
+    /// Returns whether this row is probably the next one in storage after `earlier`. That is not certain if this row
+    /// begins the next revision, because the revision of `earlier` may have more rows.
     fn follows(self, earlier: Self) -> bool {
         let Revision { main, sub } = earlier.revision;
         self.revision == Revision::new(main, sub + 1) || self.revision == Revision::new(main + 1, 0)
     }
 
-    /// Returns the record if it has the right key. Otherwise a client would get data that it may not be allowed to
-    /// read.
+    /// Returns the record if it has the key that the index expects. Otherwise rejects the index and fails, because the
+    /// client would get another key's data, which it may not be allowed to read.
     fn check(self, storage: &dyn Storage, record: Bytes) -> Result<RawKeyValue, Error> {
         if xxh3_64(key_of_record(&record)) == self.key_hash {
             return Ok(RawKeyValue(record));
@@ -89,7 +90,8 @@ pub fn record_at(storage: &dyn Storage, wanted: WantedRow, fetch: Fetch) -> Resu
     to_record(storage, wanted, fetch, found)
 }
 
-/// Checks the result of a read of `wanted`. If the read was limited to memory, a missing row may still be on disk.
+/// Converts `found`, the result of reading the row `wanted`, into a record, and checks its key. If the read was limited
+/// to memory and found nothing, fails with `NotInMemory`, because the row may still be on disk.
 pub(crate) fn to_record(
     storage: &dyn Storage,
     wanted: WantedRow,
@@ -118,7 +120,8 @@ impl<'a> StorageRows<'a> {
         Self { storage, compact_revision: view.compact_revision, fetch }
     }
 
-    /// Reads the first rows of `wanted`, as long as there is no other row between them. Returns their number.
+    /// Reads the first rows of `wanted` in one scan, and stops where storage has another row in between. Returns the
+    /// number of rows that were read.
     fn scan(&self, wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<usize, Error> {
         let mut count = 0;
         self.storage.try_scan::<Error>(Bucket::Key, &wanted[0].row_key(), &[], |row_key, value| {
@@ -147,7 +150,7 @@ impl RowReader for StorageRows<'_> {
 
     fn rows(&self, mut wanted: &[WantedRow], take: &mut dyn FnMut(RawKeyValue)) -> Result<(), Error> {
         debug_assert!(wanted.is_sorted(), "revisions must be in ascending order");
-        // A scan reads from the disk.
+        // A read that is limited to memory must not scan, because a scan reads from the disk.
         let mut may_scan = self.fetch != Fetch::Memory;
         while let Some((&row, later_rows)) = wanted.split_first() {
             if !may_scan || !is_worth_a_scan(wanted) {
@@ -155,7 +158,7 @@ impl RowReader for StorageRows<'_> {
                 wanted = later_rows;
                 continue;
             }
-            // A scan starts only at a row that is not in memory.
+            // Take the row from memory if it is there. Start a scan only at a row that needs the disk.
             if let Some(record) = self.storage.get_row(&row.row_key(), Fetch::Memory)? {
                 take(row.check(self.storage, record)?);
                 wanted = later_rows;
@@ -163,8 +166,9 @@ impl RowReader for StorageRows<'_> {
             }
             let scanned_count = self.scan(wanted, take)?;
             wanted = &wanted[scanned_count..];
-            // A short scan has met a row that is not wanted, and further scans would probably do the same. If it has
-            // found nothing, the row is missing, and the next round reports that.
+            // After a short scan, read the remaining rows one by one: the scan stopped at an unwanted row, and further
+            // scans would probably stop early too. If the scan found nothing, the first row is missing, and the next
+            // iteration reports the error.
             may_scan = scanned_count >= SCAN_ROWS_MIN;
         }
         Ok(())

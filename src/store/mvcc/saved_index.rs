@@ -1,4 +1,5 @@
-//! Saves the key index. The next start reads it and the newer rows instead of all rows, which is several times faster.
+//! Saves the key index to a file. The next start reads this file and only the rows written since, which is several
+//! times faster than reading all rows.
 //!
 //! The saved data has three sections. Each of them consists of blocks with checksums, and ends with an empty block:
 //!
@@ -11,10 +12,11 @@
 //! leases    for each key with a lease: lease, key
 //! ```
 //!
-//! A compaction up to the saved revision leaves the newer rows alone, so the saved index stays usable: the next start
-//! removes the obsolete rows from it. Kubernetes always compacts at a revision that is five minutes old. After a
-//! compaction at a higher revision, the index is saved as it was before the first step of the clean-up, which can take
-//! minutes.
+//! The saved index stays usable after a compaction at or below its revision: the rows written since are all still
+//! there, and the next start removes the obsolete rows from the loaded index. This is the usual case, because
+//! Kubernetes compacts at a revision that is five minutes old. A compaction at a higher revision makes the file
+//! unusable, so the index is saved again. No index can be saved in the middle of a clean-up, which can take minutes, so
+//! the new file has the index from before the first step of the clean-up.
 //!
 //! All numbers are varints, and the length of a key is written before the key. A server that cannot read the saved data
 //! builds the index from the rows.
@@ -38,7 +40,7 @@ fn block_bytes() -> usize {
 }
 
 /// Saves the index of `view`, and returns its size. `lease_keys` returns all keys that have a lease, and their leases.
-/// Keeps the older file if the index cannot be saved, see [`write()`].
+/// In the middle of a clean-up, keeps the older file and returns 0; [`write()`] explains why.
 pub fn save(storage: &dyn Storage, view: &View, lease_keys: &mut dyn Iterator<Item = (i64, &[u8])>) -> io::Result<u64> {
     if view.cleaned_revision.is_none() {
         return Ok(0);
@@ -156,7 +158,7 @@ fn read_section(input: &mut dyn Read, mut read_item: impl FnMut(&mut &[u8]) -> i
 fn read_block(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let len = read_u64(input)?;
     let checksum = read_u64(input)?;
-    // The length may be damaged, so it must not decide how much memory is allocated.
+    // The length may be damaged and huge. So do not allocate `len` bytes in advance; grow the buffer as data arrives.
     let mut block = Vec::new();
     input.take(len).read_to_end(&mut block)?;
     if block.len() as u64 != len || xxh3_64(&block) != checksum {

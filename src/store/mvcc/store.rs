@@ -3,9 +3,9 @@
 //! Requests add rows to the current batch. The caller takes the batch with [`Store::take_batch`] and commits it to
 //! storage. After that it may publish [`Store::view`] to readers. Transactions are in `txn.rs`.
 //!
-//! A deletion needs about 300 bytes for each key: in the index, and for its tombstone until the next checkpoint. To
-//! need no more than that, it keeps no list of its keys. A [large](super::large_revision) deletion keeps no [`Change`]s
-//! either.
+//! A deletion needs about 300 bytes of memory for each key: for the index, and for the tombstone until the next
+//! checkpoint. To save further memory, a deletion builds no list of its keys. A [large](super::large_revision) deletion
+//! also builds no [`Change`]s for watchers.
 //!
 //! Callers must validate requests first. For example, they must reject empty keys, and transactions that put the same
 //! key twice. The store checks only conditions that depend on its data.
@@ -70,7 +70,8 @@ pub struct Store {
     batch: WriteBatch,
     /// The changes of keys in `batch`, except those of large revisions.
     changes: Vec<Change>,
-    /// The newest revision whose changes were left out of `changes`, or 0.
+    /// The newest revision that deleted so many keys that its changes were left out of `changes`, or 0 if there is
+    /// none.
     large_revision: i64,
     pending: PendingRows,
     pub(super) counts: OperationCounts,
@@ -162,8 +163,8 @@ pub(super) struct UnfinishedWrite {
     deletions: ChangesSize,
     /// Number of ranges, puts and deletes that this write has executed so far.
     pub operation_count: u64,
-    /// Whether a caller on this member waits for the response. Otherwise the write reads nothing that only the response
-    /// needs.
+    /// Whether a caller on this member waits for the response. If not, the write skips the reads that only the response
+    /// needs, such as those for `prev_kv`.
     has_caller: bool,
 }
 
@@ -224,21 +225,23 @@ impl Store {
 
         let saved = load_saved_index(&*storage, index, compact_revision, cleaned_revision)?;
         let may_have_deleted_rows = saved.is_some() && is_cleaning;
-        // Delete the saved index. If it was rejected, it may not match the rows that are written from now on. If it was
-        // loaded, it could be wrong in spite of all checks, and must not make each start fail. Keep it only during a
-        // clean-up, because no new index can be saved until that ends.
+        // Delete the file of the saved index. A rejected file may not match the rows that are written from now on. A
+        // loaded file could be wrong in spite of all checks, and would then make every start fail. Keep a loaded file
+        // only if a clean-up is unfinished, because no new index can be saved until the clean-up ends.
         if !may_have_deleted_rows {
             storage.delete_saved_index();
         }
         let mut loaded = load_rows(&*storage, saved)?;
 
-        // The interrupted clean-up may have deleted any of the obsolete rows in the saved index, so readers must not
-        // find them there. The resumed clean-up deletes all of them, some for the second time, which does no harm.
+        // Remove all obsolete rows from the loaded index. The interrupted clean-up may already have deleted any of them
+        // from storage, so readers must not find them. The resumed clean-up deletes all of these rows from storage;
+        // deleting a row twice does no harm.
         let mut obsolete_rows = Vec::new();
         if may_have_deleted_rows {
             loaded.index.remove_obsolete_rows(compact_revision, &[], usize::MAX, &mut obsolete_rows);
         }
-        // The index cannot be saved while it lacks rows that may still be in storage.
+        // `None` prevents saving the index while it lacks rows that may still be in storage. After another restart, no
+        // clean-up would find those rows.
         let cleaned_revision = if obsolete_rows.is_empty() { Some(cleaned_revision) } else { None };
 
         for (key, lease) in &loaded.lease_by_key {
@@ -504,7 +507,8 @@ impl Store {
                 return false;
             }
             clean_up.is_deleting = true;
-            // This call has already searched the index, so it has time to delete only a few rows.
+            // This call has already spent its time on searching the index. Unless only a few rows were found, leave
+            // their deletion to the next call.
             if self.obsolete_rows.len() > keys_max {
                 return false;
             }
@@ -631,7 +635,8 @@ impl Store {
             leases.attach(lease, &Bytes::copy_from_slice(&req.key));
         }
 
-        // For watchers, a key that this write has created has no previous record, even if the write deleted it before.
+        // Watchers get no previous record for a key that this write has created, even if the same write first deleted
+        // an older record of the key.
         let prev = match old {
             Some(old) if old.created != rev.main => self.row_before_write(&req.key, rev.main, old),
             _ => None,
@@ -660,12 +665,13 @@ impl Store {
         }
         let changes_before = write.change_count;
         if range.is_single() {
-            // This frequent case avoids the clone below, which makes a deletion copy nodes of the index.
+            // Delete a single key without cloning the index. While a clone exists, a deletion must copy the index nodes
+            // that it changes.
             if let Some(meta) = self.index.get(&req.key, i64::MAX) {
                 self.delete_key(write, &req.key, meta, leases);
             }
         } else {
-            // The deletions do not change a clone, so it can list the keys meanwhile.
+            // Iterate over a clone of the index, because the deletions change `self.index` during the iteration.
             let index_before = self.index.clone();
             index_before.visit(range, i64::MAX, &mut |key, meta| {
                 self.delete_key(write, key, meta, leases);
@@ -695,7 +701,8 @@ impl Store {
         debug_assert_eq!(deleted, Some(old), "the index must contain the deleted key");
         leases.detach(key);
 
-        // The rest is for watchers. Those of a large revision read its changes from the index instead.
+        // The rest of this function records the change for watchers. Skip it in a large revision, whose changes
+        // watchers read from the index instead.
         if self.large_revision == rev.main {
             return;
         }
@@ -710,7 +717,8 @@ impl Store {
         self.push_change(Change::new(rev, key_bytes, true, kv, prev));
     }
 
-    /// Drops the changes of the write in progress. Its watchers read all of them from the index instead.
+    /// Marks the write in progress as a large revision, and drops the changes that it has recorded so far. Watchers
+    /// read all changes of a large revision from the index instead.
     fn begin_large_revision(&mut self, main: i64) {
         sim::count_branch("a deletion is large");
         self.large_revision = main;
@@ -765,10 +773,10 @@ fn load_rows(storage: &dyn Storage, saved: Option<LoadedState>) -> Result<Loaded
     Ok(loader.finish())
 }
 
-/// Loads the saved index, without the rows that are obsolete at `cleaned_revision`, the newest compaction whose
-/// clean-up has finished. Returns `None` if the index is missing or damaged, or if it does not match the rows. It does
-/// not match if the compact revision is above the revision of the index, or if a power loss has undone writes that it
-/// contains.
+/// Loads the saved index, and removes the rows that are obsolete at `cleaned_revision`, the newest compaction whose
+/// clean-up has finished. Returns `None` if the index is missing or damaged, or if it does not match the stored rows.
+/// There is a mismatch if the compact revision is above the revision of the index, or if a power loss has undone writes
+/// that the index contains.
 fn load_saved_index(
     storage: &dyn Storage,
     index: Option<SavedIndex>,
@@ -778,17 +786,20 @@ fn load_saved_index(
     let saved = index.or_else(|| read_saved_index(storage));
     let Some(SavedIndex { mut state, compact_revision: saved_compact_revision }) = saved else { return Ok(None) };
 
-    // A power loss may have undone the newest write of the index. But its rows may also be missing for a good reason:
-    // a compaction at this revision can delete them, and revision 1 is the empty store.
+    // Check that storage has the rows of the newest revision in the index, because a power loss may have undone that
+    // write. In two cases, missing rows are no sign of loss: a compaction at this revision can delete them, and
+    // revision 1 is the empty store.
     let may_have_no_rows = state.newest_revision == compact_revision.max(1);
     let has_newest_rows = has_rows_of(storage, state.newest_revision)? || may_have_no_rows;
-    // A compaction above the saved revision may have removed tombstones, so deleted keys would reappear.
+    // Reject an index that is older than the compact revision. The compaction may have removed tombstones that the
+    // index has never seen, so deleted keys would reappear.
     let may_lack_deletions = compact_revision > state.newest_revision;
     let matches_rows = if may_lack_deletions { sim::has(Bug::OutdatedIndexIsUsed) } else { has_newest_rows };
     if !matches_rows {
         return Ok(None);
     }
-    // A power loss may have undone the end of a clean-up. The index then lacks rows that are left to delete.
+    // Reject an index that was saved after a clean-up whose end a power loss has undone. Storage may still have
+    // obsolete rows that this index lacks, so the resumed clean-up would never delete them.
     if saved_compact_revision > cleaned_revision {
         return Ok(None);
     }
@@ -799,7 +810,8 @@ fn load_saved_index(
     Ok(Some(state))
 }
 
-/// Returns `None` if the file is missing or damaged. That is no error, because the index can be built from the rows.
+/// Reads the file of the saved index. Returns `None` if the file is missing or damaged. That is not an error, because
+/// the index can be built from the rows.
 fn read_saved_index(storage: &dyn Storage) -> Option<SavedIndex> {
     let mut file = storage.open_saved_index()?;
     saved_index::load(&mut file).ok()

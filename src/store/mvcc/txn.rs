@@ -47,7 +47,8 @@ pub fn txn_read_only(
     execute_read_only(&state, req)
 }
 
-/// Like [`range::estimate_bytes`], for [`txn_read_only`]. Executes the compares, to learn which branch counts.
+/// Estimates the memory that [`txn_read_only`] needs, as [`range::estimate_bytes`] does for one range. Evaluates the
+/// compares, and counts only the ranges of the branch that they select.
 pub fn estimate_bytes(view: &View, storage: &dyn Storage, req: &TxnRequest) -> usize {
     let branch_bytes = |ops: &[RequestOp]| -> usize {
         let mut bytes = 0;
@@ -62,13 +63,14 @@ pub fn estimate_bytes(view: &View, storage: &dyn Storage, req: &TxnRequest) -> u
     let state = KeySpaceState::for_view(view, &rows);
     match Branch::select(&state, req) {
         Ok(branch) => branch_bytes(branch.ops(req)),
-        // The read itself reports the error, or is repeated with a newer view.
+        // The branch is unknown, so assume the larger one. The error can be ignored here: the read itself reports it,
+        // or is repeated with a newer view.
         Err(_) => branch_bytes(&req.success).max(branch_bytes(&req.failure)),
     }
 }
 
-/// A comparison of values or leases reads the row of each key. This takes about 20 times as long as to find the key in
-/// the index, so such a key counts 20 times.
+/// Weight of a key in `count_visited_keys` if its value or lease is compared. Such a compare reads the key's row, which
+/// takes about 20 times as long as finding the key in the index.
 const COMPARED_ROW_COST: u64 = 20;
 
 /// Counts the keys that a transaction visits: those that it names, and those in its ranges. If the transaction has two
@@ -187,8 +189,8 @@ impl Store {
         response.header = header(write.revision());
         self.end_write(write);
 
-        // The changes stay even if the response is too long. Members without a caller do not read the ranges, so they
-        // apply the changes in any case.
+        // Report a response that is too long, but keep the changes. The other members skip the ranges, never notice the
+        // limit, and apply the changes. This member must reach the same state.
         if has_caller && remaining_limits.is_none() {
             return Err(Error::TooLong);
         }
@@ -286,7 +288,8 @@ impl Store {
         let state = self.state_at(write.revision(), &rows).with_limits(limits);
         let result = state.range(range);
         if matches!(result, Err(Error::TooLong)) {
-            // The transaction must go on, because all members must apply the same changes.
+            // Skip the remaining ranges, but go on with the transaction, because all members must apply the same
+            // changes.
             *remaining_limits = None;
             return Ok(RangeResponse::default());
         }

@@ -17,23 +17,25 @@ pub struct View {
     pub sizes: Sizes,
     /// Whether the rows that the last compaction has made obsolete are still being removed.
     pub is_cleaning: bool,
-    /// The revision of the newest compaction whose clean-up has finished, or -1 if there is none. `None` from the first
-    /// step of the next clean-up to its end. The index then lacks rows that are still in storage, and cannot be saved.
+    /// The revision of the newest compaction whose clean-up (the deletion of its obsolete rows) has finished, or -1 if
+    /// there is none. `None` from the first step of a clean-up to its end. During that time the index lacks rows that
+    /// are still in storage, so it cannot be saved.
     pub cleaned_revision: Option<i64>,
     pub hashes: CompactionHashes,
 }
 
-/// A view with its rows, which stay readable after later compactions. It keeps old memory and files in use, so drop it
-/// soon.
+/// A view together with a storage snapshot, so that its rows stay readable after later compactions. The snapshot keeps
+/// old memory and files in use, so drop a pinned view soon.
 pub struct PinnedView {
     pub(super) view: Arc<View>,
     pub(super) rows: Snapshot,
-    /// Only to report a row that does not match the index.
+    /// Used only to report a row that does not match the index. Rows are read from `rows`.
     pub(super) storage: Arc<dyn Storage>,
 }
 
 impl PinnedView {
-    /// If there is a compaction newer than `view`, its clean-up must not begin before this function returns.
+    /// Pins `view` by taking a snapshot of `storage`. If there is a compaction newer than `view`, its clean-up must not
+    /// begin before this function returns. Otherwise the snapshot could lack rows of the view.
     pub(crate) fn new(view: Arc<View>, storage: Arc<dyn Storage>) -> Self {
         Self { view, rows: storage.snapshot(), storage }
     }

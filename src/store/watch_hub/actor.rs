@@ -1,8 +1,9 @@
 //! Runs a watch hub: passes messages to it and forwards its responses to the streams. Each RPC runtime has one hub,
 //! which runs as an async task of this runtime.
 //!
-//! The hub has the usual actor mailbox, but its own shell: it must yield in the middle of a message, which can have
-//! thousands of revisions. It also shares a task with the applier's answers, so a write wakes the runtime only once.
+//! The hub has the usual actor mailbox, but its own loop, because it must yield in the middle of a message: one message
+//! can have thousands of revisions. The hub also shares its task with the code that passes the applier's answers to RPC
+//! handlers, so a write wakes the runtime only once.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -55,11 +56,12 @@ const IDLE_CACHE_BYTES_MAX: usize = 1 << 20;
 /// are woken. If a change were sent to 50,000 streams at once, a short request would wait until all these tasks have
 /// run, which takes a second.
 const STREAMS_PER_BURST_MAX: usize = 512;
-/// Number of times that the hub yields before it sends the next responses. The runtime runs up to 61 other tasks each
-/// time, so this is enough for all tasks that the hub has woken.
+/// Number of times that the hub yields between two bursts of responses. A burst wakes up to two tasks per stream, and
+/// the runtime runs up to 61 tasks per yield. So all woken tasks can run before the next burst.
 const PAUSE_TURNS: usize = 2 * STREAMS_PER_BURST_MAX / 61 + 1;
 
-/// The queue of a stream counts towards the memory for responses in steps of this size.
+/// A stream takes a permit from the gate for response memory each time its queue has grown by this many bytes. Shorter
+/// queues are not counted.
 const COUNTED_BYTES_MIN: usize = 16 << 10;
 /// The memory of a queued response without its events.
 const RESPONSE_OVERHEAD_BYTES: usize = 256;
@@ -76,7 +78,8 @@ struct WatchHubActor {
     loads: FuturesUnordered<Abortable<BoxFuture<'static, (Slot, LoadResult)>>>,
     /// Cancels the load of a watcher.
     load_handles: HashMap<Slot, AbortHandle>,
-    /// Set while the memory for responses is used up. While this future waits, it closes connections that do not read.
+    /// Set while the memory for responses is used up. The future ends when there is room again. Until then, it closes
+    /// the connections of clients that read too slowly.
     memory_wait: Option<BoxFuture<'static, ()>>,
     streams: HashMap<StreamId, Stream>,
     /// The users and roles that were current when the permissions of all watchers were last checked.
@@ -86,15 +89,15 @@ struct WatchHubActor {
     blocked_requests: HashMap<StreamId, oneshot::Sender<StreamUsage>>,
     /// The responses of the hub that [`Self::forward`] has not handled yet.
     out: Vec<Outgoing>,
-    /// Responses that must wait, because many others were sent just now.
+    /// Responses that wait for a later burst, because the hub sends to at most `STREAMS_PER_BURST_MAX` streams at once.
     unsent: HashMap<StreamId, Vec<Outgoing>>,
     /// The streams with responses in `unsent`. The first one is served next.
     unsent_streams: VecDeque<StreamId>,
     /// Number of times that the hub still yields before it sends more of `unsent`.
     pause_turns: usize,
     mailbox: HubMailbox,
-    /// Whether [`HubMailbox::watched_keys`] is set, so that messages may be queued although they have not woken the
-    /// hub.
+    /// Whether [`HubMailbox::watched_keys`] is set. If so, the applier queues changes of other keys without waking the
+    /// hub, so the mailbox may contain unread messages.
     has_watched_keys: bool,
     /// Value of [`HubMailbox::dropped_messages`] at the last check.
     dropped_messages_seen: u64,
@@ -103,15 +106,17 @@ struct WatchHubActor {
     lag_updated_ms: u64,
     /// Units of work since the hub last yielded.
     work: usize,
-    /// When the message in progress was committed and applied. `None` once one of its responses is measured.
+    /// The times at which the writes of the current message were committed and applied. `None` between messages, and
+    /// once a response of this message was chosen for latency measurement.
     batch_times: Option<BatchTimes>,
-    /// The stages of at most one response of each batch are measured.
+    /// The response that was chosen for latency measurement and is not sent yet. At most one response is chosen for
+    /// each message from the applier.
     measured: Option<Measurement>,
     /// The number of responses that were measured.
     measured_count: usize,
 }
 
-/// The stages of the next response that is sent to `stream`.
+/// A latency measurement, which applies to the next response that is sent to `stream`.
 struct Measurement {
     stream: StreamId,
     stages: Arc<Stages>,
@@ -130,8 +135,8 @@ struct Stream {
     uncounted_bytes: usize,
 }
 
-/// Runs a hub. Must run on the thread of the runtime whose streams it serves, and ends with this runtime.
-/// Calls `report_stats` after each step.
+/// Runs a hub. Must run on the thread of the runtime whose streams it serves, and ends with this runtime. Calls
+/// `report_stats` after each turn of its loop.
 pub async fn run(
     config: HubConfig,
     seed: u64,
@@ -174,8 +179,10 @@ pub async fn run(
         let next_tick = actor.hub.next_tick().map(|ms| actor.start + Duration::from_millis(ms));
         // While an operator has paused the hub, its watchers receive no events and fall behind.
         let can_catch_up = actor.batch_max() > 0 && actor.hub.can_catch_up();
-        let catch_up_at = if can_catch_up { catch_up_share.wait(Instant::now()) } else { None };
-        let may_catch_up_now = can_catch_up && catch_up_at.is_none();
+        // `wait` does not block. It returns the time until which the knob `catch_up_percent` delays the next catch-up
+        // step, or `None` if there is no delay.
+        let throttled_until = if can_catch_up { catch_up_share.wait(Instant::now()) } else { None };
+        let may_catch_up_now = can_catch_up && throttled_until.is_none();
         let has_loads = !actor.loads.is_empty();
         let has_unsent = !actor.unsent_streams.is_empty();
         // The hub also counts as busy while other threads read for it, and while connections send its events.
@@ -194,13 +201,13 @@ pub async fn run(
                 }
             }
             Some(()) = OptionFuture::from(actor.memory_wait.as_mut()) => actor.memory_wait = None,
-            () = sleep_until(catch_up_at), if catch_up_at.is_some() => {}
+            () = sleep_until(throttled_until), if throttled_until.is_some() => {}
             () = std::future::ready(()), if may_catch_up_now => {
                 let began = Instant::now();
                 actor.catch_up();
                 if catch_up_share.value() < 100 {
-                    // Most of the work is to encode and send the events, which their connections do while the hub
-                    // yields. So yield now, and count that time towards the share, too.
+                    // Most of the work of catching up is to encode and send the events. The connections do that while
+                    // the hub yields. So force a yield now, and count its time towards `catch_up_percent`, too.
                     actor.work += WORK_MAX;
                 }
                 actor.yield_if_busy().await;
@@ -224,7 +231,8 @@ async fn sleep_until(deadline: Option<Instant>) {
 }
 
 impl WatchHubActor {
-    /// Reads both lanes of the mailbox. `message` is the first one of the data lane, if there is any.
+    /// Reads both lanes of the mailbox: first the applier's messages, then the requests. `message` is the first message
+    /// of the data lane, if there is any.
     async fn on_wake_up(&mut self, message: Option<PublishedView>) {
         if let Some(message) = message {
             let events_sent_before = self.hub.stats().events_sent;
@@ -335,20 +343,23 @@ impl WatchHubActor {
             handled_count += 1;
         }
         self.mailbox.lanes.record_handled(0, handled_count, began.elapsed());
-        // Skip only when the queue is empty. Otherwise watchers would read changes from the store that are queued here.
+        // Skip over dropped messages only when the mailbox is empty. An earlier skip would also pass the messages that
+        // are still queued, and watchers would have to read their changes from the store.
         if !self.mailbox.has_published_views() {
             self.skip_dropped_messages();
         }
         self.release_cached_changes();
     }
 
-    /// Tells the applier which keys are watched. Called after a wake-up without events, so a hub that needs all changes
-    /// never spends time on this.
+    /// Tells the applier which keys are watched, so that changes of other keys no longer wake the hub. Called only
+    /// after a wake-up that produced no events, so a hub that needs all changes never spends time on collecting its
+    /// keys.
     fn wake_only_for_watched_keys(&mut self) {
         if self.has_watched_keys {
             return;
         }
-        // The applier would never wake a hub without streams, so its queue would keep old views in memory.
+        // A hub without streams watches no keys. With an empty set, the applier would never wake the hub, and the
+        // queued messages would keep old views in memory.
         if self.streams.is_empty() {
             return;
         }
@@ -375,7 +386,8 @@ impl WatchHubActor {
         }
     }
 
-    /// Frees the changes that were read from the store, unless watchers still catch up.
+    /// Frees the cache of earlier changes if no watcher is behind. If watchers are behind but none can catch up now,
+    /// frees only the cached pages and keeps the plans (see `history.rs`).
     fn release_cached_changes(&mut self) {
         if self.hub.stats().behind == 0 {
             self.history.clear_cache();
@@ -440,7 +452,8 @@ impl WatchHubActor {
         responses: ResponseSender,
         stream_id_tx: oneshot::Sender<StreamId>,
     ) {
-        // IMPORTANT: in the other order, the hub would miss a view that the applier publishes between these two steps.
+        // IMPORTANT: activate the mailbox first, then read the view. In the other order, the hub would miss a view that
+        // the applier publishes between these two steps.
         self.mailbox.set_active(true);
         self.refresh_for_request();
 
@@ -467,13 +480,14 @@ impl WatchHubActor {
         let is_progress_request = matches!(request.request_union, Some(RequestUnion::ProgressRequest(_)));
         self.hub.on_request(stream, request, permission_error, &view, &mut self.out);
 
-        // Other requests may change the watched keys. A progress request does not, and Kubernetes sends many of them.
-        // So keep the set of keys if the hub could answer at once.
+        // A create or cancel request changes the watched keys, so the applier must wake the hub for all changes again.
+        // A progress request needs that only if it waits for a revision. Kubernetes sends many progress requests, so
+        // keep the set of watched keys if the hub could answer at once.
         if !is_progress_request || self.hub.waits_for_revision() {
             self.wake_for_all_changes();
         }
-        // Publish the prefix first. The client may send a get as soon as it knows that its watcher exists, and the
-        // hint of this get would be lost.
+        // Publish the watched prefixes before sending the `created` response. The client may send a get as soon as it
+        // has that response, and the hint of the get would be dropped if its prefix were not published yet.
         self.publish_prefixes();
         self.forward();
 
@@ -500,7 +514,8 @@ impl WatchHubActor {
         // The prefix may have lost its last watcher since the hint was offered.
         let Some(hint) = self.mailbox.hints.take(prefix) else { return };
         self.hub.on_hint(hint, &mut self.out);
-        // The awaited revision may change no watched key, and would then not wake the hub.
+        // Wake for all changes while the hint waits for its revision. That revision may change no watched key, and
+        // would otherwise not wake the hub.
         if self.hub.waits_for_revision() {
             self.wake_for_all_changes();
         }
@@ -541,7 +556,7 @@ impl WatchHubActor {
 
     fn close_stream(&mut self, stream: StreamId) {
         self.hub.close_stream(stream);
-        // This cancels the loads of the stream's watchers.
+        // Closing the stream has asked to cancel the loads of its watchers. Carry that out now.
         self.run_loads();
         self.wake_for_all_changes();
         self.streams.remove(&stream);
@@ -551,7 +566,8 @@ impl WatchHubActor {
         }
     }
 
-    /// Starts and cancels loads for the hub. Most of them end at once, so that their watchers do not fall behind.
+    /// Starts and cancels the loads that the hub has asked for. Most loads need no wait and end within this call, so
+    /// their watchers do not fall behind.
     fn run_loads(&mut self) {
         let mut loads = VecDeque::from(self.hub.take_loads());
         while let Some(load) = loads.pop_front() {
@@ -563,7 +579,8 @@ impl WatchHubActor {
                     self.add_load(watcher, read.map(LoadResult::Read));
                 }
                 Load::Cancel { watcher } => {
-                    // There is no handle if the load has ended, and its error is the reason for the cancellation.
+                    // There is no handle if the load has already ended with an error, and the hub cancels the watcher
+                    // because of that error.
                     if let Some(handle) = self.load_handles.remove(&watcher) {
                         handle.abort();
                     }
@@ -575,7 +592,7 @@ impl WatchHubActor {
     }
 
     fn load_events(&mut self, watcher: Slot, stream: StreamId, events: Arc<LongEvents>) {
-        // A load that needs the disk also reads the rows of the events that wait behind it.
+        // If the load needs the disk, it also reads the previous rows of the watcher's next events, in the same batch.
         let next_events = if events.needs_batch(&self.history) { self.hub.next_events(watcher) } else { Vec::new() };
         let StreamClient { memory, source, .. } = &self.streams[&stream].client;
         let mut load = self.loader.load(events, next_events, memory.clone(), *source, &self.history).boxed();
@@ -592,7 +609,8 @@ impl WatchHubActor {
     }
 
     fn on_load_ended(&mut self, watcher: Slot, result: LoadResult) {
-        // The load may have read a newer view, in which its client has lost the permission. That cancels the load.
+        // Check permissions first: the load may have read a newer view, in which the client has lost its permission. In
+        // that case `refresh` cancels the watcher and removes the handle of its load.
         self.refresh();
         let was_canceled = self.load_handles.remove(&watcher).is_none();
         if was_canceled {
@@ -606,7 +624,7 @@ impl WatchHubActor {
             LoadResult::Read(result) => {
                 let found = match result {
                     Ok((found, history)) => {
-                        // Other watchers may need the same changes.
+                        // Cache the changes that the load has read, because other watchers may need them, too.
                         self.history.merge(history);
                         Ok(found)
                     }
@@ -647,12 +665,13 @@ impl WatchHubActor {
         }
     }
 
-    /// Chooses a response with events of the current batch, and begins to measure its stages.
+    /// Chooses one response with events of the current message, and begins to measure its latency in each stage.
     fn begin_measurement(&mut self) {
         if self.measured.is_some() || self.out.is_empty() {
             return;
         }
-        // The positions take turns, because the last responses wait longest.
+        // Choose a different position in `out` each time. Later responses wait longer, so always measuring the first
+        // one would understate the latency.
         let position = self.measured_count % self.out.len();
         let Outgoing { stream, response, .. } = &self.out[position];
         let has_events = !response.message.events.is_empty() || !response.long_events.is_empty();
@@ -724,7 +743,7 @@ impl WatchHubActor {
         if stream.responses.is_empty() {
             stream.uncounted_bytes = 0;
         }
-        // Long events are left out, because their load counts them.
+        // Do not count long events here, because their load already holds a permit for their memory.
         stream.uncounted_bytes += RESPONSE_OVERHEAD_BYTES + bytes - response.long_events.len();
 
         let mut queued = QueuedResponse { response, bytes, _memory: None, resumes: false, stages };

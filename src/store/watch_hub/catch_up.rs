@@ -1,5 +1,5 @@
-//! One step of a watcher that is behind. The hub first tries it with the rows in memory. If that fails, the same step
-//! runs on a thread that may read the disk.
+//! A catch-up step: reads the next events of a watcher that is behind. The hub first tries the step with the rows in
+//! memory. If those rows are not enough, the same step runs on a thread that may read the disk.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use crate::mvcc::change::Change;
 
 /// Maximum number of revisions in one response. The same as in etcd.
 const REVISIONS_MAX: usize = 1000;
-/// Multiplies the size of a read that runs on another thread. Larger reads need fewer thread switches.
+/// A step that runs on another thread reads this many times as many bytes as a step on the hub's thread. Larger reads
+/// need fewer thread switches.
 pub(super) const READ_SIZE_FACTOR: usize = 4;
 
 /// Reads the next events of one watcher, from `first_revision` on.
@@ -24,17 +25,18 @@ pub struct Step {
     pub(super) range: SharedRange,
     pub(super) options: Options,
     pub(super) first_revision: i64,
-    /// A step may exceed this limit to complete a revision.
+    /// Maximum size of the events that the step reads. The step may exceed this limit to complete a revision.
     pub(super) bytes_max: usize,
     pub(super) long_events_bytes: usize,
 }
 
-/// The result of a [`Step`]. Before the previous records are read, `E` is a change instead of an event.
+/// The result of a [`Step`]. `E` is `Arc<Change>` in the first half of the step, and becomes an encoded event once the
+/// previous records are read.
 #[derive(Debug)]
 pub enum Found<E = RawEvent> {
     /// All events of the watcher below `next_revision`. There may be none.
     Events { events: Vec<E>, last_revision: i64, next_revision: i64 },
-    /// The next events of the watcher are long.
+    /// The watcher's events of the next revision are too long for a step. They need a load of their own.
     Long(Arc<LongEvents>),
 }
 
@@ -82,7 +84,8 @@ impl Step {
             let revision_changes = revision_changes.iter().map(Arc::as_ref);
             let bytes = responses::event_bytes_max(revision_changes.clone(), options.prev_kv);
             let is_long = bytes >= self.long_events_bytes;
-            // Long events need a load of their own. If other events come before them, they are left for the next step.
+            // Long events need a load of their own. If this step has already taken other events, it ends here, and the
+            // next step finds the long events again.
             if is_long && taken_count == 0 {
                 let selection = Selection::of(revision_changes.clone(), options.prev_kv);
                 return Found::Long(Arc::new(LongEvents::new(selection, revision_changes, history)));

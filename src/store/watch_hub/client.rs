@@ -57,7 +57,7 @@ impl HubClient {
         self.sender.control(HubRequest::EndStreams(Box::new(status)));
     }
 
-    /// Passes the hint to the hub if it has a watcher to which the hint applies.
+    /// Passes the hint to the hub if the hub has a watcher to which the hint applies.
     pub fn offer_hint(&self, hint: Hint) {
         let needs_message = self.hints.offer(hint);
         if needs_message {
@@ -75,7 +75,8 @@ impl HubClient {
         self.report.lag.load_full()
     }
 
-    /// Returns the hub's last sample of its watchers. If they have changed since, also asks the hub for a new one.
+    /// Returns the hub's last sample of its watchers. If the watchers have changed since, also asks the hub for a new
+    /// sample.
     pub fn watcher_sample(&self) -> Arc<WatcherSample> {
         let sample = self.report.watcher_sample.load_full();
         if sample.changes != self.report.watcher_changes.load(Ordering::Relaxed) {
@@ -120,7 +121,7 @@ impl Requests {
     }
 }
 
-/// A response, and its stages if they are measured.
+/// A response, and the times of its stages if it was chosen for latency measurement.
 type MeasuredResponse = (Response, Option<Arc<Stages>>);
 
 /// The response stream of a Watch call.
@@ -143,7 +144,8 @@ impl tokio_stream::Stream for Responses {
 }
 
 impl Responses {
-    /// Like `poll_next`, but long events stay in one piece.
+    /// Like `poll_next`, but leaves long events in their shared, encoded buffer instead of splitting it into single
+    /// events.
     pub fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<MeasuredResponse, Status>>> {
         let queued = match ready!(self.queue.poll_next_unpin(cx)) {
             Some(Ok(queued)) => queued,

@@ -36,16 +36,17 @@ use crate::{
 
 /// Watch id in responses that belong to no watcher: rejections of create requests, and responses to progress requests.
 const NO_WATCHER: i64 = -1;
-/// Maximum number of steps that read the disk at a time.
+/// Maximum number of catch-up steps of one hub that read the disk at the same time.
 const READS_MAX: usize = 4;
 
-/// A hub collects its watched keys only while its watchers use at most this much memory, which is about 500 watchers.
-/// It collects them again after each new watcher, so more would take too long.
+/// A hub gives the applier the set of its watched keys only while its streams and watchers use at most this much
+/// memory, which is about 500 watchers. The set is rebuilt after each new watcher, which would take too long with more
+/// watchers. Above this limit, every change wakes the hub.
 const WATCHED_KEYS_BYTES_MAX: usize = 128 << 10;
 
 /// Maximum number of slow watchers that a hub reports.
 pub const SLOWEST_MAX: usize = 10;
-/// Size limit of a [`WatcherSample`].
+/// Maximum number of keys in a [`WatcherSample`].
 const SAMPLED_WATCHERS_MAX: usize = 1_024;
 
 const REFUSED_COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -67,7 +68,8 @@ pub struct HubConfig {
     pub stream_queue_bytes_max: usize,
     /// Maximum size of the events that one catch-up step reads. A step may exceed this limit to complete a revision.
     pub catch_up_bytes: usize,
-    /// From this size on, the events of one revision need a [`Load`].
+    /// From this size on, a watcher's events of one revision are "long". The hub does not encode long events itself,
+    /// but asks for a [`Load`], whose result all watchers of the same events share.
     pub long_events_bytes: usize,
 }
 
@@ -107,8 +109,8 @@ pub struct WatchHub {
     raft_term: u64,
     opened_streams: u64,
     streams: BTreeMap<StreamId, Stream>,
-    /// With 100,000 watchers, this slab needs about 210 bytes per watcher. A custom slab with pages instead of one
-    /// vector would save a tenth, which does not justify the additional code.
+    /// All watchers, by slot. With 100,000 watchers, this slab needs about 210 bytes per watcher. A custom slab with
+    /// pages instead of one vector would save a tenth, which does not justify the additional code.
     watchers: Slab<Watcher>,
     /// Finds the active watchers of a key.
     watcher_index: WatcherIndex,
@@ -125,7 +127,8 @@ pub struct WatchHub {
     hinted: HintedWatchers,
     hinted_notifications: u64,
     prefix_changes: u64,
-    /// The watchers that lack changes, for any reason. The value is the time at which [`Self::lag`] first saw them.
+    /// The watchers that are behind, queued for a disk read, or loading. The value is the time at which [`Self::lag`]
+    /// first saw the watcher here, or `None` until then.
     behind: BTreeMap<Slot, Option<Instant>>,
     /// Encoded size of the queued responses of all streams.
     queued_bytes: usize,
@@ -137,17 +140,17 @@ pub struct WatchHub {
     /// The loads that the shell has not taken yet.
     loads: Vec<Load>,
     waiting_events: WaitingEvents,
-    /// The watchers whose steps read the disk now.
+    /// The watchers whose catch-up steps read the disk now.
     reading: BTreeSet<Slot>,
-    /// The watchers in [`State::Queued`].
+    /// The watchers in [`State::Queued`]: their catch-up steps need the disk, and wait for room in `reading`.
     queued: BTreeSet<Slot>,
-    /// The watcher that has left `queued` last. The next turn is that of the watcher after it.
+    /// The watcher that was last taken from `queued`. Queued watchers take turns, in the order of their slots.
     last_queued: Slot,
     is_memory_used_up: bool,
 }
 
 impl WatchHub {
-    /// The intervals of progress reports vary between streams; `seed` determines how.
+    /// Creates a hub without streams. `seed` determines the jitter that each stream adds to its progress interval.
     pub fn new(config: HubConfig, seed: u64) -> Self {
         Self {
             config,
@@ -192,7 +195,8 @@ impl WatchHub {
         }
     }
 
-    /// Returns the first [`SLOWEST_MAX`] watchers that fell behind. Visits all of them, so do not call this often.
+    /// Returns the [`SLOWEST_MAX`] watchers that have been behind for the longest time. Visits all watchers that are
+    /// behind, so do not call this often.
     pub(super) fn lag(&mut self, now: Instant, owner_of: impl Fn(StreamId) -> String) -> Vec<SlowWatcher> {
         let mut behind = Vec::new();
         for (&slot, since) in &mut self.behind {
@@ -258,7 +262,7 @@ impl WatchHub {
                 keys.extend(stream.watchers.values().map(|&slot| self.watchers[slot].range.key.clone()));
             }
         } else {
-            // Many slots can be free, so try more of them than the sample needs.
+            // Pick pseudo-random slots. Many slots can be free, so try more slots than the sample needs.
             for attempt in 0..8 * SAMPLED_WATCHERS_MAX as u64 {
                 let slot = splitmix64(attempt) as usize % self.watchers.capacity();
                 let Some(watcher) = self.watchers.get(slot) else { continue };
@@ -277,7 +281,8 @@ impl WatchHub {
         !self.progress_requests.is_empty() || self.hinted.has_pending_hints()
     }
 
-    /// Returns the prefixes that got their first hinted watcher or lost the last since the last call.
+    /// Returns the prefixes that, since the last call, got their first watcher to which hints apply or lost their last
+    /// one.
     pub fn take_prefix_changes(&mut self) -> Vec<PrefixChange> {
         self.prefix_changes += self.hinted.changes.len() as u64;
         std::mem::take(&mut self.hinted.changes)
@@ -388,7 +393,8 @@ impl WatchHub {
             had_no_events: true,
         });
 
-        // As in etcd, such a watcher is first created and then canceled, and its id stays in use (W-17, W-19).
+        // As in etcd, a watcher with a compacted start revision is first created and then canceled, and its id stays in
+        // use (W-17, W-19).
         if start_revision > 0 && start_revision < view.compact_revision {
             self.cancel_compacted(slot, view.compact_revision, out);
             return;
@@ -432,7 +438,8 @@ impl WatchHub {
         if is_paused {
             return false;
         }
-        // A queue that is half empty accepts a response of any size, as it does from a watcher that catches up.
+        // A queue that is at least half empty accepts a response of any size. Catch-up steps follow the same rule, so
+        // falling behind would only queue the same events later.
         let queued_bytes_max = self.config.stream_queue_bytes_max;
         let is_half_empty = queued_bytes <= queued_bytes_max / 2;
         is_half_empty || queued_bytes + bytes <= queued_bytes_max
@@ -443,7 +450,8 @@ impl WatchHub {
         sim::count_branch("slow watcher falls behind");
         let watcher = &mut self.watchers[slot];
         if watcher.state == State::Loading {
-            // The events of its load must go first. `on_loaded` then lets the watcher fall behind.
+            // The watcher must first get the events that it is loading. So only record the missed revision: `on_loaded`
+            // lets the watcher fall behind afterwards.
             watcher.on_missed(missed_revision);
         } else if !sim::has(Bug::SlowWatcherLosesEvents) {
             watcher.next_revision = missed_revision;
@@ -457,13 +465,15 @@ impl WatchHub {
         let watcher = &mut self.watchers[slot];
         let stream = watcher.stream;
         watcher.next_revision = revision;
-        // If the hub is past these events, it has delivered the next revision without this watcher.
+        // If the hub is already past `revision`, it has delivered `revision + 1` without this watcher. The watcher must
+        // then catch up from there after the load.
         watcher.first_missed_revision = if revision < self.revision { revision + 1 } else { NOTHING_MISSED };
         self.set_state(slot, State::Loading);
         self.loads.push(Load::Events { watcher: slot, stream, events });
     }
 
-    /// Returns some of the events that a watcher will load after its current ones.
+    /// Returns the first events that wait behind the current load of a watcher, so that their previous rows can be read
+    /// ahead.
     pub(super) fn next_events(&self, slot: Slot) -> Vec<Arc<LongEvents>> {
         self.waiting_events.next(slot)
     }
@@ -493,8 +503,8 @@ impl WatchHub {
         // The loaded revision can be ahead of the hub, and must not be sent again.
         watcher.next_revision = first_needed_revision.max(revision + 1);
 
-        // A large revision may have no event for this watcher. And a compaction at this very revision may have removed
-        // the change, if the revision has another of the same key.
+        // The result can be empty for two reasons. A large revision may have no event for this watcher. Or a compaction
+        // at exactly this revision has removed the change, because the revision changed the same key again.
         if !long_events.is_empty() {
             watcher.reported_revision = revision;
             self.send_events(slot, revision, Response { long_events, ..Default::default() }, out);
@@ -525,7 +535,8 @@ impl WatchHub {
             let watcher = &mut self.watchers[slot];
             match watcher.state {
                 State::Live | State::Waiting => {
-                    // Its next revision is already higher if it starts in the future, or has read ahead of the hub.
+                    // The watcher's next revision is already higher if the watcher starts in the future, or has read
+                    // ahead of the hub.
                     watcher.next_revision = watcher.next_revision.max(first_skipped);
                     if sim::has(Bug::WatchGoesBack) {
                         watcher.next_revision = (first_skipped - 2).max(1);
@@ -579,7 +590,8 @@ impl WatchHub {
         self.can_catch_up()
     }
 
-    /// Tries the next step of a watcher with the rows in memory. If they are not enough, the step becomes a load.
+    /// Tries the next catch-up step of a watcher with the rows in memory. If the step needs the disk or a long search,
+    /// it becomes a load, which runs on another thread.
     fn run_step(&mut self, slot: Slot, history: &mut dyn History, out: &mut Vec<Outgoing>) {
         let Watcher { stream, state, options, next_revision: first_revision, ref range, .. } = self.watchers[slot];
         debug_assert_eq!(state, State::Behind, "only a watcher that is behind catches up");
@@ -596,7 +608,8 @@ impl WatchHub {
             return;
         }
         self.set_state(slot, State::Loading);
-        // Published changes must not wait behind this load: the step may end long before their revision.
+        // Mark the watcher as having missed changes, so that the hub queues no published changes behind this load. The
+        // step may end at a much older revision, and those changes would then overtake the ones in between.
         self.watchers[slot].on_missed(first_revision);
         self.reading.insert(slot);
         let step = Step { bytes_max: READ_SIZE_FACTOR * bytes_max, ..step };
@@ -604,13 +617,15 @@ impl WatchHub {
     }
 
     fn next_watcher_to_catch_up(&mut self) -> Option<Slot> {
-        // Queued watchers go first, because the read that has just ended may have brought their rows, too.
+        // Watchers that wait for a disk read go first, because the read that has just ended may have cached their rows,
+        // too.
         while self.reading.len() < READS_MAX
             && let Some(slot) = next_in_turn(&self.queued, self.last_queued)
         {
             self.last_queued = slot;
             self.set_state(slot, State::Behind);
-            // The queue of its stream may have filled meanwhile. Then it waits like any watcher that is behind.
+            // The response queue of the watcher's stream may have filled meanwhile. In that case the watcher stays
+            // behind until its client reads.
             if self.catch_up_streams.contains(&self.watchers[slot].stream) {
                 return Some(slot);
             }
@@ -626,7 +641,8 @@ impl WatchHub {
         self.is_memory_used_up = is_used_up;
     }
 
-    /// A paused stream gets no events. Its watchers fall behind.
+    /// Pauses or resumes a stream. A paused stream gets no events, so its watchers fall behind. The shell pauses a
+    /// stream while the memory for responses is scarce.
     pub(super) fn set_paused(&mut self, id: StreamId, is_paused: bool) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.is_paused = is_paused;
@@ -640,18 +656,19 @@ impl WatchHub {
         !self.catch_up_streams.is_empty() || can_start_queued_read
     }
 
-    /// Whether a step is possible, or runs on another thread.
+    /// Whether a catch-up step is possible now, or is running on another thread.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.can_catch_up() || !self.reading.is_empty()
     }
 
-    /// Handles the result of a step. `view` must not be older than the one that the step has read.
+    /// Handles the result of a catch-up step. `view` must not be older than the view that the step has read.
     pub fn on_read(&mut self, slot: Slot, found: Result<Found, HistoryError>, view: &View, out: &mut Vec<Outgoing>) {
         assert!(view.revision >= self.revision, "the current view must not be older than the published changes");
         self.reading.remove(&slot);
         let watcher = &mut self.watchers[slot];
         let Watcher { stream, next_revision: first_revision, .. } = *watcher;
-        // The step may have found events up to this revision. No later progress report may have a lower one.
+        // The step may have found events up to the revision of `view`, which can be ahead of the hub. Hold back
+        // progress reports until the hub is there, so that no report is older than an event already sent.
         watcher.min_progress_revision = view.revision;
         match found {
             Ok(Found::Events { events, last_revision, next_revision }) => {
@@ -661,7 +678,8 @@ impl WatchHub {
                 }
                 if !events.is_empty() {
                     watcher.reported_revision = last_revision;
-                    // Some clients resume after the header's revision, so it must not be beyond this step.
+                    // Some clients resume after the header's revision. So the header names the last revision that this
+                    // step has covered, not the revision of the store.
                     let complete_revision =
                         if sim::has(Bug::HeaderOvertakesEvents) { view.revision } else { next_revision - 1 };
                     let response = Response::from(WatchResponse { events, ..Default::default() });

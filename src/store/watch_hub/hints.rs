@@ -2,16 +2,16 @@
 //!
 //! The API server answers a consistent list from its cache. It first sends a linearizable get of the resource's prefix
 //! without the last slash (`/registry/pods`), and then waits until its watch of `/registry/pods/` has reached the
-//! revision of the response. If only other resources change, this needs a progress notification, for which it asks only
-//! every 100 ms.
+//! revision of the response. If only other resources change, the watch reaches that revision only through a progress
+//! notification. The API server requests one only every 100 ms.
 //!
-//! So such a get creates a [`Hint`]. The hub then notifies the watchers of exactly this prefix that have set
-//! `progress_notify`.
+//! To avoid that delay, a linearizable get of one key creates a [`Hint`]. The hub then sends a progress notification to
+//! the watchers of exactly this prefix that have set `progress_notify`.
 //!
-//! **The way of a hint.** The watch may be in any hub of any member. Each hub and each connected actd member has a
-//! [`HintQueue`] with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps only
-//! the newest revision for each of its prefixes, so many gets cause one message, and other gets cause none.
-//! `replica::peer::hints` carries prefixes and hints between members.
+//! **How a hint reaches the hub.** The watch may be in any hub of any member. Each hub and each connected actd member
+//! has a [`HintQueue`] with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps
+//! only the newest revision for each of its prefixes. So many gets of a watched prefix cause one message, and gets of
+//! other keys cause none. `replica::peer::hints` carries prefixes and hints between members.
 //!
 //! **Failures.** A hint only chooses the time of a notification. The hub alone decides whether one is correct, as for
 //! periodic notifications. So a lost, late or wrong hint is harmless: the API server asks after 100 ms.
@@ -28,8 +28,8 @@ use arc_swap::ArcSwap;
 
 use super::watcher::{Slot, Watcher};
 
-/// A hint notifies at most this many watchers in each hub. Each API server has one. Without a limit, each get could
-/// cause thousands of responses.
+/// A hint notifies at most this many watchers in each hub. That is plenty, because each Kubernetes API server has one
+/// watcher per prefix. Without a limit, each get could cause thousands of responses.
 pub(super) const NOTIFIED_WATCHERS_MAX: usize = 64;
 
 /// The hash of a prefix without its last slash. Members exchange it, so the hash function must not change. A collision
@@ -62,12 +62,13 @@ pub struct Hint {
     pub revision: i64,
 }
 
-/// The hints for one recipient. Any thread may offer hints, but only one may change the prefixes.
+/// The queued hints for one recipient: a hub, or another member. Any thread may offer hints, but only one thread may
+/// change the set of watched prefixes.
 #[derive(Debug, Default)]
 pub struct HintQueue {
     /// Lets [`Self::offer`] skip the lookup while no prefix is watched.
     has_prefixes: AtomicBool,
-    /// The newest revision that the recipient has not taken yet, or 0.
+    /// For each watched prefix, the newest hinted revision that the recipient has not taken yet, or 0 if there is none.
     revisions: ArcSwap<imbl::OrdMap<PrefixId, Arc<AtomicI64>>>,
 }
 
@@ -81,7 +82,8 @@ impl HintQueue {
         let revisions = self.revisions.load();
         let Some(queued) = revisions.get(&hint.prefix) else { return false };
         let earlier_revision = queued.fetch_max(hint.revision, Ordering::AcqRel);
-        // If an earlier hint is still queued, the recipient is told about that one, and then takes the newest revision.
+        // If an earlier hint is still queued, the recipient needs no second message. It is told about the earlier hint,
+        // and then takes the newest revision.
         earlier_revision == 0
     }
 
@@ -132,12 +134,12 @@ impl HintQueue {
 pub(super) struct HintedWatchers {
     watchers: BTreeSet<(PrefixId, Slot)>,
     pending: BTreeMap<PrefixId, AwaitedRevisions>,
-    /// The changes that the shell has not taken yet.
+    /// The changes to the set of watched prefixes that the shell has not taken yet.
     pub changes: Vec<PrefixChange>,
 }
 
-/// The revisions that clients wait for. If only the newest were kept, a hub that always lags a little behind other
-/// members would never send a notification.
+/// The oldest and the newest hinted revision of a prefix that are still pending. The oldest is needed, too: a hub that
+/// always lags a little behind other members might never reach the newest, and would never send a notification.
 #[derive(Debug)]
 struct AwaitedRevisions {
     oldest: i64,

@@ -1,7 +1,9 @@
 //! Reads earlier changes for watchers that have not received them yet.
 //!
-//! The hub's own [`StoreHistory`] reads only rows in memory. For the others, another thread gets a copy with the cached
-//! plan and pages. What that copy reads returns to the cache, for the watchers that need the same changes.
+//! The hub's own [`StoreHistory`] reads only rows that are in memory. It caches *pages* and *plans*. A page has the
+//! changes of a key range in consecutive revisions. A plan lists the rows of those changes, as found in the key index.
+//! For rows on disk, another thread gets a copy of the `StoreHistory` with the page and plan that it needs. The hub
+//! then merges the cache of that copy into its own, for other watchers that need the same changes.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -52,7 +54,8 @@ pub trait History {
     /// compaction.
     fn record_at(&self, key: &[u8], revision: Revision) -> Result<Option<RawKeyValue>, mvcc::Error>;
 
-    /// Keeps the row of a put for [`Self::pinned_record`].
+    /// Pins the row that a put has stored at `revision`, so that [`Self::pinned_record`] can read it even after a
+    /// compaction.
     fn pin(&self, revision: Revision) -> Option<PinnedRow>;
 
     /// Like [`Self::record_at`], but no compaction since [`Self::pin`] affects it.
@@ -74,7 +77,8 @@ pub struct HistoryPage {
     /// The revision at which the next page starts. All changes below this revision have been returned. It is at most
     /// one higher than the revision of the view.
     pub next_from: i64,
-    /// Set if the first revision is large. The page then consists of this revision, and `changes` is empty.
+    /// Set if the changes of the first revision are too large to keep in memory. The page then consists of only this
+    /// revision, and `changes` is empty.
     pub large_revision: Option<Arc<LargeRevision>>,
 }
 
@@ -100,7 +104,7 @@ impl HistoryError {
 /// Maximum number of cached pages. Watchers often catch up from similar revisions: when they fall behind at the
 /// same time, or when many clients reconnect.
 const CACHED_PAGES: usize = 8;
-/// Enough for the plans of 400,000 changes.
+/// Memory limit for the cached plans (lists of the rows that a watcher must read). Enough for 400,000 changes.
 const CACHED_PLAN_BYTES_MAX: usize = 16 << 20;
 
 /// Reads earlier changes from the store.
@@ -115,11 +119,12 @@ pub struct StoreHistory {
 
 #[derive(Default)]
 struct Cache {
-    /// A newer compaction empties the cache, because its changes may refer to deleted records.
+    /// The compact revision at which the cache was filled. A newer compaction empties the cache, because cached changes
+    /// may refer to records that the compaction deletes.
     compact_revision: i64,
-    /// Oldest first.
+    /// Recently read changes, oldest page first.
     pages: VecDeque<Arc<Page>>,
-    /// By their range and their last revision.
+    /// Lists of the rows to read, by their key range and their last revision.
     plans: BTreeMap<(SharedRange, i64), Arc<Plan>>,
     plan_bytes: usize,
 }
@@ -148,8 +153,8 @@ impl StoreHistory {
         }
     }
 
-    /// Like [`Self::without_view`], with what is cached for the next changes of `range`. Pass it to [`Self::merge`]
-    /// afterwards.
+    /// Returns a reader for a thread that may read the disk. Like [`Self::without_view`], but the reader also gets the
+    /// cached page and plan for `range` at `revision`. Pass the reader to [`Self::merge`] afterwards.
     pub(super) fn for_disk(&self, range: &SharedRange, revision: i64) -> Self {
         let mut other = self.without_view(Fetch::DiskInBulk);
         other.cache.compact_revision = self.cache.compact_revision;
@@ -162,7 +167,7 @@ impl StoreHistory {
         other
     }
 
-    /// Takes over the cache of `other`, whose view must not be newer.
+    /// Adds the cache of `other` to this cache. The view of `other` must not be newer than the view of `self`.
     pub(super) fn merge(&mut self, other: Self) {
         self.cache.clear_if_compacted(self.current_view().compact_revision);
         // After a compaction, the changes that `other` has read may refer to deleted records.
@@ -237,8 +242,8 @@ impl StoreHistory {
     fn large_page(&self, revision: i64) -> Result<HistoryPage, mvcc::Error> {
         let view = self.current_view();
         let pinned = PinnedView::new(view.clone(), self.storage.clone());
-        // A compaction stores its revision before it deletes rows. So if none is stored after the pin, the pin has all
-        // rows.
+        // Check that the pinned view is complete. A compaction stores its revision before it deletes rows. So if no
+        // newer compaction is stored after pinning, no row of the view was deleted.
         if newest_compaction(&*self.storage)? > view.compact_revision {
             return Err(mvcc::Error::ViewOutdated);
         }
@@ -259,7 +264,8 @@ impl StoreHistory {
             return plan.read(&view, &*self.storage, first_revision, limit, self.fetch);
         }
         if replay::is_search_long(&view, range, first_revision) {
-            // The search would block the hub's runtime. The caller repeats it on another thread.
+            // A long search of the key index would block the hub's runtime. Fail, so that the caller repeats the read
+            // on another thread.
             if self.fetch == Fetch::Memory {
                 return Err(mvcc::Error::TooLong);
             }
@@ -267,7 +273,8 @@ impl StoreHistory {
                 let mut scan = replay::scan(&view, &*self.storage, first_revision, limit)?;
                 let scanned_bytes = record_bytes(&scan.changes);
                 scan.changes.retain(|change| range.contains(&change.key));
-                // If most of these revisions belong to other keys, drop the scan: the search is worth its time.
+                // Use the scan only if at least half of its bytes belong to the range. Otherwise scanning mostly reads
+                // rows of other keys, and searching the key index is cheaper.
                 if record_bytes(&scan.changes) >= scanned_bytes / 2 {
                     return Ok(scan);
                 }
@@ -301,7 +308,7 @@ impl Cache {
     }
 
     fn add_page(&mut self, page: Arc<Page>) {
-        // A page that another thread got from this cache comes back with `merge`.
+        // Do not cache a page twice: `merge` also brings back the page that `for_disk` took from this cache.
         let is_cached = self.pages.iter().any(|cached| Arc::ptr_eq(cached, &page));
         if page.changes.is_empty() || is_cached {
             return;

@@ -1,4 +1,5 @@
-//! Runs loads for the shell: waits for their memory, and chooses their thread. [`super::long_events`] has the rules.
+//! Runs loads: reads and encodes the watch events that the hub cannot create at once. A load waits for the memory of
+//! its events, and moves to another thread if it needs the disk. [`super::long_events`] has the rules.
 
 use std::{
     io,
@@ -36,7 +37,8 @@ use crate::{
 
 /// If the queue of a gate is full, a load tries again after this time.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// If one thread needs longer for the previous rows of a batch, the device is slow, and more threads join it.
+/// Time that a single thread gets to read a batch of previous rows. If the thread needs longer, the disk is slow, and
+/// more threads help with the batch.
 const ONE_THREAD_TIME_MAX: Duration = Duration::from_millis(1);
 const THREADS_PER_BATCH_MAX: usize = 8;
 
@@ -56,7 +58,8 @@ struct Resources {
     disk: Disk,
     large_revisions: Gate,
     free_memory: FreeMemory,
-    /// From this size on, the events of a revision are large. Those of a single put are always smaller.
+    /// From this size on, the events of a revision count as large. It is twice the maximum size of a row, so that the
+    /// event of a single put is not large even with its previous row.
     large_bytes_min: usize,
 }
 
@@ -68,13 +71,13 @@ struct Encoded {
     gate: Gate,
 }
 
-/// Runs short reads on the reader.
+/// Runs short reads on the threads of the actor `reader`, which may wait for the disk.
 #[derive(Clone)]
 struct Disk {
     reader: Arc<Reader>,
 }
 
-/// The previous rows that some threads read together.
+/// A list of previous rows (for `prev_kv`) to read. Several threads can share the work: each takes the next unread row.
 struct Batch<T> {
     rows: Vec<T>,
     /// The position of the first row that no thread has taken yet.
@@ -103,7 +106,7 @@ impl Disk {
         admitted.run(read).await
     }
 
-    /// Calls `read` for each of `rows`, with several reads in flight if they are slow.
+    /// Calls `read` for each of `rows`. Starts with one thread, and adds more threads if the reads are slow.
     async fn read_batch<T: Send + Sync + 'static>(
         &self,
         source: Source,
@@ -125,7 +128,8 @@ impl Disk {
             return result;
         }
 
-        // The first thread may not have started yet, but one row is left for it in any case.
+        // Start at most one helper per remaining row. Leave one row for the first thread, even if that thread has not
+        // started yet.
         let taken_count = batch.next_position.load(Relaxed).max(1);
         let remaining_count = batch.rows.len().saturating_sub(taken_count);
         let helper_count = remaining_count.min(THREADS_PER_BATCH_MAX - 1);
@@ -142,7 +146,8 @@ impl Loader {
         Self { resources: Resources { disk, large_revisions, free_memory, large_bytes_min }, loads: WeakMap::default() }
     }
 
-    /// Runs a step on the reader. Also returns the copy of `history` that it has used.
+    /// Runs a catch-up step on a thread that may read the disk. The step uses a copy of `history`. That copy is
+    /// returned with the result, so that the hub can take over its cache.
     pub(super) fn read(
         &self,
         step: Step,
@@ -162,7 +167,8 @@ impl Loader {
                 && step.options.prev_kv
                 && changes.iter().any(|change| change.prev.is_some())
             {
-                // Each change keeps its event, so `to_events` does not read the disk on the hub's thread.
+                // Read the previous rows now, on other threads. Each change caches its event, so `to_events` below does
+                // not read the disk on the hub's thread.
                 let read = |change: &Arc<Change>, history: &StoreHistory| {
                     responses::event_with_prev(change, history).map(drop)
                 };
@@ -173,8 +179,9 @@ impl Loader {
         }
     }
 
-    /// Returns the encoded events for one watcher of `client`. They count for this client until they are dropped. If
-    /// they need the disk, the previous rows of `next` are read with theirs.
+    /// Returns the encoded `events` for one watcher of `client`. Their memory counts for this client until they are
+    /// dropped. `next` are the events that the watcher loads afterwards. If `events` need the disk, the previous rows
+    /// of `next` are read in the same batch.
     pub(super) fn load(
         &self,
         events: Arc<LongEvents>,
@@ -191,7 +198,8 @@ impl Loader {
         async move {
             let Encoded { events, gate } = shared.value.clone().await?;
             let claim = client.claim(&gate, events.len());
-            // While the events are in a queue, they keep the load alive, so that further watchers can share it.
+            // Attach the load to the encoded events. It then stays alive while they are queued, so further watchers can
+            // share it instead of encoding the same events again.
             Ok(attach(events, (shared, claim)))
         }
     }
@@ -219,12 +227,14 @@ impl Resources {
         self.free_memory.check_limit(peak_bytes as u64).map_err(out_of_memory)?;
 
         let is_large = bytes >= self.large_bytes_min;
-        // Large events may use the gate for responses only while it stays half empty. So they never delay a single put.
+        // Large events may use the gate for responses only if that gate stays half empty. Otherwise they use the gate
+        // `large_revisions`. So large events never delay the event of a single put.
         let needs_own_gate = is_large && bytes > sim::constant("spare_response_bytes", clients.spare_response_bytes());
         let gate = if needs_own_gate { self.large_revisions.clone() } else { clients.response_gate().clone() };
         let (permit, events) = match gate.try_enter(bytes) {
             Some(permit) => (permit, Some(events)),
-            // Short events need a load only for their previous rows or their order. They do not wait for memory.
+            // Short events do not wait for memory. They are in a load only because a previous row is on disk, or
+            // because they must not overtake earlier events.
             None if bytes < LARGE_BYTES && !is_large => (gate.take(bytes), Some(events)),
             None => {
                 sim::count_branch("long events wait for memory");
@@ -234,7 +244,8 @@ impl Resources {
                 (permit, None)
             }
         };
-        // Only large events reserve memory. That can fail, and the events of a single put must never end a watch.
+        // Only large events also reserve free memory of the process. A failed reservation cancels the watcher, which
+        // must never happen for the event of a single put.
         let mut reservation = Reservation::default();
         if is_large {
             reservation = self.free_memory.reserve(peak_bytes as u64).await.map_err(out_of_memory)?;
@@ -290,7 +301,8 @@ impl Resources {
         let read = |(events, position): &(Arc<LongEvents>, usize), history: &StoreHistory| {
             events.read_ahead(*position, history)
         };
-        // After an error, each load reads its own rows. So only the watchers that need the bad row fail.
+        // Ignore an error: each load then reads its own rows again. So only the watchers that need the unreadable row
+        // fail.
         let _ = self.disk.read_batch(source, rows, history, read).await;
     }
 }
@@ -307,7 +319,8 @@ fn report_out_of_memory(revision: i64, error: OutOfMemory) -> HistoryError {
     HistoryError::OutOfMemory { revision }
 }
 
-/// Like [`Gate::enter_from`], but never fails, because that would end a watch.
+/// Like [`Gate::enter_from`], but retries while the queue of the gate is full, because an error would cancel the
+/// watcher.
 pub(super) async fn enter(gate: &Gate, source: Source, bytes: usize) -> Permit {
     retry_while_queue_is_full(|| gate.enter_from(source, bytes)).await
 }

@@ -1,28 +1,31 @@
-//! The events of a revision that is long for a watcher: one large value, or many changes. Short events take the same
-//! way if a previous row is not in memory, but do not wait for memory.
+//! Long events: a watcher's events of one revision that are too large for the hub to encode itself, because of one
+//! large value or many changes. Short events are handled in the same way if a previous row (for `prev_kv`) is not in
+//! memory, but they do not wait for memory.
 //!
-//! The hub does not create such events. It asks for a [`Load`], and the watcher gets nothing else until the load has
-//! ended. The other watchers go on, also those of the same stream.
+//! For long events, the hub asks its shell for a [`Load`]. The watcher gets no other events until the load has ended.
+//! Other watchers go on, even those of the same stream. A load works as follows:
 //!
-//! 1. The size is known before any previous row is read: the changes have it from the index.
-//! 2. Up to two rows, the load waits for this memory at the gate `answers_unread`. Longer events may use that gate only
-//!    while it stays half empty, so they never delay the event of a single put. Otherwise they wait at the gate
-//!    `large_revisions`, which admits one at a time. If they do not fit into the memory of the process, their watchers
-//!    end as compacted.
-//! 3. It encodes the events into one buffer, as they are sent. The actor `reader` does that if a row is not in memory,
-//!    and for the longer events.
-//! 4. All watchers of all hubs that need the same events share this load, until the last connection has sent its last
-//!    slice.
+//! 1. The load computes the size of the events without reading any previous row: each change has the size of its
+//!    previous row from the key index.
+//! 2. The load waits for that much memory. Events smaller than two rows of the maximum size wait at the gate
+//!    `answers_unread`. Larger events may use that gate only while it stays half empty, so they never delay the event
+//!    of a single put. Otherwise they wait at the gate `large_revisions`, which admits one load at a time. If larger
+//!    events do not fit into the memory of the process, their watchers are canceled as compacted.
+//! 3. The load encodes the events into one buffer, in their wire format. The actor `reader` does the encoding if a row
+//!    is not in memory, and for the larger events of step 2.
+//! 4. All watchers of all hubs that need the same events share the load and its buffer, until the last connection has
+//!    sent the buffer.
 //!
-//! A [`LargeRevision`] has no changes in memory. Its load first finds the size of the events in the index, on the
-//! reader.
+//! A [`LargeRevision`] has no changes in memory. Its load first computes the size of the events from the key index, on
+//! a thread of the actor `reader`.
 //!
-//! A slow disk must not expose a current watcher to compactions. So a load pins its previous rows, and the watcher's
-//! next events wait behind it in memory ([`WaitingEvents`]). Only if there are too many does the watcher fall behind. A
-//! load that needs the disk also reads the previous rows of those events, so their own loads end at once, and in order.
+//! A watcher that keeps up must not be canceled by a compaction only because the disk is slow. So a load pins its
+//! previous rows, and the watcher's next events wait in memory behind the load ([`WaitingEvents`]). The watcher falls
+//! behind only if too many events wait. A load that needs the disk also reads the previous rows of the waiting events,
+//! so that their own loads end at once, and in order.
 //!
-//! A load that must wait for memory drops its changes, and later reads them from the store. If a compaction comes
-//! first, its watchers are canceled like all that are too far behind. A load ends when its last watcher is canceled.
+//! A load that must wait for memory drops its changes, and later reads them from the store. If a compaction removes
+//! them first, the watchers of the load are canceled as compacted. A load ends when its last watcher is canceled.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -47,25 +50,25 @@ use crate::{
     storage::PinnedRow,
 };
 
-/// Limit for the [`WaitingEvents`] of a hub.
+/// Memory limit for the [`WaitingEvents`] of a hub. A watcher whose events do not fit falls behind.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// Limit for the waiting events whose rows a load reads ahead. They are sent together, so they must fit into the queue
-/// of a stream.
+/// Maximum size of the waiting events whose previous rows a load reads ahead. These events are then sent all at once,
+/// so they must fit into the queue of a stream.
 const READ_AHEAD_BYTES_MAX: usize = 384 << 10;
 
-/// What the hub asks of its shell.
+/// Work for one watcher that the hub hands to its shell, because the work may wait for memory or for the disk.
 #[derive(Debug)]
 pub enum Load {
-    /// Pass the encoded events to [`WatchHub::on_loaded`](super::WatchHub::on_loaded).
+    /// Encode the events, and pass the result to [`WatchHub::on_loaded`](super::WatchHub::on_loaded).
     Events { watcher: Slot, stream: StreamId, events: Arc<LongEvents> },
     /// Run the step on a thread that may read the disk, and pass its result to
     /// [`WatchHub::on_read`](super::WatchHub::on_read).
     Read { watcher: Slot, stream: StreamId, step: Step },
-    /// The hub must not get the result of this watcher's load.
+    /// Cancel the watcher's load. The hub must not get its result.
     Cancel { watcher: Slot },
 }
 
-/// An error is shared by all watchers of the load.
+/// The result of a load: the encoded events, or an error that all watchers of the load share.
 pub type Loaded = Result<Bytes, Arc<HistoryError>>;
 
 /// Identifies some events of one revision. Watchers with the same selection get the same bytes, even if their ranges
@@ -84,19 +87,19 @@ pub(super) struct Selection {
 #[derive(Debug)]
 pub struct LongEvents {
     pub(super) selection: Selection,
-    /// An upper bound for the encoded size. For a large revision, this is only the size from which a revision is large,
-    /// and [`Self::measure`] computes the bound.
+    /// An upper bound for the encoded size. The size of a large revision is not known yet, so this field then holds
+    /// `CHANGES_BYTES_MAX` as a placeholder, and [`Self::measure`] computes the real bound.
     pub(super) bytes: usize,
     /// Empty for a large revision.
     changes: Vec<PinnedChange>,
     large_revision: Option<Arc<LargeRevision>>,
 }
 
-/// Upper bounds for some events.
+/// Upper bounds for the size of the events of one load.
 #[derive(Clone, Copy)]
 pub(super) struct Size {
     pub encoded_bytes: usize,
-    /// The memory that is needed while they are encoded.
+    /// The memory that is needed while the events are being encoded.
     pub peak_bytes: usize,
 }
 
@@ -140,7 +143,7 @@ pub(super) struct WaitingEvents {
 }
 
 impl Selection {
-    /// `changes` are all that a watcher receives of one revision.
+    /// Returns the selection for `changes`, which must be all changes that a watcher receives of one revision.
     pub(super) fn of<'a>(changes: impl Iterator<Item = &'a Change> + Clone, prev_kv: bool) -> Self {
         let first_change = changes.clone().next().expect("a selection has a change");
         let keys = changes.clone().map(|change| &change.key[..]);
@@ -157,7 +160,8 @@ impl Selection {
         }
     }
 
-    /// Reads the changes again, and encodes their events.
+    /// Reads the selected changes from the store, and encodes their events. Used by a load that has dropped its changes
+    /// while it waited for memory.
     pub(super) fn read(&self, history: &mut dyn History) -> Result<Bytes, HistoryError> {
         // A page never splits a revision, so the smallest limit returns all of it.
         let limit = HistoryLimit { revisions: 1, bytes: 1 };
@@ -197,7 +201,7 @@ impl Selection {
     }
 
     fn encode_large(&self, large: &LargeRevision) -> Result<Bytes, mvcc::Error> {
-        // A buffer that grows would be in memory twice.
+        // Allocate the full size at once. A buffer that grows is copied, and would briefly need its memory twice.
         let mut encoded = Vec::with_capacity(self.measure_large(large));
         large.visit_in_order(self.range(), |change: IndexedChange<'_>| {
             if self.lets_pass(change.row.tombstone) {
@@ -226,7 +230,8 @@ impl LongEvents {
         Self { selection, bytes, changes, large_revision: None }
     }
 
-    /// Does not search the revision, so the events may turn out to be few, or none.
+    /// Describes the events that a watcher of `range` gets from a large revision. Does not search the revision, so
+    /// there may turn out to be few events, or none.
     pub(super) fn of_large_revision(large: Arc<LargeRevision>, range: &SharedRange, options: Options) -> Self {
         let selection = Selection {
             revision: large.revision,
@@ -239,7 +244,8 @@ impl LongEvents {
         Self { selection, bytes: large_revision::CHANGES_BYTES_MAX, changes: Vec::new(), large_revision: Some(large) }
     }
 
-    /// For a large revision, [`Self::measure`] and [`Self::encode`] need the reader, however few the events are.
+    /// Whether the events belong to a large revision. If so, [`Self::measure`] and [`Self::encode`] must run on a
+    /// thread of the actor `reader`, however few the events are.
     pub(super) fn is_of_large_revision(&self) -> bool {
         self.large_revision.is_some()
     }
@@ -280,8 +286,9 @@ impl LongEvents {
         (0..self.changes.len()).filter(is_unread)
     }
 
-    /// Returns whether these events are short enough to begin a batch of reads, and need a row from the disk. Keeps the
-    /// rows that it finds in memory. `history` must read only the memory.
+    /// Returns whether the load should read its previous rows in one batch with those of the watcher's next events.
+    /// That is the case if a previous row is on disk, and these events are at most `READ_AHEAD_BYTES_MAX`. Keeps the
+    /// rows that it finds in memory. `history` must not read the disk.
     pub(super) fn needs_batch(&self, history: &dyn History) -> bool {
         if self.bytes > READ_AHEAD_BYTES_MAX {
             return false;
@@ -310,7 +317,8 @@ impl LongEvents {
 }
 
 impl WaitingEvents {
-    /// Returns false if there is no room.
+    /// Queues `events` behind the watcher's current load. Returns false if that would exceed the hub's memory limit for
+    /// waiting events.
     pub(super) fn push(&mut self, watcher: Slot, events: Arc<LongEvents>) -> bool {
         let total_bytes = self.bytes + events.memory_bytes();
         if total_bytes > buffer_bytes(WAITING_BYTES_MAX) {
@@ -331,7 +339,7 @@ impl WaitingEvents {
         Some(events)
     }
 
-    /// Returns the first events of a watcher, as far as their rows may be read ahead.
+    /// Returns the first waiting events of a watcher, up to `READ_AHEAD_BYTES_MAX` in total. Leaves them in the queue.
     pub(super) fn next(&self, watcher: Slot) -> Vec<Arc<LongEvents>> {
         let Some(waiting) = self.by_watcher.get(&watcher) else { return Vec::new() };
         let mut next = Vec::new();

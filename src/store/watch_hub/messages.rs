@@ -54,9 +54,9 @@ pub type MayRead = Box<dyn Fn(&apply::View, KeyRange<'_>) -> bool + Send>;
 /// The client of a stream.
 pub struct StreamClient {
     pub owner: Option<Owner>,
-    /// Its place in the queue of a gate.
+    /// Identifies the client when it waits at a gate, and so determines its place in the gate's queue.
     pub source: Source,
-    /// Counts the memory of its responses.
+    /// Counts the memory of the client's responses.
     pub memory: Client,
     /// The hub cancels a watcher when this returns false for the watcher's range.
     pub may_read: MayRead,
@@ -70,10 +70,11 @@ pub(super) type ResponseSender = mpsc::UnboundedSender<Result<Box<QueuedResponse
 pub(super) struct QueuedResponse {
     pub response: Response,
     pub bytes: usize,
-    /// Counts the memory of this response and some earlier ones, until the connection takes it.
+    /// Counts the memory of this response, and of the earlier queued responses that have no permit of their own.
+    /// Dropped when the connection takes this response.
     pub _memory: Option<Box<(Permit, Claim)>>,
     /// Whether the stream is paused until the connection takes this response.
     pub resumes: bool,
-    /// Set if the stages of this response are measured.
+    /// Set if this response was chosen for latency measurement. Records the time that it spends in each stage.
     pub stages: Option<Arc<Stages>>,
 }

@@ -1,18 +1,28 @@
 //! The watch hub: sends changes of keys to the clients that have subscribed to them.
 //!
 //! Each runtime that serves RPCs has one hub, which runs as a task of this runtime. The hub owns the watch streams of
-//! the runtime, their watchers, and a cache of earlier changes. Its core [`WatchHub`] contains only logic: no clock, no
-//! locks, and no I/O except reads through [`History`]. Its shell manages connections, permissions and the final status
-//! of streams.
+//! the runtime, their watchers, and a cache of earlier changes. The hub's *core*, [`WatchHub`], contains only logic: no
+//! clock, no locks, and no I/O except reads through [`History`]. The hub's *shell*, `WatchHubActor`, calls the core,
+//! and manages connections, permissions and the final status of streams.
 //!
 //! # Mailbox
 //!
-//! * The applier sends each [`PublishedView`] to the data lane, which holds [`QUEUED_VIEWS_MAX`] of them. It never
-//!   waits: if the lane is full, it drops the message, and the watchers catch up from the store.
+//! * The applier sends each [`PublishedView`] to the data lane. The applier never waits: if the lane is full, it drops
+//!   the message, and the watchers catch up from the store.
 //! * RPC handlers send the requests of clients to the control lane, at most one per stream at a time. Any thread may
 //!   add hints, at most one for each watched prefix.
 //!
-//! [`HubConfig`] has the limits of each stream. The knob `catch_up_percent` limits the time for catching up.
+//! # Limits
+//!
+//! | limit | default | defined in |
+//! |---|---|---|
+//! | knob `catch_up_percent`: share of the hub's time for catching up | 100 % | `kit/actor/knobs.rs` |
+//! | mailbox, data lane | 256 views | [`QUEUED_VIEWS_MAX`] in `queues.rs` |
+//! | queued responses of one stream | 1 MiB | [`HubConfig`] in `core.rs` |
+//! | events that one catch-up step reads | 64 KiB, or 4 times that from disk | `HubConfig`, `catch_up.rs` |
+//! | catch-up steps that read the disk at a time | 4 | `READS_MAX` in `core.rs` |
+//! | events that wait in memory for earlier events | 16 MiB | `WAITING_BYTES_MAX` in `long_events.rs` |
+//! | streams that get responses in one burst | 512 | `STREAMS_PER_BURST_MAX` in `actor.rs` |
 //!
 //! # Files
 //!
@@ -34,8 +44,9 @@
 //! A watcher that catches up may get ahead of the hub. It then ignores published changes below its next revision, so no
 //! event is sent twice.
 //!
-//! The header of a response with events names a revision up to which the watcher has everything, because some clients
-//! and etcd's proxy take it for their position. While a watcher catches up, it is lower than the revision of the store.
+//! The header of a response with events names a revision up to which the watcher has received all events, because some
+//! clients and etcd's proxy resume after that revision. While a watcher catches up, the revision in the header is
+//! therefore lower than the revision of the store.
 //!
 //! # How the shell uses the hub
 //!
@@ -53,8 +64,9 @@
 //! * Call [`WatchHub::on_hint`] for each hint, see [`hints`].
 //! * Call [`WatchHub::cancel_unauthorized`] when users or roles have changed, before the hub receives any later change
 //!   of keys.
-//! * Call [`WatchHub::take_loads`] after each call, and [`WatchHub::on_loaded`] or [`WatchHub::on_read`] for each load
-//!   that has ended. See `long_events.rs`.
+//! * Call [`WatchHub::take_loads`] after each call. A *load* is work for one watcher that may wait for memory or for
+//!   the disk, so the shell runs it (see `long_events.rs`). Call [`WatchHub::on_loaded`] or [`WatchHub::on_read`] for
+//!   each load that has ended.
 //! * Call [`WatchHub::catch_up`] after each of these calls, and repeat it as long as it returns true. A step reads a
 //!   limited number of changes for one watcher, so the shell can do other work between two steps.
 //!
@@ -64,11 +76,13 @@
 //!
 //! # Catching up
 //!
-//! The index finds the rows of a watcher's range, so the cost per event depends neither on the other rows nor on how
-//! far the watcher is behind (`mvcc::replay`). Recently read changes are cached for other watchers of the same range.
+//! The key index finds the rows of a watcher's range. So the cost per event depends neither on the rows of other keys
+//! nor on how far the watcher is behind (`mvcc::replay`). Recently read changes are cached for other watchers of the
+//! same range.
 //!
-//! The hub never reads the disk. A step that needs it becomes a load, and so do new events whose previous rows are on
-//! disk. Only a few such steps run at a time. All watchers that need no disk go on meanwhile.
+//! The hub never reads the disk itself. A catch-up step that needs the disk becomes a load, which runs on another
+//! thread. New events also become a load if their previous rows (for `prev_kv`) are on disk. Watchers that need no disk
+//! go on meanwhile.
 //!
 //! # Memory
 //!
@@ -77,9 +91,10 @@
 //! responses: one per request, and one progress report per watcher and tick. Loads that end later may add one response
 //! per watcher.
 //!
-//! Long events count once towards the memory for clients, and a queue of short ones in full, beyond its first 16 KiB.
-//! When half of the memory for responses is used, a stream with such a queue is paused until its connection has taken
-//! it.
+//! Queued responses also count towards the member's memory for responses. Long events (see `long_events.rs`) count only
+//! once, because their watchers share one buffer. Short events count for each stream, as soon as its queue reaches 16
+//! KiB. When half of the memory for responses is used, a stream with that much in its queue is paused: it gets no
+//! further events until its connection has taken the queued responses.
 
 mod actor;
 mod catch_up;

@@ -1,10 +1,11 @@
 //! The mailbox of a watch hub, and the applier's end of it. While a hub has no streams, the applier sends it nothing.
 //!
-//! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. A hub
-//! that was woken without an event gives the applier the set of its watched keys. The applier still queues changes of
-//! other keys, but does not wake the hub. At most 32 such messages wait, and they do not count towards the mailbox's
-//! depth or capacity. The hub reads them before its next request or progress report. A new watcher, or a progress
-//! request that must wait, removes the set. So no change is left out, and a wrong set could only delay events.
+//! **A write wakes only the hubs that watch its keys.** Otherwise each write would wake one thread for each core. When
+//! a hub was woken but had no event to send, it gives the applier the set of its watched keys. The applier still queues
+//! changes of other keys, but does not wake the hub for them. At most 32 of these messages wait, and they do not count
+//! towards the mailbox's depth or capacity. The hub reads them before it handles its next request or sends a progress
+//! report. The hub withdraws the set when it gets a new watcher, or a progress request that must wait. Because all
+//! changes are still queued, a wrong set could only delay events, not lose them.
 
 use std::sync::{
     Arc,
@@ -28,8 +29,8 @@ use crate::{
 /// a quarter of a second.
 pub const QUEUED_VIEWS_MAX: usize = 256;
 
-/// A message with more changes or bytes always wakes the hub. To search the keys would delay the applier, and the
-/// values would stay in memory while the hub sleeps.
+/// Limits for a message that may be queued without waking the hub. A message with more changes or bytes always wakes
+/// the hub: checking its keys would delay the applier, and its values would stay in memory while the hub sleeps.
 const UNWATCHED_CHANGES_MAX: usize = 16;
 const UNWATCHED_BYTES_MAX: usize = 64 << 10;
 

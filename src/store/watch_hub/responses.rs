@@ -135,13 +135,15 @@ pub(super) fn events<'a>(
     Ok(events)
 }
 
-/// The change keeps the event, so only the first call reads the previous record.
+/// Returns the event of `change` with its previous record. The change caches the event, so only the first call reads
+/// the previous record.
 pub(super) fn event_with_prev<'a>(change: &'a Change, history: &dyn History) -> Result<&'a RawEvent, mvcc::Error> {
     change.event_with_prev(|| prev_record(change, history))
 }
 
-/// Returns `None` if the key is new, or if the revision before the change is compacted. Otherwise the record exists,
-/// even if it is older than the compaction, because a compaction keeps the newest record of each key.
+/// Returns the record that `change` has replaced. Returns `None` if the key is new, or if the revision before the
+/// change is compacted. Otherwise the record exists, even if it is older than the compaction, because a compaction
+/// keeps the newest record of each key.
 fn prev_record(change: &Change, history: &dyn History) -> Result<Option<RawKeyValue>, mvcc::Error> {
     let Some(prev) = change.prev else { return Ok(None) };
     if change.revision.main <= history.view().compact_revision {

@@ -16,7 +16,7 @@ pub struct HubStats {
     pub events_sent: u64,
     /// Number of progress notifications that hints have caused so far.
     pub hinted_notifications: u64,
-    /// Grows whenever the set of prefixes that hints apply to changes.
+    /// Number of times that a prefix got its first watcher to which hints apply, or lost its last one.
     pub prefix_changes: u64,
 }
 
@@ -27,7 +27,7 @@ pub struct StreamUsage {
     pub bytes: usize,
 }
 
-/// The watchers of a hub, for statistics by prefix. If there are many, it has only some of them.
+/// A sample of the watchers of a hub, for statistics by prefix. If the hub has few watchers, the sample has them all.
 #[derive(Debug, Default)]
 pub struct WatcherSample {
     /// The first key of each watcher's range.
@@ -42,10 +42,10 @@ pub struct WatcherSample {
 #[derive(Clone, Debug)]
 pub struct SlowWatcher {
     pub owner: String,
-    /// The first key of its range.
+    /// The first key of the watcher's range.
     pub key: Arc<[u8]>,
     pub since: Instant,
     pub revisions: u64,
-    /// Whether it waits until its client reads.
+    /// Whether the watcher cannot catch up until its client reads the queued responses.
     pub is_blocked: bool,
 }

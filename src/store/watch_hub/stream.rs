@@ -15,13 +15,14 @@ pub struct StreamId(pub(super) u64);
 pub(super) struct Stream {
     /// The watchers by watch id, including inactive ones.
     pub watchers: BTreeMap<i64, Slot>,
-    /// Memory of all watchers.
+    /// Memory of all watchers of this stream.
     pub watcher_bytes: usize,
     /// The search for a free watch id starts here.
     next_watch_id: i64,
     /// Number of watchers, not counting inactive ones.
     pub active_count: usize,
-    /// Number of watchers that are waiting, loading or behind. The hub must not report progress to them yet.
+    /// Number of watchers in the states `Waiting`, `Behind`, `Queued` and `Loading`. They delay the answer to a
+    /// progress request of this stream.
     pub not_current_count: usize,
     /// Watchers that are behind. They catch up by reading earlier changes.
     pub watchers_behind: BTreeSet<Slot>,

@@ -41,7 +41,8 @@ pub(super) enum State {
     Waiting,
     /// The watcher has missed changes and reads them from history.
     Behind,
-    /// Like `Behind`, but the next step needs the disk, and waits until the hub may start another read.
+    /// Like `Behind`, but the next catch-up step needs the disk. The watcher waits until the hub may start another disk
+    /// read.
     Queued,
     /// The watcher waits for a [`Load`](super::Load).
     Loading,
@@ -56,7 +57,7 @@ impl State {
         matches!(self, Self::Behind | Self::Queued | Self::Loading)
     }
 
-    /// Whether the watcher keeps the hub from reporting its own revision to the stream.
+    /// Whether a watcher in this state delays the answer to a progress request of its stream.
     pub(crate) fn delays_progress(self) -> bool {
         self == Self::Waiting || self.lacks_changes()
     }
@@ -72,7 +73,7 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Whether the filters let `change` pass.
+    /// Whether `change` passes the watcher's filters `no_put` and `no_delete`.
     pub(crate) fn lets_pass(&self, change: &Change) -> bool {
         if change.is_delete { !self.no_delete } else { !self.no_put }
     }
@@ -139,7 +140,8 @@ impl Watcher {
     pub(crate) fn awaits(&self, revision: i64) -> bool {
         match self.state {
             State::Live | State::Waiting => self.next_revision <= revision,
-            // After a missed revision, later ones must not wait behind the load: they would overtake the missed one.
+            // A loading watcher queues new revisions behind its load, but only until it has missed one. After that, a
+            // queued revision would overtake the missed revision, which is read from the store later.
             State::Loading => self.first_missed_revision == NOTHING_MISSED && self.next_revision < revision,
             State::Behind | State::Queued | State::Inactive => false,
         }

@@ -20,11 +20,13 @@ use crate::peer::{
 
 /// Time between two attempts to open a stream.
 const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
-/// After the end of a stream, the interval begins with this value, and grows by a quarter with each attempt. An exiting
-/// process may still accept a connection, and a short fault should be over before the leader counts as silent.
+/// The first interval between dials after a stream has ended. It grows by a quarter with each attempt, up to
+/// `REDIAL_INTERVAL`. Quick retries notice a crash early, even if the exiting process still accepted the first dial.
+/// They also reopen the stream after a short fault before the leader counts as silent.
 const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
-/// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copied disk. A
-/// restarted member is refused, too, but only until its old stream times out, which takes half as long.
+/// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copy of another process's
+/// disk. A restarted member gets the same refusal, but only until its old stream times out. This many attempts take
+/// twice as long as that timeout.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 
 pub(super) struct Dialler {
@@ -145,7 +147,7 @@ impl Peer {
 
     fn on_stream_opened(&mut self, index: usize, attempt: Attempt, stream: OpenedStream, turn: &mut Turn<Self>) {
         let kind = self.diallers[index].kind;
-        // The report must be set first, because it decides the format of a waiting transfer.
+        // Set the report before `start_waiting_transfer`, which chooses the snapshot's format by it.
         self.set_report(stream.report, attempt.began_at);
         self.mark_connected(turn.now);
         self.start_waiting_transfer(turn);
@@ -175,7 +177,8 @@ impl Peer {
         dialler.interval = FIRST_REDIAL_INTERVAL;
         dialler.stream_url = Some(attempt.url.clone());
         if dialler.kind == StreamKind::Message {
-            // The member may restart with a new process id. While the old one is known, it is refused as a copy.
+            // Forget the member's process id, because the member may restart with a new one. While the old id is known,
+            // the new process would be refused as a copy.
             if self.state.process_id.is_some() && !sim::has(Bug::ProcessIdOutlivesStream) {
                 self.state.process_id = None;
             }
@@ -203,7 +206,7 @@ impl Peer {
         dialler.fault = Some(failure.fault());
         if matches!(failure, Failure::OwnCopy) {
             dialler.refusals_as_copy += 1;
-            // Both streams are refused, but only one reports it.
+            // Both streams get this refusal. Only the message stream reports it, so that it is reported once.
             if dialler.refusals_as_copy == REFUSALS_AS_COPY_MAX && dialler.kind == StreamKind::Message {
                 self.wiring.events.on_own_copy(self.wiring.id);
             }
@@ -223,7 +226,8 @@ impl Peer {
             return;
         }
         if matches!(failure, Failure::OwnRemoval) {
-            // The stream is dialled again, because the list is incomplete during a first start.
+            // A peer that is not in the member list is not believed, so this member keeps running. Keep dialling the
+            // peer, because the list is incomplete during a first start.
             tracing::warn!(peer, stream, "{failure}, but that peer is not in the member list");
         } else {
             tracing::warn!(peer, stream, url = url.as_str(), "stream to a peer failed: {failure}");

@@ -1,8 +1,9 @@
 //! Decides when the other member is probed, and whether large messages pass.
 //!
-//! With a wrong MTU, connections open and heartbeats arrive, but every packet of full size is lost. A large probe finds
-//! this. It follows a small one that was answered quickly, and fails only if no byte at all arrives. So a slow link
-//! does not fail it.
+//! A probe is a periodic HTTP request that fetches the member's report and measures the round trip. With a wrong MTU,
+//! connections open and heartbeats arrive, but every packet of full size is lost. A large probe, whose response is
+//! padded, detects that loss. It follows a small probe that was answered quickly, and fails only if no byte at all
+//! arrives. So a link that is only slow passes the large probe.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,8 @@ use super::Peer;
 use crate::peer::messages::{Failure, LargeProbe, ProbeAnswer, Task};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// After a stream has timed out, and while large probes fail, each small probe is followed by a large one.
+/// The usual time between two large probes. After a stream has timed out, and while large probes stall, a large probe
+/// follows the next small one without this wait.
 pub(super) const LARGE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// A link with a longer round trip gets no large probes, because they could stall even with a correct MTU.
 const ROUND_TRIP_MAX_FOR_LARGE_PROBE: Duration = Duration::from_millis(500);
@@ -30,12 +32,13 @@ const CLOCK_DIFFERENCE_SECONDS_MAX: f64 = 1.0;
 pub(super) struct Probes {
     running: Option<Running>,
     next_at: Instant,
-    /// The number of the large probe that runs.
+    /// The effect number of the large probe that is running, if any.
     large: Option<u64>,
     next_large_at: Instant,
     /// Large probes in a row that have stalled.
     stalls: u32,
-    /// What the last answer has shown. A difference is logged only when it begins.
+    /// Whether the clocks, and the settings, of the two members differed in the last answer to a probe. A difference is
+    /// logged only when it begins.
     clocks_differed: bool,
     settings_differed: bool,
 }
@@ -67,7 +70,8 @@ impl Probes {
         self.next_at = now;
     }
 
-    /// Probes at once: the backup cannot confirm times until the clocks are compared.
+    /// Discards the running probe, and makes a new one due at once. A probe compares the clocks of the two members, and
+    /// the continuous backup cannot confirm times until that has happened.
     pub(super) fn on_new_stream(&mut self, now: Instant) {
         self.running = None;
         self.make_due(now);
@@ -106,7 +110,8 @@ impl Peer {
             Ok(answer) => self.on_probe_answered(probe, *answer, turn),
             Err(failure) => self.on_probe_failed(&probe.url, &failure),
         }
-        // A transfer waits for only one probe. If that has failed, it uses the format that every member can read.
+        // A snapshot transfer waits for at most one probe to learn whether the member runs actd. If the probe has
+        // failed, the transfer starts anyway, in the format that every member can read.
         self.start_waiting_transfer(turn);
     }
 
@@ -116,7 +121,8 @@ impl Peer {
         self.wiring.handle.metrics.round_trip.record(answer.round_trip);
         self.state.latency.add(answer.round_trip);
         self.state.latency.clock = Some(answer.clock);
-        // A member that reports its links also answers large probes, but each of them needs a new connection.
+        // Only members that report their links can answer large probes. Each large probe needs a new connection, so
+        // skip it while the member cannot accept connections.
         let accepts_connections = answer.report.problems.iter().all(|id| id != CANNOT_ACCEPT.id);
         let answers_large_probes = answer.report.links.is_some() && accepts_connections;
         self.set_report(answer.report, probe.began_at);
@@ -133,7 +139,7 @@ impl Peer {
 
     fn on_probe_failed(&mut self, url: &Url, failure: &Failure) {
         self.state.latency.failures += 1;
-        // Either clock may change before the next probe succeeds.
+        // Forget the comparison of the two members' clocks, because either may change before the next probe succeeds.
         self.state.latency.clock = None;
         // Small messages do not pass either, so stalled large probes do not indicate a wrong MTU.
         self.probes.large = None;

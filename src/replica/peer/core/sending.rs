@@ -1,5 +1,5 @@
-//! Sends raft's messages: on a stream if the other member has opened one, otherwise as posts. A snapshot is always a
-//! post.
+//! Sends raft's messages: on a stream if the other member has opened one, otherwise as HTTP POST requests (`Posts`). A
+//! snapshot is always sent as a POST request.
 //!
 //! The core never waits. If a queue is full, the message is dropped and counted, and raft is told.
 
@@ -34,7 +34,7 @@ use crate::{
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Time between two snapshots for a member that has no room for them.
 const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Limits on the messages that wait to be posted. An empty queue accepts a message of any size.
+/// Limits on the messages that wait to be sent as POST requests. An empty queue accepts a message of any size.
 const QUEUE_MAX: usize = 64;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 const RUNNING_POSTS_MAX: usize = 4;
@@ -86,9 +86,10 @@ pub(super) enum Transfer {
     /// format is used. actd can read that format, too, but the transfer takes more than twice as long and cannot be
     /// resumed.
     Waiting { request: SnapshotRequest, message: Box<Message> },
-    /// Dropping this cancels the effect.
+    /// The snapshot is being sent. Dropping `cancel` cancels the effect that sends it.
     Running { number: u64, cancel: oneshot::Sender<()> },
-    /// Raft is told of the failure only at `report_at`, because it then starts the next transfer at once.
+    /// The transfer has failed. Raft starts the next transfer as soon as it learns of a failure, so the report is
+    /// delayed until `report_at`.
     Failed { request: SnapshotRequest, report_at: Instant },
 }
 
@@ -134,7 +135,8 @@ impl Peer {
             let Some(message) = self.posts.pop() else { return };
             let url = self.state.urls[0].clone();
             let number = self.start(Task::Post(url.clone(), message), turn);
-            // A message is queued only while this stream is closed. So if it is open now, it is newer than the message.
+            // A message is queued for a POST request only while the message stream is closed. So if that stream is open
+            // now, it has opened since the message was queued.
             let is_outdated = self.accepted(StreamKind::Message).is_some();
             self.posts.running.push(Post { number, url, is_outdated });
         }
@@ -148,8 +150,9 @@ impl Peer {
             Err(failure) => {
                 tracing::debug!(peer = hex(self.wiring.id), "cannot post a message: {failure}");
                 self.on_send_failed(&failure);
-                // A post to an old address can fail after the member has connected again. Nothing would correct the
-                // state.
+                // Ignore the failure of a request that is older than the newest stream: it may have gone to an old
+                // address. Otherwise a connected member would be marked as disconnected, and nothing would correct
+                // that.
                 if !post.is_outdated {
                     self.on_url_failed(&post.url);
                     self.mark_disconnected();
@@ -167,7 +170,8 @@ impl Peer {
         }
     }
 
-    /// Ends an older transfer, because a member receives only one snapshot at a time.
+    /// Begins the transfer of a snapshot. Cancels an older transfer, because a member receives only one snapshot at a
+    /// time.
     fn send_snapshot(&mut self, request: SnapshotRequest, message: Message, turn: &mut Turn<Self>) {
         let older_transfer = self.transfer.take();
         if let Some(Transfer::Running { cancel, .. }) = older_transfer {

@@ -16,8 +16,8 @@ impl Raft {
 
         self.detect_entries_lost_by_cluster(&message);
         if self.lost_by_cluster.is_some() {
-            // Drop all messages: raft-rs would acknowledge conflicting entries, and a snapshot would overwrite the only
-            // copy of the lost ones.
+            // Drop all messages from now on. Otherwise raft-rs would acknowledge conflicting entries, and a snapshot
+            // would overwrite this member's data, which may be the only copy of the lost entries.
             return Err("the cluster has lost entries that are committed on this member");
         }
 
@@ -40,12 +40,13 @@ impl Raft {
         Ok(())
     }
 
-    /// Passes a message to raft-rs, by way of `probes` and `election`. The latter may ignore it.
+    /// Passes a message to raft-rs, by way of `probes` and `election`. `election` may ignore the message.
     fn pass_to_node(&mut self, message: rs::Message) {
         self.probes.step(message, &mut self.node.raft, self.ticks, |message, raft| self.election.step(message, raft));
     }
 
-    /// Stops following a leader that has other entries in the place of those that are committed here.
+    /// Stops following the leader if `message` shows that the leader has replaced entries that this member has
+    /// committed. That can happen only if a quorum has lost these entries.
     fn detect_entries_lost_by_cluster(&mut self, message: &rs::Message) {
         if message.msg_type != MessageType::MsgAppend || !self.is_from_leader(message) {
             return;
@@ -57,7 +58,8 @@ impl Raft {
     }
 
     fn on_append(&mut self, append: rs::Message) -> Result<(), &'static str> {
-        // An append without entries adds nothing to the backlog, and may bring a new commit index.
+        // During a backlog, drop only appends with entries. An empty append adds nothing to the backlog, and may bring
+        // a new commit index.
         if !append.entries.is_empty() && self.has_backlog() {
             sim::count_branch("a follower drops entries that it has no room for");
             return Err("too many entries wait for the log's disk or for the applier; the leader sends them again");
@@ -71,7 +73,8 @@ impl Raft {
         if self.acknowledges_unknown_entries(&response) {
             return Err("response acknowledges entries that this leader does not have");
         }
-        // This is no error, because the response may only be late.
+        // Ignore a response that contradicts an earlier acknowledgement. Report no error, because the response may only
+        // be late.
         if self.contradicts_acknowledgement(&response) {
             return Ok(());
         }
@@ -96,7 +99,8 @@ impl Raft {
 
     fn on_forwarded_read(&mut self, request: rs::Message, bytes: usize) {
         if self.is_leader_without_commit() {
-            // raft-rs would silently drop the request.
+            // Queue the request until this leader has committed an entry of its term. Before that, raft-rs would
+            // silently drop the request.
             self.reads.queue_forwarded(request, bytes, self.ticks);
         } else {
             self.step_read(request);
@@ -124,8 +128,9 @@ impl Raft {
             if !convert::can_apply(&entry) {
                 has_unknown_request = true;
             } else if message.from == own_id && convert::removes(&entry, own_id) {
-                // This member's own removal comes back if an etcd leader has handed over to this member. A leader that
-                // removes itself would lose the writes that etcd members forward to it.
+                // Reject this member's proposal to remove itself. The proposal comes back here if the member forwarded
+                // it to an etcd leader, which has then transferred the leadership to this member. A leader that removed
+                // itself would lose the writes that etcd members forward to it.
                 let request_id = convert::request_id(&entry);
                 self.proposals.reject_dropped(std::iter::once(request_id), &mut self.answers);
             } else {

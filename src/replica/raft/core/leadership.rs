@@ -46,7 +46,7 @@ impl Raft {
         !is_change_too_early
     }
 
-    /// Whether streams that require a leader must end (W-48).
+    /// Whether this member has had no leader for so long that client streams that require a leader must end (W-48).
     pub(crate) fn has_lost_leader_for_long(&self) -> bool {
         !self.has_leader() && self.silence.has_no_leader_for_long(self.election_ticks())
     }
@@ -54,8 +54,8 @@ impl Raft {
     /// Advances the timers for elections and heartbeats by one tick. A leader may step down, and another member may
     /// start an election.
     pub(super) fn tick_leadership(&mut self, now: Instant) {
-        // The election timeout pauses while the vote is synced. Otherwise elections with slow disks would always time
-        // out.
+        // Pause the election timeout while this member's vote is being synced. Otherwise elections with slow disks
+        // would always time out.
         let waits_for_own_vote = self.writes.is_vote_in_flight() && !self.is_leader();
         if !waits_for_own_vote {
             self.election.tick();
@@ -71,7 +71,7 @@ impl Raft {
             self.node.tick();
         }
 
-        // A leader steps down above if its disk is stuck, or if it has not heard from a quorum.
+        // The calls above make a leader step down if its disk is stuck, or if it has not heard from a quorum.
         let has_stepped_down = was_leader && !self.is_leader();
         if has_stepped_down {
             self.election.begin(&self.node.raft);
@@ -88,7 +88,7 @@ impl Raft {
         if self.is_fit_for_early_election() {
             let _ = self.node.campaign();
         }
-        // A member that has started an election is no follower any more.
+        // If this member is still a follower, it has not started the election that was due.
         if self.node.raft.state == StateRole::Follower {
             self.election.on_unable_to_campaign();
         }
@@ -106,18 +106,19 @@ impl Raft {
         self.election.suspect_at(&self.node.raft)
     }
 
-    /// Called when the streams of the member `id` have closed, and its port refuses new ones.
+    /// Called when the streams of the member `id` have closed, and its port refuses new connections.
     pub(crate) fn on_connection_refused(&mut self, id: u64) {
         self.election.suspect(id, Suspicion::Refused, &mut self.node.raft);
     }
 
     /// Whether this member may start an election.
     pub(super) fn can_campaign(&self) -> bool {
-        // This member ignores all messages, so it could not receive a vote.
+        // After the cluster has lost entries, this member ignores all messages, so it could not receive a vote.
         if self.lost_by_cluster.is_some() {
             return false;
         }
-        // raft-rs would panic, because it would read entries that the snapshot has replaced.
+        // During the installation of a snapshot, an election would make raft-rs read entries that the snapshot has
+        // replaced, and panic.
         if self.dispatch.is_installing() {
             return false;
         }

@@ -40,8 +40,8 @@ impl Raft {
     /// length. The caller must then call this function and `poll` again after that time.
     pub(crate) fn collect_proposals(&mut self, now: Instant) -> Option<Duration> {
         let raft = &self.node.raft;
-        // Without other voters, the WAL writer combines the entries by itself. Waiting would raise the p99 on slow
-        // disks.
+        // Only a leader with other voters delays proposals. For a sole voter, the WAL writer already combines entries
+        // into one sync, and a further wait would raise the p99 latency on slow disks.
         let may_wait = self.is_leader() && !membership::is_sole_voter(raft);
         let uncommitted = if may_wait { raft.raft_log.last_index() - raft.raft_log.committed } else { 0 };
         let waiting = self.proposals.waiting_count() as u64;
@@ -89,7 +89,8 @@ impl Raft {
         for message in self.proposals.take_forwarded(self.leader_term()) {
             // The result is ignored, because the client that waits for it is connected to another member.
             let _ = self.step_proposal(message);
-            // That member can answer its client only when it knows that the entry is committed.
+            // The forwarding member can answer its client only when it knows that the entry is committed. So send the
+            // commit index without a delay.
             self.index_awaited_by_others = self.node.raft.raft_log.last_index();
         }
     }
@@ -106,14 +107,16 @@ impl Raft {
         }
     }
 
-    /// Drops the messages that forward proposals to the leader of an earlier term, because the proposals may already
-    /// have been retried. The old leader would drop them, too, unless it has restarted as etcd.
+    /// Drops the messages that forward proposals to the leader of an earlier term. This member may already have retried
+    /// these proposals with the new leader, so they could be committed twice. The old leader would drop such messages
+    /// itself, but not if it has restarted as an etcd member.
     pub(super) fn drop_proposals_of_earlier_terms(&self, messages: &mut Vec<raftpb::Message>) {
         messages.retain(|message| {
             if message.r#type() != raftpb::MessageType::MsgProp {
                 return true;
             }
-            // A forwarded proposal names its term in `log_term`. One that names no term is valid for any leader.
+            // A message with forwarded proposals names its term in `log_term`. A message without a term is valid for
+            // any leader.
             match message.log_term {
                 Some(term) => term == self.node.raft.term,
                 None => true,
@@ -130,7 +133,8 @@ impl Raft {
         }
         let has_compaction = message.entries.iter().any(|entry| log_format::is_compaction(&entry.data));
         let refused = membership::propose_as_leader(&mut self.node.raft, message)?;
-        // Right after the answer, clients expect that watches of older revisions fail on the other members, too.
+        // Send the commit index of a compaction without a delay. As soon as a client has the response, it expects
+        // watches of compacted revisions to fail on the other members, too.
         if has_compaction {
             self.index_awaited_by_others = self.node.raft.raft_log.last_index();
         }
@@ -139,8 +143,8 @@ impl Raft {
         Ok(refused)
     }
 
-    /// Called with the term of each committed entry and snapshot. A new term repeats or ends the pending proposals of
-    /// earlier terms.
+    /// Called with the term of each committed entry and snapshot. At the first commit of a new term, the pending
+    /// proposals of earlier terms are repeated or rejected, or get a timeout if their outcome is unknown.
     pub(super) fn on_committed_term(&mut self, term: u64) {
         let term = if sim::has(Bug::ProposalRepeatedTooEarly) { self.node.raft.term } else { term };
         let timeout_tick = self.ticks + self.election_ticks();

@@ -21,13 +21,14 @@ impl Raft {
         }
     }
 
-    /// Until this time, a leader may assume that it still leads. See `PendingReads::confirmed_at`.
+    /// Returns the time until which this leader may assume that it still leads: one election timeout after the start of
+    /// its last successful read round. See `PendingReads::confirmed_at`.
     pub(crate) fn leads_until(&self) -> Option<Instant> {
         self.reads.confirmed_at.map(|at| at + self.options.election_timeout)
     }
 
-    /// Whether this is a new leader that has not committed an entry of its term. Its commit index may then be below
-    /// that of the last leader, so it cannot answer reads.
+    /// Whether this member is a new leader that has not committed an entry of its term. Such a leader cannot answer
+    /// reads, because its commit index may be below the commit index of the previous leader.
     pub(super) fn is_leader_without_commit(&self) -> bool {
         self.is_leader() && !self.node.raft.commit_to_current_term()
     }
@@ -69,12 +70,13 @@ impl Raft {
         if self.is_leader()
             && let Some(entry) = message.entries.first_mut()
         {
-            // Replace the context that the requesting member has chosen. Each round needs a new context, but the
-            // network may deliver the same request twice.
+            // The context is the id of a read round, and each round needs a new one. The network may deliver the same
+            // request twice, so replace the context that the requesting member has chosen with a unique one.
             let original_context = std::mem::take(&mut entry.data);
             entry.data = self.reads.replace_context(original_context);
             if message.from != self.options.id {
-                // The other member answers the read when it has applied everything that is committed now.
+                // The requesting member can answer the read only when it has applied everything that is committed now.
+                // So send it the current commit index without a delay.
                 self.index_awaited_by_others = self.index_awaited_by_others.max(self.node.raft.raft_log.committed);
             }
         }
@@ -85,7 +87,8 @@ impl Raft {
     /// Answers the reads of this member whose rounds a quorum has confirmed.
     pub(super) fn answer_reads(&mut self, confirmed: Vec<ReadState>) {
         for ReadState { index, request_ctx } in confirmed {
-            // A leader has replaced the context of its own round, too. A follower gets its original context back.
+            // Find the round by its original context. On a leader, `step_read` has replaced the context, so look up the
+            // original. A follower already receives its original context from the leader.
             let original_context = self.reads.take_original_context(&request_ctx);
             let context = original_context.as_deref().unwrap_or(&request_ctx);
             for read in self.reads.finish_round(context, self.node.raft.term) {

@@ -10,7 +10,8 @@ use crate::raft::{Append, InstallSnapshot, SnapshotRequest, convert, election, m
 impl Raft {
     /// Takes all work from raft-rs: log writes, messages and committed entries. The WAL writer must have room.
     pub(super) fn take_work_of_node(&mut self, output: &mut Output) {
-        // These two steps may add messages, so they come before the `Ready`.
+        // Adjusting the limits of appends in flight and sending the commit index may add messages. Do both first, so
+        // that the next `Ready` contains these messages.
         self.adjust_windows();
         if self.index_awaited_by_others > self.sent_commit {
             self.send_commit();
@@ -18,7 +19,7 @@ impl Raft {
         while self.node.has_ready() {
             self.take_ready(output);
         }
-        // Only now does the log in memory contain all entries, so that the committed ones can be read from it.
+        // Committed entries are read from the log in memory. That log is complete only after all `Ready`s were taken.
         self.queue_committed();
 
         if let Some(number) = self.writes.take_requested_commit_write() {
@@ -104,7 +105,8 @@ impl Raft {
     /// Handles a `Ready` that has nothing to write. Its `messages` may still acknowledge earlier writes.
     fn finish_ready_without_write(&mut self, number: u64, messages: Vec<raftpb::Message>, output: &mut Output) {
         if let Some(newest_write) = self.writes.newest() {
-            // raft-rs learns that this `Ready` is complete when it is told of a later one, which has a higher number.
+            // The messages wait for the newest write in flight. This `Ready` needs no report of its own to raft-rs: the
+            // report of a later `Ready` covers all lower numbers.
             add_messages(&mut newest_write.messages, messages);
         } else {
             self.send(messages, output);

@@ -9,14 +9,15 @@
 //!
 //! # When a leader hands over
 //!
-//! Only if another leader would serve clients better. Both of these must hold:
+//! A leader transfers its leadership (hands over) only if another leader would serve clients better. Both of these
+//! conditions must hold:
 //!
-//! - A quorum of the others has been ahead of this disk, and has gone on storing entries, for an election timeout. If
-//!   all disks stall, a new leader would not help, and none could be elected. A leader whose own queue is full sends no
-//!   entries, so it cannot get this evidence, and hands over without it.
-//! - Something waits for this disk, or half of `unsynced_bytes` is used.
+//! - For an election timeout, a quorum of the other members has been ahead of the leader's disk and has gone on storing
+//!   entries. If all disks stall, a new leader would not help, and none could be elected. A leader whose queue of log
+//!   writes is full sends no entries, so it cannot get this evidence, and hands over without it.
+//! - A committed entry or the applier waits for the leader's disk, or half of `unsynced_bytes` is used.
 //!
-//! It then hands over, at most once a minute. If it still leads an election timeout later, it steps down.
+//! The leader then hands over, at most once a minute. If it still leads an election timeout later, it steps down.
 //!
 //! # Why this is safe
 //!
@@ -25,9 +26,9 @@
 //! heartbeats carry no commit index beyond what their receiver has acknowledged. So applying an entry early changes
 //! neither elections nor commits, and every later leader has that entry.
 //!
-//! *This member can always start again.* A start applies its own log to its own store. So nothing else on its disk may
-//! refer to an entry that the log lacks, or has in another version. [`Raft::durable_commit`] is the bound for all of
-//! these files:
+//! *This member can always start again.* At startup, it applies its own log to its own store. So no other file on its
+//! disk may refer to an entry that the log lacks, or has in another version. [`Raft::durable_commit`] is the bound: the
+//! highest index to which other files may refer.
 //!
 //! - An entry is durable if its write is synced, and no write in flight starts at or below its index (`writes`). The
 //!   index alone is no proof: the disk may hold an old leader's entry there. A committed entry is never written again,
@@ -48,9 +49,11 @@ use raft::eraftpb::{self as rs, MessageType};
 use super::{Output, Raft};
 use crate::raft::{CommittedEntry, membership};
 
-/// The default of the knob `unsynced_bytes`. It also limits the queue of the WAL writer if the knob is 0.
+/// The default of the knob `unsynced_bytes`. If the knob is 0, this value is the limit for the bytes of writes in
+/// flight.
 pub(super) const UNSYNCED_BYTES_DEFAULT: usize = 64 << 20;
-/// With a shorter queue, a member could not catch up quickly.
+/// The lowest limit for the bytes of writes in flight, even if the knob `unsynced_bytes` is lower. With a lower limit,
+/// a member that is behind could not catch up quickly.
 const QUEUED_BYTES_MIN: usize = 1 << 20;
 /// A member whose oldest write takes this many election timeouts starts no election, and may step down.
 const STUCK_ELECTION_TIMEOUTS: u64 = 2;
@@ -62,9 +65,11 @@ pub(super) struct SlowDisk {
     queued_index: u64,
     /// See [`Raft::durable_commit`].
     durable_commit: u64,
-    /// The index up to which raft-rs may treat entries as applied, as soon as they are durable.
+    /// The last index passed to `mark_applied`. raft-rs is told that the entries up to this index are applied only when
+    /// they are also durable here.
     applied_index: u64,
-    /// The last tick at which `queued_index` had grown, or had reached the commit index.
+    /// The last tick at which `queued_index` had grown, or had reached the commit index. An old tick means that a
+    /// committed entry waits for this member's disk.
     progress_tick: u64,
     /// Whether the WAL writer had no room at the last poll.
     pub is_queue_full: bool,
@@ -74,10 +79,11 @@ pub(super) struct SlowDisk {
     handed_over_at: Option<Instant>,
 }
 
-/// A time in which the others have committed entries that this leader has not synced.
+/// A period in which the other members have committed entries that this leader has not synced.
 struct OthersAhead {
     first_tick: u64,
-    /// The last tick at which `commit` had grown, or had reached the end of the log.
+    /// The last tick at which the other members were seen to work: the commit index had grown, or had reached the end
+    /// of the log.
     last_tick: u64,
     commit: u64,
 }
@@ -103,7 +109,8 @@ impl SlowDisk {
 }
 
 impl Raft {
-    /// The entries up to this index are committed, and a start would find exactly these entries in the log.
+    /// Returns the index up to which entries are both committed and durable here. After a restart, the log would
+    /// contain exactly these entries up to this index.
     pub fn durable_commit(&self) -> u64 {
         self.slow_disk.durable_commit
     }
@@ -113,7 +120,8 @@ impl Raft {
         if sim::has(Bug::DurableByIndexAlone) {
             return self.writes.durable_index();
         }
-        // raft-rs also knows of entries that replace others, but were not passed to the WAL writer yet.
+        // `writes` does not know yet of new entries that are still in raft-rs. These entries may replace durable ones,
+        // and raft-rs has then already lowered its own index `persisted`.
         self.writes.durable_index().min(self.node.raft.raft_log.persisted)
     }
 
@@ -144,8 +152,8 @@ impl Raft {
         is_passed_to_wal && !self.writes.is_vote_in_flight()
     }
 
-    /// Sends the messages that acknowledge no entries. They wait neither for the WAL writer nor for a membership
-    /// change, but only for a new term or vote to become durable.
+    /// Sends the messages that acknowledge no entries, such as heartbeats and forwarded requests. These messages wait
+    /// neither for log writes nor for a membership change. They wait only while a new term or vote is not durable.
     pub(super) fn send_without_sync(&mut self, output: &mut Output) {
         if !self.is_vote_durable() {
             return;
@@ -163,8 +171,9 @@ impl Raft {
         output.messages.extend(messages);
     }
 
-    /// Queues committed entries for the applier, in order and once each. raft-rs returns only durable ones, so its
-    /// copies are ignored. All entries and snapshots must have been passed to the WAL writer.
+    /// Queues committed entries for the applier, in order and once each. The entries are read from the log in memory,
+    /// not from the `Ready`, because a `Ready` contains committed entries only when they are durable here. The caller
+    /// must first pass all new entries and snapshots to the WAL writer.
     pub(super) fn queue_committed(&mut self) {
         let durable_index = self.durable_index();
         let committed = self.node.raft.raft_log.committed;
@@ -174,7 +183,8 @@ impl Raft {
             let entry = self.node.store().entry(self.slow_disk.queued_index + 1);
             let is_conf_change = entry.entry_type != rs::EntryType::EntryNormal;
             if entry.index > durable_index {
-                // After a crash, this member must not count quorums with members that its log does not know.
+                // A membership change waits until it is durable here. Otherwise, after a crash, this member could count
+                // quorums with members that its log does not know.
                 if is_conf_change {
                     sim::count_branch("a membership change waits for the disk");
                     break;
@@ -194,15 +204,16 @@ impl Raft {
 
     pub(super) fn update_durable_commit(&mut self) {
         let durable_commit = self.durable_index().min(self.slow_disk.queued_index);
-        // The durable index drops while a snapshot is being recorded, but this bound must never go down.
+        // The durable index drops while a snapshot is being recorded, but `durable_commit` must never go down.
         self.slow_disk.durable_commit = self.slow_disk.durable_commit.max(durable_commit);
         debug_assert!(self.durable_commit() <= self.commit_index(), "only committed entries are queued");
         // Entries that were dispatched before their sync may count as applied now.
         self.mark_applied(self.slow_disk.applied_index);
     }
 
-    /// Tells raft-rs and the log in memory that all entries up to `index` are applied. Those that are not durable
-    /// follow later, because raft-rs would panic.
+    /// Tells raft-rs and the log in memory that the entries up to `index` are applied, as far as they are durable here.
+    /// raft-rs would panic at an applied entry that is not durable. `update_durable_commit` reports the remaining
+    /// entries after their sync.
     pub(super) fn mark_applied(&mut self, index: u64) {
         self.slow_disk.applied_index = index;
         let log = &self.node.raft.raft_log;
@@ -213,7 +224,7 @@ impl Raft {
         }
     }
 
-    /// Whether a write of the log has taken an election timeout so far.
+    /// Whether the oldest log write in flight has already taken an election timeout.
     pub(crate) fn is_disk_stalled(&self) -> bool {
         self.writes.is_disk_stuck(self.ticks, self.election_ticks())
     }
@@ -223,8 +234,8 @@ impl Raft {
         self.writes.is_disk_stuck(self.ticks, STUCK_ELECTION_TIMEOUTS * self.election_ticks())
     }
 
-    /// Called at each tick. Lets a leader hand over if its disk is a problem for the cluster, and step down if that
-    /// fails.
+    /// Called at each tick. If this leader's slow disk delays the cluster, starts a transfer of the leadership. If the
+    /// transfer fails and the disk is stuck, the leader steps down.
     pub(super) fn check_disk_of_leader(&mut self, now: Instant) {
         let log = &self.node.raft.raft_log;
         let awaited_index = if sim::has(Bug::StepDownWithoutEvidence) { log.last_index() } else { log.committed };
@@ -236,7 +247,7 @@ impl Raft {
 
         if !self.must_leave_for_stalled_disk(are_others_better) {
             self.slow_disk.hand_over_tick = None;
-            // A disk that is only slow can fall behind, too.
+            // Also hand over if the disk has not stalled, but is so slow that it has fallen far behind the quorum.
             if are_others_better && self.is_far_behind_quorum() {
                 self.hand_over_from_slow_disk(now);
             }
@@ -258,7 +269,8 @@ impl Raft {
         if !self.is_leader() || !self.is_disk_stalled() {
             return false;
         }
-        // With a full queue, this leader sends no entries. So the others cannot show that their disks work.
+        // While the queue of the WAL writer is full, this leader sends no entries, so the other members cannot show
+        // that their disks work. Hand over without that evidence.
         if self.slow_disk.is_queue_full {
             return true;
         }
@@ -277,7 +289,8 @@ impl Raft {
         let election_ticks = self.election_ticks();
         let new = OthersAhead { first_tick: self.ticks, last_tick: self.ticks, commit: log.committed };
         let ahead = self.slow_disk.others_ahead.get_or_insert(new);
-        // If the others have stalled, too, they must prove themselves anew.
+        // If the other members have stalled, too, restart the period. They must then stay ahead for another whole
+        // election timeout.
         let have_others_stalled = self.ticks - ahead.last_tick >= election_ticks;
         if have_others_stalled {
             ahead.first_tick = self.ticks;
@@ -297,17 +310,19 @@ impl Raft {
 
     /// Whether this leader can go on serving clients while its disk stands still.
     fn may_lead_without_disk(&self) -> bool {
-        // With this setting, no entry is applied before it is durable here.
+        // If the knob `unsynced_bytes` is 0, no entry is applied before it is durable here.
         if self.unsynced_bytes_max == 0 {
             return false;
         }
-        // A committed entry waits for this disk if it is a membership change.
+        // Clients are blocked if no committed entry could be queued for an election timeout. This happens at a
+        // membership change, which must be durable here before it is applied.
         let has_waiting_entry = self.ticks - self.slow_disk.progress_tick >= self.election_ticks();
         let is_applier_stuck = self.dispatch.is_applier_stuck(self.ticks, self.election_ticks());
         !has_waiting_entry && !is_applier_stuck && !self.is_far_behind_quorum()
     }
 
-    /// Whether entries that the others have committed use half of the limit. The rest is for the time of the hand-over.
+    /// Whether entries that are committed, but not synced here, use half of the limit for writes in flight. The other
+    /// half leaves room for new writes during the transfer of the leadership.
     fn is_far_behind_quorum(&self) -> bool {
         if self.unsynced_bytes_max == 0 {
             return false;
@@ -327,7 +342,8 @@ impl Raft {
         {
             return;
         }
-        // The successor must have stored all committed entries, and one that this member is still writing.
+        // The successor must have stored all committed entries. It must also have stored an entry that this member is
+        // still writing, which shows that its disk is faster.
         let required_index = self.commit_index().max(self.durable_index() + 1);
         if let Some(to) = self.transfer.best_successor(&self.node.raft, required_index) {
             tracing::warn!(

@@ -9,7 +9,8 @@ use actd_kit::sim::{self, Bug};
 use super::Raft;
 use crate::raft::{convert, membership};
 
-/// While the log in memory is smaller than this multiple of `catch_up_bytes`, it keeps the entries after a snapshot.
+/// The log keeps the entries that the receiver of a snapshot needs next, but only while the log in memory is smaller
+/// than this multiple of `catch_up_bytes`.
 const SNAPSHOT_CATCH_UP_FACTOR: usize = 4;
 /// An idle member truncates its log only if the entries use more memory than this.
 const IDLE_LOG_BYTES_MAX: usize = 1 << 20;
@@ -38,7 +39,8 @@ impl Raft {
         // already synced it. During this time, `log.applied` is below the index of the entry.
         let synced_index = synced_index.min(log.applied);
 
-        // Without other members, nobody needs applied entries again. A new member gets a snapshot.
+        // The only member of a cluster keeps no applied entries, because no follower could need them. A new member gets
+        // a snapshot.
         let is_only_member = membership::is_only_member(&self.node.raft);
         let catch_up_entries = if is_only_member { 0 } else { self.options.catch_up_entries };
         let index = log.compactable_index(synced_index, catch_up_entries, self.options.catch_up_bytes);

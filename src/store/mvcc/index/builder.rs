@@ -66,7 +66,8 @@ impl IndexBuilder {
     }
 }
 
-/// Creates the inner nodes above `nodes`. As in [`IndexBuilder::leaves`], each node comes with its lower bound.
+/// Creates one level of inner nodes above `nodes`. As in [`IndexBuilder::leaves`], each node comes with its lower
+/// bound, which separates it from the previous node.
 fn add_parents(nodes: Vec<(Vec<u8>, SubTree)>) -> Vec<(Vec<u8>, SubTree)> {
     let mut parents = Vec::new();
     let mut nodes = nodes.into_iter();
@@ -76,7 +77,8 @@ fn add_parents(nodes: Vec<(Vec<u8>, SubTree)>) -> Vec<(Vec<u8>, SubTree)> {
         if children.is_empty() {
             return parents;
         }
-        // A node stores only the bounds between its children. The bound of the first child is that of the node itself.
+        // A parent stores only the bounds between its children. The lower bound of its first child becomes the lower
+        // bound of the parent itself.
         let first_bound = take(&mut bounds[0]);
         let bounds = KeyBuffer::new(bounds[1..].iter().map(|bound| whole_key(bound)));
         parents.push((first_bound, SubTree::new(Node::Inner(Inner { bounds, children }))));

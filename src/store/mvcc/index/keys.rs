@@ -10,10 +10,12 @@ use std::{cmp::Ordering, sync::Arc};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyBuffer {
-    /// Copies of a node share this. Otherwise a large deletion would copy each key, because a view has the old leaves.
+    /// The common prefix, followed by the suffix of each key. Copies of a node share this buffer. A deletion copies
+    /// each leaf that it changes, because views still use the old leaf. Without sharing, a large deletion would also
+    /// copy the bytes of all its keys.
     bytes: Arc<[u8]>,
     slots: Vec<KeySlot>,
-    /// Length of the prefix. If there is only one key, this is the length of the key.
+    /// Length of the prefix that all keys share. If there is only one key, the whole key is the prefix.
     prefix_len: usize,
 }
 
@@ -27,7 +29,7 @@ struct KeySlot {
 /// Memory that each key needs in addition to its bytes.
 pub(super) const SLOT_BYTES: usize = size_of::<KeySlot>();
 
-/// A key in two parts, which may be divided anywhere.
+/// A key as two slices, which give the whole key when joined. The split can be at any position.
 pub(super) type KeyParts<'a> = (&'a [u8], &'a [u8]);
 
 /// Returns the parts of a key that is not divided.
@@ -72,12 +74,12 @@ impl KeyBuffer {
         self.slots.len()
     }
 
-    /// Size of the buffer.
+    /// Returns the size of the buffer, in which the common prefix is stored only once.
     pub(crate) fn stored_bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Total length of all keys.
+    /// Returns the total length of all keys, with the common prefix counted for each key.
     pub(crate) fn byte_len(&self) -> usize {
         let suffixes_len = self.bytes.len() - self.prefix_len;
         suffixes_len + self.len() * self.prefix_len
@@ -130,7 +132,7 @@ impl KeyBuffer {
         }
         let head = head(suffix);
         let mut low = self.slots.partition_point(|slot| slot.head < head);
-        // Only the whole suffixes can tell keys with the same head apart.
+        // Several keys can have the same head (the first four bytes of the suffix). Compare their whole suffixes.
         while low < self.len() && self.slots[low].head == head {
             match self.suffix(low).cmp(suffix) {
                 Ordering::Less => low += 1,
@@ -160,7 +162,7 @@ impl KeyBuffer {
     pub(crate) fn insert(&mut self, i: usize, key: &[u8]) {
         debug_assert_eq!(self.search(key), Err(i), "keys must be in ascending order");
         if self.slots.is_empty() || !key.starts_with(self.prefix()) {
-            // The prefix changes, and with it all suffixes and heads.
+            // The new key changes the common prefix, and so all suffixes and heads. Rebuild the buffer.
             let keys_before = self.iter().take(i);
             let keys_after = self.iter().skip(i);
             *self = Self::new(keys_before.chain([whole_key(key)]).chain(keys_after));

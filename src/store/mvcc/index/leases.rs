@@ -1,11 +1,12 @@
-//! The leases of the newest rows of one leaf, so that a list of keys needs no rows. Keys without a lease take no room.
+//! Stores the current lease of each key in one leaf of the index. A range request for keys without values can then
+//! return their leases without reading rows from storage. Keys without a lease need no memory here.
 
 use std::sync::Arc;
 
 /// Maps the position of a key in its leaf to its lease. 0 means that the key has no lease, or that it is not known.
 #[derive(Clone, Default)]
 pub(super) struct LeafLeases {
-    /// `None` if no key has a lease. Copies of a leaf share it until a lease changes.
+    /// `None` if no key has a lease. Copies of a leaf share the list of leases until a lease changes.
     leased: Option<Arc<Leased>>,
 }
 
@@ -13,7 +14,7 @@ pub(super) struct LeafLeases {
 struct Leased {
     /// Has a bit for each position with a lease. A leaf has fewer than 64 keys.
     positions: u64,
-    /// The lease of each of these positions, from the lowest position to the highest.
+    /// One lease id for each bit that is set in `positions`, from the lowest bit to the highest.
     ids: Vec<i64>,
 }
 
@@ -27,7 +28,7 @@ impl LeafLeases {
     }
 
     pub(super) fn set(&mut self, position: usize, lease: i64) {
-        // Most puts do not change the lease. They must not allocate a list, or copy a shared one.
+        // Most puts do not change the lease. Return early, so that they neither allocate a list nor copy a shared list.
         let old_lease = self.get(position);
         if old_lease == lease {
             return;
@@ -81,7 +82,8 @@ fn bits_below(position: usize) -> u64 {
 }
 
 impl Leased {
-    /// Returns how many keys before `position` have a lease. That is the index of its own lease in `ids`.
+    /// Returns how many keys before `position` have a lease. The lease of the key at `position` has this index in
+    /// `ids`.
     fn count_before(&self, position: usize) -> usize {
         (self.positions & bits_below(position)).count_ones() as usize
     }

@@ -34,13 +34,14 @@ pub struct KeyMeta {
     pub row_bytes: u32,
     /// Size of the lease field in this row; 0 without a lease.
     pub lease_bytes: u8,
-    /// 0 if it is not known. Use [`Self::known_lease`].
+    /// The key's lease. 0 if the key has no lease, or if the index does not know it. [`Self::known_lease`] tells the
+    /// two cases apart.
     lease: i64,
 }
 
 impl KeyMeta {
-    /// Returns the lease, or 0 for none. Returns `None` if only the stored row has the lease: the index keeps it only
-    /// for the newest row of a key.
+    /// Returns the key's lease, or `Some(0)` if the key has no lease. Returns `None` if the caller must read the lease
+    /// from the stored row, because the index keeps a lease only for the newest row of a key.
     pub fn known_lease(&self) -> Option<i64> {
         let has_lease = self.lease_bytes > 0;
         if has_lease && self.lease == 0 {
@@ -54,7 +55,8 @@ impl KeyMeta {
 pub(super) struct Walk {
     pub revision: i64,
     pub is_backwards: bool,
-    /// Keys that were last changed before this revision may be skipped. The visitor may raise it.
+    /// The walk may skip keys that were last changed before this revision. The `visit` callback may raise the value
+    /// during the walk, to skip more keys.
     pub modified_min: Cell<i64>,
 }
 
@@ -88,7 +90,8 @@ impl Index {
         // rows are in lists.
         let listed_rows = if sum.rows > sum.keys { sum.rows } else { 0 };
 
-        // The totals count the keys at their full length. Some leaves show how much the shared prefixes save.
+        // The totals count the keys at their full length, but a leaf stores the common prefix of its keys only once.
+        // Sample some leaves to estimate how much memory that saves.
         const SAMPLES: usize = 64;
         let mut sampled = KeyBytes::default();
         for n in 0..SAMPLES {
@@ -142,14 +145,16 @@ impl Index {
         self.root.key_at_byte(position)
     }
 
-    /// Returns the position of the first byte of the keys from `key` on, in the sense of [`Self::key_at_byte`].
+    /// Returns the total size of the rows of all keys before `key`. This is the position at which the rows of `key`
+    /// begin, as [`Self::key_at_byte`] counts positions.
     pub(crate) fn first_byte_from(&self, key: &[u8]) -> u64 {
         let all_bytes = self.summary(KeyRange::ALL).stored_bytes();
         let later_bytes = self.summary(KeyRange::new(key, KeyRange::ALL.end)).stored_bytes();
         all_bytes.saturating_sub(later_bytes)
     }
 
-    /// Returns the main revisions of the rows that contain the bytes at `positions`, which must be in ascending order.
+    /// Returns the main revision of the row at each of `positions`. Positions count the bytes of all rows in key order,
+    /// and must be ascending.
     pub(crate) fn revisions_at_bytes(&self, positions: impl Iterator<Item = u64>) -> Vec<i64> {
         let mut positions = positions.peekable();
         let mut found = Vec::new();
@@ -170,7 +175,8 @@ impl Index {
                 }
             }
             if found.len() == found_before {
-                // Skip the position, or the loop would not end. A damaged file can cause this with an empty key.
+                // No row was found for this position. Skip it, or the loop would never end. This can happen if a
+                // damaged file contains an empty key.
                 positions.next();
             }
         }
@@ -183,7 +189,8 @@ impl Index {
         self.walk(range, &Walk { revision, is_backwards: false, modified_min: Cell::new(0) }, visit);
     }
 
-    /// Like [`Self::visit`], in either direction, and without the sub-trees whose keys are all too old.
+    /// Like [`Self::visit`], but can also go backwards. Skips sub-trees whose keys were all last changed before
+    /// `walk.modified_min`.
     pub(super) fn walk(&self, range: KeyRange<'_>, walk: &Walk, visit: &mut dyn FnMut(&[u8], KeyMeta) -> bool) {
         if range.is_single() {
             if let Some(meta) = self.get(range.key, walk.revision) {
@@ -205,7 +212,8 @@ impl Index {
         self.newest_changes(range, first_revision, last_revision, usize::MAX)
     }
 
-    /// Like [`Self::changes`], but returns only the last `limit` of them, and holds at most twice as many.
+    /// Like [`Self::changes`], but returns only the newest `limit` changes. To bound memory, it drops the older changes
+    /// whenever it has collected 2 × `limit`.
     pub fn newest_changes(
         &self,
         range: KeyRange<'_>,
@@ -233,8 +241,8 @@ impl Index {
         found
     }
 
-    /// Calls `visit` for the rows in `range` from `first_revision` on, key by key, and oldest first. If it returns
-    /// false, the later rows of that key are skipped.
+    /// Calls `visit` for the rows in `range` from `first_revision` on. It goes key by key, and starts with the oldest
+    /// row of each key. If `visit` returns false, the remaining rows of the current key are skipped.
     pub(super) fn visit_changes(
         &self,
         range: KeyRange<'_>,
@@ -255,7 +263,7 @@ impl Index {
         self.put_with_lease(key, rev, row_bytes, 0)
     }
 
-    /// Like [`Self::put`], for a record with this lease.
+    /// Like [`Self::put`], but also records `lease` as the key's lease. 0 means no lease.
     pub(crate) fn put_with_lease(&mut self, key: &[u8], rev: Revision, row_bytes: u32, lease: i64) -> KeyMeta {
         let new_row = |newest| Row::put_after(newest, rev, row_bytes).with_lease(lease);
         let row_change = self.add_newest_row(key, rev, lease, new_row);
@@ -393,8 +401,8 @@ fn span(range: KeyRange<'_>) -> Option<KeySpan<'_>> {
     Some(KeySpan { start: Some(range.key), end })
 }
 
-/// Number of elements by which the buffers of a node grow when they are full. It is small to save memory: each node can
-/// have this many unused elements. A copy of a node has none.
+/// Number of elements by which a full buffer of a node grows. The number is small to save memory, because each node can
+/// have this many unused elements. A fresh copy of a node has no unused elements.
 fn spare_elements() -> usize {
     actd_kit::limit!(8, in_tests: 2)
 }

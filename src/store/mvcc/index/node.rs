@@ -190,7 +190,7 @@ pub(super) struct CompactionSlice<'a> {
     pub removed: &'a mut Vec<ObsoleteRow>,
 }
 
-/// The size of the keys in some leaves.
+/// The total size of the keys in one or more leaves, for estimates of the index's memory.
 #[derive(Default)]
 pub(super) struct KeyBytes {
     /// With prefix compression.
@@ -211,7 +211,7 @@ impl SubTree {
         Self { node: Arc::new(node), sum }
     }
 
-    /// Finds the leaf with the key at `position`, and returns the size of its keys.
+    /// Finds the leaf that has the `position`-th key of this sub-tree, and returns the size of all keys in that leaf.
     pub(crate) fn sample_key_bytes(&self, mut position: usize) -> KeyBytes {
         match &*self.node {
             Node::Leaf(leaf) => KeyBytes { stored: leaf.keys.stored_bytes(), full: leaf.keys.byte_len() },
@@ -523,7 +523,8 @@ impl SubTree {
             Node::Inner(inner) => {
                 let i = inner.child_position(key);
                 let mut next = inner.children[i].compact_leaf(key, slice);
-                // If the child is done, go on at the next one. Read its bound now, because a merge may remove it.
+                // If child `i` has no keys left to visit, continue at the lower bound of the next child. Read that
+                // bound now, because the merge below may remove it.
                 if next.is_none() && i < inner.bounds.len() {
                     next = Some(inner.bounds.get(i));
                 }
@@ -560,7 +561,8 @@ impl Leaf {
     pub(super) fn meta_at(&self, i: usize, revision: i64) -> Option<KeyMeta> {
         let newest = self.histories[i].newest();
         if newest.revision.main > revision {
-            // The leaf has only the lease of the newest row, so the lease of this one stays unknown.
+            // An older row is needed. Its lease stays unknown, because the leaf stores only the lease of the newest
+            // row.
             return self.histories[i].put_at(revision).map(meta);
         }
         if newest.tombstone {
@@ -623,7 +625,7 @@ impl Leaf {
             return None;
         }
 
-        // Divide the memory, not the number of keys, because the leaf may be too large because of a few long keys.
+        // Split by size in memory, not by number of keys, because a few long keys may have made the leaf too large.
         let weight = |i| size_of::<History>() + SLOT_BYTES + self.keys.key_len(i);
         let total: usize = (0..len).map(weight).sum();
         let left_weight_min = if new_key_position == len - 1 { total / 8 * 7 } else { total / 2 };
@@ -709,7 +711,8 @@ impl Inner {
             None => self.bounds.len(),
         };
         (first..last + 1).map(move |i| {
-            // The children in between lie completely inside the span. They get no limits, so their totals can be used.
+            // The children between `first` and `last` lie completely inside the span. They get an unbounded span, so
+            // that callers can use their totals without visiting their keys.
             let start = if i == first { span.start } else { None };
             let end = if i == last { span.end } else { None };
             (&self.children[i], KeySpan { start, end })
@@ -755,7 +758,8 @@ impl Inner {
     fn merge_after_removal(&mut self, i: usize) {
         if self.children[i].sum.keys == 0 {
             self.children.remove(i);
-            // The left neighbour takes over its range of keys, or the right one if it was the first child.
+            // Remove one bound, so that the left neighbour takes over the key range of the removed child. If the first
+            // child was removed, its right neighbour takes over.
             if self.bounds.len() > 0 {
                 self.bounds.remove(i.saturating_sub(1));
             }

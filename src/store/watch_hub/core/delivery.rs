@@ -16,9 +16,11 @@ use crate::{
     },
 };
 
-/// Limit for the number of changes times their watchers that one revision delivers at once. Further watchers catch up.
+/// Limit for the number of matches (pairs of a watcher and a change) of one revision. When it is exceeded, the watchers
+/// matched so far fall behind, and read the revision from the store later.
 const MATCHES_MAX: usize = 1 << 18;
-/// Events of a few KiB also count as long if a copy for each of their watchers would need so much memory.
+/// Limit for the memory of all watchers' copies of one revision's events. Above it, even events of a few KiB count as
+/// long, so that the watchers share one buffer instead of getting a copy each.
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// A watcher, and a change that it receives. Sorting groups the changes by watcher, and keeps their order.
@@ -81,7 +83,8 @@ impl WatchHub {
         self.find_matches(changes, &mut matches);
         let matches_by_watcher = matches.chunk_by(|a, b| a.slot == b.slot);
 
-        // Each watcher gets its own copy of short events. So the more watchers there are, the sooner events are long.
+        // Each watcher gets its own copy of short events, but long events are shared. So the more watchers there are,
+        // the lower is the size from which events count as long.
         let watcher_count = matches_by_watcher.clone().count();
         let copy_bytes_max = COPIED_BYTES_MAX / watcher_count.max(1);
         let long_bytes_min = copy_bytes_max.max(SMALL_BYTES).min(self.config.long_events_bytes);
@@ -99,15 +102,15 @@ impl WatchHub {
                 self.fall_behind(slot, revision);
                 continue;
             }
-            // Even short events must not overtake those that the watcher is loading.
+            // A watcher that is loading gets nothing now, because even short events must not overtake the loading ones.
             let may_send_now = state != State::Loading && bytes < long_bytes_min;
             if may_send_now && let Ok(events) = responses::events(changes.clone(), prev_kv, history) {
                 self.watchers[slot].reported_revision = revision;
                 self.send_events(slot, revision, WatchResponse { events, ..Default::default() }.into(), out);
                 continue;
             }
-            // The events are long, a previous row is not in memory, or earlier events must go first. Watchers that
-            // need the same events share them.
+            // The events need a load: they are long, a previous row is not in memory, or earlier events must go first.
+            // Watchers that need the same events share one `LongEvents`.
             let selection = Selection::of(changes.clone(), prev_kv);
             let events = long_events
                 .entry(selection)
@@ -123,7 +126,8 @@ impl WatchHub {
     /// Fills `matches` for the changes of one revision, grouped by watcher.
     fn find_matches(&mut self, changes: &[Change], matches: &mut Vec<Match>) {
         let revision = changes[0].revision.main;
-        // One watcher of all changes, or one change for all watchers, always stays within the limit.
+        // Raise the limit so that two common cases always fit: one watcher that matches all changes, and one change
+        // that matches all watchers.
         let matches_max = MATCHES_MAX.max(changes.len()).max(self.watchers.len());
         for (change_index, change) in changes.iter().enumerate() {
             self.watcher_index.for_each_watcher(&change.key, |slot| {
@@ -132,7 +136,8 @@ impl WatchHub {
                 }
             });
             if matches.len() > matches_max {
-                // These watchers match none of the remaining changes either, so none gets only a part of the revision.
+                // Too many matches: the watchers matched so far fall behind. A watcher that is behind matches none of
+                // the remaining changes, so no watcher gets only a part of the revision.
                 for Match { slot, .. } in matches.drain(..) {
                     self.fall_behind(slot, revision);
                 }
@@ -144,7 +149,8 @@ impl WatchHub {
         }
     }
 
-    /// Starts a load for each watcher that may have events. Finding these events would take too long for the hub.
+    /// Handles a revision whose changes are too large to be published in memory. Starts a load for each watcher whose
+    /// range the revision may have changed, because finding the exact events would block the hub for too long.
     fn on_large_revision(&mut self, large: &Arc<LargeRevision>) {
         let revision = large.revision;
         if revision <= self.revision {
@@ -166,7 +172,8 @@ impl WatchHub {
         self.advance_to(revision);
     }
 
-    /// Loads `events` for a watcher, after those that it loads already.
+    /// Starts a load of `events` for a watcher. If the watcher is already loading, queues `events` behind that load. If
+    /// there is no room for that, the watcher falls behind.
     fn load_in_order(&mut self, slot: Slot, events: Arc<LongEvents>) {
         if self.watchers[slot].state != State::Loading {
             self.start_load(slot, events);

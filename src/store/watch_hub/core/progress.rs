@@ -34,7 +34,8 @@ impl WatchHub {
     /// Reports progress to those watchers of a stream that have requested reports and have had no events since the last
     /// tick.
     fn report_progress(&mut self, id: StreamId, out: &mut Vec<Outgoing>) {
-        // The client does not read. Without this check, its queue would grow with each tick.
+        // Send no reports while the client does not read its responses. Otherwise the stream's queue would grow with
+        // each tick.
         if !self.accepts_requests(id) {
             return;
         }
@@ -55,12 +56,14 @@ impl WatchHub {
         self.answer_hints(out);
     }
 
-    /// Answers the due hints. Skips watchers that are not live or whose queue is full: their clients ask later.
+    /// Sends progress notifications for the hints whose revision the hub has reached. Skips watchers that are not live
+    /// or whose queue is full. That is harmless, because their clients send a progress request later.
     pub(super) fn answer_hints(&mut self, out: &mut Vec<Outgoing>) {
         for (slot, awaited_revision) in self.hinted.take_due(self.revision) {
             let watcher = &self.watchers[slot];
             let is_current = watcher.state == State::Live || sim::has(Bug::HintOvertakesEvents);
-            // An event or an earlier report may have told the client all that this notification could.
+            // The notification is unnecessary if an event or an earlier report has already told the client this
+            // revision.
             let is_needed = watcher.reported_revision < awaited_revision.min(self.revision);
             if is_current && is_needed && self.accepts_requests(watcher.stream) {
                 self.hinted_notifications += 1;
@@ -107,14 +110,15 @@ impl WatchHub {
 
     /// Answers the pending progress request between two loads of a watcher, which has all events up to `revision`.
     ///
-    /// If its previous rows come from a slow disk, a watcher may always wait for some load although it keeps up. Its
-    /// client would then never get an answer from [`Self::answer_progress_request`].
+    /// If previous rows come from a slow disk, a watcher may go from one load straight to the next although it keeps
+    /// up. [`Self::answer_progress_request`] answers only while no watcher is loading, so the client would never get an
+    /// answer.
     pub(super) fn answer_progress_request_while_loading(&mut self, slot: Slot, revision: i64, out: &mut Vec<Outgoing>) {
         let Watcher { stream: id, min_progress_revision, .. } = self.watchers[slot];
         let stream = &self.streams[&id];
         let Some(request_revision) = stream.progress_request_revision else { return };
-        // The answer applies to the whole stream. Other watchers may have got later events, and their clients would
-        // resume from the older revision.
+        // Answer only if this is the stream's only watcher, because the answer applies to the whole stream. Other
+        // watchers may already have later events, and would get them twice if the client resumed from `revision`.
         if stream.active_count != 1 {
             return;
         }
