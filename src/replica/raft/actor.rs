@@ -271,7 +271,7 @@ impl RaftActor {
         }
         // Additional ticks shorten the first election after a start.
         let count_connected = || self.wiring.network.count_connected();
-        let extra_ticks = self.clock.take_advance(now, self.core.has_leader(), count_connected);
+        let extra_ticks = self.clock.take_extra_ticks(now, self.core.has_leader(), count_connected);
         for _ in 0..extra_ticks {
             self.core.tick(now);
         }

@@ -64,7 +64,7 @@ impl Clock {
     }
 
     /// Returns the number of additional ticks that shorten the first election.
-    pub(crate) fn take_advance(
+    pub(crate) fn take_extra_ticks(
         &mut self,
         now: Instant,
         has_leader: bool,
@@ -132,7 +132,7 @@ mod tests {
         let (mut clock, at) = new_clock();
         let alone = CurrentState { leader: 1, is_leader: true, is_only_member: true, ..Status::default().read() };
         clock.take_tick(at(0));
-        clock.take_advance(at(0), true, || 0);
+        clock.take_extra_ticks(at(0), true, || 0);
         clock.be_quiet_until(at(1000));
         clock.update(&alone, at(300));
         assert_eq!(clock.next_wake(), Some(at(1000)));
@@ -146,7 +146,7 @@ mod tests {
         let advances = |steps: [(u64, bool, usize); 3]| {
             let (mut clock, at) = new_clock();
             clock.take_tick(at(0));
-            steps.map(|(ms, has_leader, connected)| clock.take_advance(at(ms), has_leader, || connected))
+            steps.map(|(ms, has_leader, connected)| clock.take_extra_ticks(at(ms), has_leader, || connected))
         };
         assert_eq!(advances([(0, false, 1), (50, false, 2), (100, false, 2)]), [0, 8, 0]);
         assert_eq!(advances([(0, false, 1), (10, true, 2), (100, false, 2)]), [0; 3]);

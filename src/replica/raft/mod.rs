@@ -22,7 +22,8 @@
 //!
 //! **Limits.** Each request and each message of another member holds a permit of a gate, so the mailbox cannot
 //! overflow. Callers wait at their gate, such as `proposals`. Messages of other members are dropped while their gate is
-//! full. Operators can change the knobs. Sizes with a star are smaller if the process has little memory.
+//! full. Only a snapshot has no permit: the snapshotter receives one at a time. Operators can change the knobs. Sizes
+//! with a star are smaller if the process has little memory.
 //!
 //! | limit | default | defined in |
 //! |---|---|---|

@@ -1,9 +1,9 @@
 //! Limits the appends that a leader has sent to a follower without an acknowledgement. This limit is the follower's
 //! *window*, as in TCP.
 //!
-//! raft-rs counts messages, and allows 512 as etcd does. A follower whose disk stalls acknowledges nothing, and needs a
-//! larger window to go on applying: up to one message for each write of a client. But a follower that catches up gets a
-//! megabyte in each message, so more messages would use too much memory. So the window grows only while the
+//! raft-rs counts messages, and allows 512 as etcd does. A follower with a stalled disk still applies entries, but
+//! acknowledges none. Each write of a client may take another message, so 512 soon run out. But a follower that catches
+//! up gets a megabyte in each message, so more messages would use too much memory. So the window grows only while the
 //! unacknowledged bytes are below a limit.
 //!
 //! The knob `unacknowledged_bytes` of a peer bounds its window further. While the knob is set, raft-rs may send one

@@ -44,8 +44,9 @@ const HALVING_WAIT: Duration = Duration::from_millis(500);
 /// The limit of streams is doubled if all calls of a period have waited less than this in the socket.
 const DOUBLING_WAIT: Duration = Duration::from_millis(125);
 const STREAMS_MIN: u32 = 100;
-/// After a call with a timeout below this, its connection gets no limit of streams for [`SHORT_TIMEOUT_MEMORY`].
-const LONG_TIMEOUT: Duration = Duration::from_secs(8);
+/// A call with a shorter timeout could expire while it is queued in its client. So one such call turns off the limit of
+/// streams on its connection, for [`SHORT_TIMEOUT_MEMORY`].
+const SHORT_TIMEOUT_THRESHOLD: Duration = Duration::from_secs(8);
 const SHORT_TIMEOUT_MEMORY: Duration = Duration::from_secs(300);
 /// The limit of streams is removed when it exceeds the number of calls in a period by this factor.
 const UNUSED_FACTOR: u32 = 8;
@@ -199,7 +200,7 @@ impl Backlog {
             self.last_calm = now;
         }
         if let Some(timeout) = load.shortest_timeout
-            && timeout < LONG_TIMEOUT
+            && timeout < SHORT_TIMEOUT_THRESHOLD
         {
             self.last_short_timeout = Some(now);
         }

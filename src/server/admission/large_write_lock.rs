@@ -28,9 +28,8 @@ pub(super) struct LargeWriteLock {
 }
 
 impl LargeWriteLock {
-    /// Returns whether a write needs the lock. Without the lock, each member could admit an equal write at the same
-    /// time. So the lock is needed if that many writes would not fit into the spare memory, which large requests must
-    /// leave free.
+    /// Returns whether a write needs the lock. Without the lock, all members could admit such a write at once. So the
+    /// lock is needed if the write's memory, times the number of members, exceeds the memory that is kept in reserve.
     pub(super) fn is_needed(local: &LocalMember, cost: &Cost) -> bool {
         let bytes = cost.replicated_memory_bytes();
         if bytes == 0 {

@@ -62,13 +62,13 @@ pub(crate) struct QueuedCall {
     shedding: Arc<Shedding>,
     queue: Queue,
     /// Set if a missed deadline of this call would be evidence of an overload.
-    watched: Option<WatchedCall>,
+    with_deadline: Option<CallWithDeadline>,
     is_answered: bool,
 }
 
 /// A call with a deadline that may be shed.
 #[derive(Clone, Copy)]
-struct WatchedCall {
+struct CallWithDeadline {
     call: Call,
     /// When the client stops waiting. For a write, `call.timeout` can end earlier, because the member's own request
     /// timeout also limits it.
@@ -105,12 +105,12 @@ impl Shedding {
     /// Adds a call to a queue, unless it is shed.
     pub(crate) fn arrive(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<QueuedCall, Error> {
         let may_be_shed = caller.class.rules().shedding && caller.owner.is_some();
-        let watched = if may_be_shed { self.watch(queue, caller) } else { None };
+        let with_deadline = if may_be_shed { self.call_with_deadline(queue, caller) } else { None };
         // For the queues `Gets` and `Writes`, `arrive_early` may have checked this call already. A second check would
         // count the call twice in its client's share.
         let was_checked = caller.has_arrived && matches!(queue, Queue::Gets | Queue::Writes);
         if may_be_shed && !was_checked && self.is_overloaded(queue) {
-            if let Some(WatchedCall { call, .. }) = watched {
+            if let Some(CallWithDeadline { call, .. }) = with_deadline {
                 let is_rejected = self.with_shedder(queue, |shedder, reading| shedder.must_reject(reading, call));
                 if is_rejected {
                     return Err(Error::Shed);
@@ -121,7 +121,7 @@ impl Shedding {
             }
         }
         self.queues[queue as usize].in_progress.fetch_add(1, Relaxed);
-        Ok(QueuedCall { shedding: self.clone(), queue, watched, is_answered: false })
+        Ok(QueuedCall { shedding: self.clone(), queue, with_deadline, is_answered: false })
     }
 
     /// Like [`Self::arrive`], for a call whose wait in this queue is over when it starts.
@@ -136,7 +136,7 @@ impl Shedding {
     }
 
     /// Returns the send time and the timeout by which the shedder judges a call. `None` for a call without a deadline.
-    fn watch(&self, queue: Queue, caller: &Caller) -> Option<WatchedCall> {
+    fn call_with_deadline(&self, queue: Queue, caller: &Caller) -> Option<CallWithDeadline> {
         let deadline = caller.deadline?;
         let now = Instant::now();
         // `deadline` was computed when the member read the call, so the time until then is the client's full timeout.
@@ -149,7 +149,7 @@ impl Shedding {
             Queue::Gets | Queue::DiskReads | Queue::Searches | Queue::WholeReads => client_timeout,
         };
         let call = Call { source: caller.source(), sent_at, timeout };
-        Some(WatchedCall { call, client_deadline: sent_at + client_timeout })
+        Some(CallWithDeadline { call, client_deadline: sent_at + client_timeout })
     }
 
     /// Locks the shedder of a queue, and passes it to `action` with the current state of the queue.
@@ -207,7 +207,7 @@ pub(crate) fn arrive_early(
     let caller = classify(local, Cow::Owned(caller), Some(request), class);
     let mut queued = local.limits().shedding.arrive(queue, &caller)?;
     // The handler reports whether the call misses its deadline, so this early entry in the queue must not report it.
-    queued.watched = None;
+    queued.with_deadline = None;
     Ok(Some(queued))
 }
 
@@ -222,7 +222,7 @@ impl Drop for QueuedCall {
     fn drop(&mut self) {
         let state = &self.shedding.queues[self.queue as usize];
         state.answers.fetch_add(self.is_answered.into(), Relaxed);
-        if let Some(WatchedCall { call, client_deadline }) = self.watched {
+        if let Some(CallWithDeadline { call, client_deadline }) = self.with_deadline {
             let now = Instant::now();
             if call.is_slow(now) {
                 // A client cancels its call a little before the deadline that it has told us. So an unanswered call

@@ -69,20 +69,21 @@ pub fn prefix_summary(index: &Index, prefix: &[u8]) -> Summary {
 /// Returns the revisions of a sample of `count` rows whose keys begin with `prefix`. The sample picks byte positions
 /// that are evenly spread over these rows, so a larger row is more likely to be picked.
 pub fn sample_revisions(index: &Index, prefix: &[u8], count: u64) -> Vec<i64> {
-    let first = index.first_byte_from(prefix);
+    let first = index.bytes_before(prefix);
     let bytes = prefix_summary(index, prefix).stored_bytes();
-    // Returns a pseudo-random number below `bytes`, which shifts a position within its part. If the positions were
-    // equally far apart and the keys of two clients alternated, the sample could hit only one client's keys.
-    let offset = |part: u64| {
-        let hash = (part * part).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        ((u128::from(hash) * u128::from(bytes)) >> 64) as u64
-    };
     if bytes == 0 {
         return Vec::new();
     }
-    // The bytes are divided into `count` equal parts, and each part gets one position.
-    let positions = (0..count).map(|part| first + (part * bytes + offset(part)) / count);
+    let positions = (0..count).map(|slice| first + position_in_slice(slice, count, bytes));
     index.revisions_at_bytes(positions)
+}
+
+/// Splits `bytes` into `count` equal slices, and returns a pseudo-random position in one of them. If the positions were
+/// equally far apart and the keys of two clients alternated, a sample could hit only one client's keys.
+fn position_in_slice(slice: u64, count: u64, bytes: u64) -> u64 {
+    let hash = (slice * slice).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let random_below_bytes = ((u128::from(hash) * u128::from(bytes)) >> 64) as u64;
+    (slice * bytes + random_below_bytes) / count
 }
 
 /// Returns the children of `prefix` and their sizes. A child ends at the next slash after the prefix, or it is a key

@@ -746,7 +746,7 @@ impl WatchHubActor {
         // Do not count long events here, because their load already holds a permit for their memory.
         stream.uncounted_bytes += RESPONSE_OVERHEAD_BYTES + bytes - response.long_events.len();
 
-        let mut queued = QueuedResponse { response, bytes, _memory: None, resumes: false, stages };
+        let mut queued = QueuedResponse { response, bytes, _memory: None, pauses_stream: false, stages };
         if stream.uncounted_bytes >= COUNTED_BYTES_MIN {
             let uncounted_bytes = std::mem::take(&mut stream.uncounted_bytes);
             let StreamClient { memory, source, .. } = &stream.client;
@@ -755,17 +755,17 @@ impl WatchHubActor {
             if let Some(permit) = gate.try_enter(uncounted_bytes) {
                 let claim = memory.claim(gate, uncounted_bytes);
                 queued._memory = Some(Box::new((permit, claim)));
-                queued.resumes = clients.spare_response_bytes() == 0;
+                queued.pauses_stream = clients.spare_response_bytes() == 0;
             } else {
                 // The response is queued without a permit: the hub regards it as sent, so dropping it would lose
                 // events.
-                queued.resumes = true;
+                queued.pauses_stream = true;
                 if self.memory_wait.is_none() {
                     self.memory_wait = Some(wait_for_memory(clients.clone(), *source, uncounted_bytes).boxed());
                 }
             }
         }
-        if queued.resumes {
+        if queued.pauses_stream {
             self.hub.set_paused(id, true);
         }
         // Sending fails if the client has disconnected. In this case the stream will be closed soon.

@@ -157,7 +157,7 @@ impl Responses {
             let bytes = std::mem::take(&mut self.unreported_bytes);
             self.hub.sender.control(HubRequest::Dequeued { stream: self.stream, bytes });
         }
-        if queued.resumes {
+        if queued.pauses_stream {
             self.hub.sender.control(HubRequest::Resume { stream: self.stream });
         }
         Poll::Ready(Some(Ok((queued.response, queued.stages))))

@@ -1,5 +1,5 @@
 //! The messages of a watch hub. The data lane carries a [`PublishedView`] from the applier for each batch of writes.
-//! The control lane carries a [`HubRequest`].
+//! That type is in `apply/view.rs`. The control lane carries a [`HubRequest`].
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub(super) enum HubRequest {
     },
     /// The connection has taken responses with a total size of `bytes` from the queue of the stream.
     Dequeued { stream: StreamId, bytes: usize },
-    /// The connection has taken the response that paused the stream. See [`QueuedResponse::resumes`].
+    /// The connection has taken the response that paused the stream. See [`QueuedResponse::pauses_stream`].
     Resume { stream: StreamId },
     /// The call has ended, or its client has disconnected.
     Close { stream: StreamId },
@@ -74,7 +74,7 @@ pub(super) struct QueuedResponse {
     /// Dropped when the connection takes this response.
     pub _memory: Option<Box<(Permit, Claim)>>,
     /// Whether the stream is paused until the connection takes this response.
-    pub resumes: bool,
+    pub pauses_stream: bool,
     /// Set if this response was chosen for latency measurement. Records the time that it spends in each stage.
     pub stages: Option<Arc<Stages>>,
 }

@@ -147,7 +147,7 @@ impl Index {
 
     /// Returns the total size of the rows of all keys before `key`. This is the position at which the rows of `key`
     /// begin, as [`Self::key_at_byte`] counts positions.
-    pub(crate) fn first_byte_from(&self, key: &[u8]) -> u64 {
+    pub(crate) fn bytes_before(&self, key: &[u8]) -> u64 {
         let all_bytes = self.summary(KeyRange::ALL).stored_bytes();
         let later_bytes = self.summary(KeyRange::new(key, KeyRange::ALL.end)).stored_bytes();
         all_bytes.saturating_sub(later_bytes)
@@ -163,7 +163,7 @@ impl Index {
             let found_before = found.len();
             if let Some(history) = self.root.find(&key) {
                 // One pass over the rows of this key serves all positions that lie in them.
-                let mut row_end = self.first_byte_from(&key);
+                let mut row_end = self.bytes_before(&key);
                 for row in history.rows_up_to(i64::MAX) {
                     row_end += u64::from(row.bytes) + Sizes::ROW_OVERHEAD;
                     while let Some(&position) = positions.peek()

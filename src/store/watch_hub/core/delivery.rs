@@ -54,8 +54,8 @@ impl WatchHub {
         self.answer_hints(out);
     }
 
-    /// Handles the changes of one revision. The shell can pass the revisions of a large message one by one, before the
-    /// message itself, so that it can do other work between two revisions.
+    /// Handles the changes of one revision. For a `PublishedView` with many revisions, the shell calls this once
+    /// per revision, does other work in between, and then calls `on_published`.
     pub(crate) fn on_revision(
         &mut self,
         changes: &[Change],
