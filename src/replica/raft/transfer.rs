@@ -29,12 +29,10 @@ struct Request {
 }
 
 impl Transfer {
-    /// Records the term of the election that a transfer starts, from `MsgTimeoutNow` or the successor's vote request.
+    /// Records the term of the election that a transfer has started, if `message` is the successor's vote request.
     pub(crate) fn on_message(&mut self, message: &rs::Message) {
-        match message.msg_type {
-            MessageType::MsgTimeoutNow => self.term = message.term + 1,
-            MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => self.term = message.term,
-            _ => {}
+        if message.msg_type == MessageType::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER {
+            self.term = message.term;
         }
     }
 
@@ -61,8 +59,15 @@ impl Transfer {
         if tick >= request.expiry_tick {
             return;
         }
+        let next_term = request.message.term + 1;
+        let is_outdated = raft.term >= next_term;
         // raft-rs returns errors only for proposals.
         let _ = raft.step(request.message);
+        // Record the term only if the request has really started an election. After any other election, the old leader
+        // may still renew leases, and revocations must wait for it.
+        if !is_outdated && raft.term == next_term {
+            self.term = next_term;
+        }
     }
 
     /// Returns the best of the other voters that have this leader's log up to `index`.

@@ -405,6 +405,7 @@ impl ApplierActor {
         );
         core.inherit_hashes(&self.core);
         self.compacting_since = None;
+        self.is_urgent.store(false, Ordering::Relaxed);
         // The snapshot replaces log entries that may have revoked tokens. So this member forgets all tokens, and
         // clients must log in again.
         self.wiring.outputs.change_tokens(&[TokenChange::Cleared]);

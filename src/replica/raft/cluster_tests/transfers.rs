@@ -41,3 +41,28 @@ fn new_leader_drops_its_own_removal_if_the_old_leader_sends_it_back() {
     cluster.run_until_idle();
     assert_eq!((cluster.leader(), cluster.outcome(removal)), (Some(leaving), Some(Err(Error::ProposalDropped))));
 }
+
+#[test]
+fn an_election_after_an_aborted_transfer_does_not_count_as_a_transfer() {
+    let (mut cluster, leader) = Cluster::with_leader(4);
+    let successor = find_other_member(&cluster, leader);
+    let removed = (1..=4).find(|id| ![leader, successor].contains(id)).unwrap();
+    cluster.propose_change(leader, &Change::Remove(removed));
+    cluster.node(successor).is_applier_stuck = true;
+    cluster.run_until_idle();
+    cluster.node(leader).core.transfer_leadership(successor);
+    cluster.run_ticks(15);
+    cluster.node(successor).is_applier_stuck = false;
+    cluster.run_until_idle();
+    assert_eq!(cluster.leader(), Some(leader));
+
+    // The old leader does not learn of this election, and may go on renewing leases.
+    cluster.isolate(leader);
+    let has_replaced_leader = |_| {
+        cluster.tick();
+        cluster.run_until_idle();
+        ![0, leader].contains(&cluster.node(successor).core.current_state().leader)
+    };
+    assert!((0..200).any(has_replaced_leader));
+    assert!(!cluster.node(successor).core.current_state().is_leadership_transferred);
+}
