@@ -3,9 +3,12 @@
 //! Each member is a child process of this program. It listens on loopback, gets no environment variables, and keeps its
 //! data and its log in a new temporary directory. A member that was killed starts again, as under a service manager.
 //!
+//! A member's client port serves both plain HTTP, for the reader's tools, and mTLS, for the demo's own clients.
+//!
 //! When the demo ends, it kills the members and deletes the directory. After `kill -9` of the demo, Linux ends the
 //! members, but the directory stays.
 
+mod certificates;
 mod noisy;
 
 use std::{
@@ -23,13 +26,16 @@ use actd_client::{
     Client, LeaseGrantRequest, PutRequest,
     pb::etcdserverpb::{MoveLeaderRequest, StatusRequest},
 };
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
 };
 
-use self::noisy::NoisyClient;
+use self::{
+    certificates::{DEMO, NOISY_CLIENT, QUIET_CLIENT},
+    noisy::NoisyClient,
+};
 
 const USAGE: &str = "Usage: actd demo [--noisy]\n\n\
     Starts a cluster of three members on this machine, with a little load. --noisy adds a greedy client.\n\
@@ -92,9 +98,8 @@ fn run_until_signal(is_noisy: bool) -> Result<()> {
 }
 
 async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
-    let socket = |member| (is_noisy && member == MEMBERS[0]).then_some(noisy::SOCKET);
-    let mut members =
-        MEMBERS.into_iter().map(|member| Member::start(dir, member, socket(member))).collect::<Result<Vec<_>>>()?;
+    certificates::create(dir).context("cannot create the certificates")?;
+    let mut members = MEMBERS.into_iter().map(|member| Member::start(dir, member)).collect::<Result<Vec<_>>>()?;
     let began = Instant::now();
     while let Err(e) = choose_leader(&members).await {
         members.iter_mut().try_for_each(Member::check)?;
@@ -103,19 +108,18 @@ async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
         }
         sleep(REQUEST_PAUSE).await;
     }
-    let client = Client::new(members.iter().map(|member| &member.endpoint))?.with_timeout(Some(START_TIMEOUT));
-    // Another server may take the port of a killed member. It does not know this lease, so it refuses the demo's
-    // writes.
+    let ports = MEMBERS.map(|(_, client_port, _)| client_port);
+    let client = certificates::client(dir, QUIET_CLIENT, &ports)?.with_timeout(Some(START_TIMEOUT));
     let lease = client.lease_grant(LeaseGrantRequest::seconds(i32::MAX.into())).await.context("cannot get a lease")?.id;
-    let mut noisy = if is_noisy { Some(NoisyClient::connect(dir).await?) } else { None };
+    let mut noisy = if is_noisy { Some(NoisyClient::connect(dir, ports[0]).await?) } else { None };
     print(&format!("Three members run, with their data and logs in {}:\n", dir.display()))?;
     for Member { name, endpoint, process, .. } in &members {
         print(&format!("  {name}  {endpoint:<22}  pid {}", process.id()))?;
     }
     print(&format!("\nThe dashboard is at {}/dashboard", members[0].endpoint))?;
-    print("One client writes keys with a lease below /demo/, and reads them.")?;
+    print(&format!("The client {QUIET_CLIENT} writes keys with a lease below /demo/, and reads them."))?;
     if is_noisy {
-        print("A noisy client sends expensive transactions as fast as it can. Its owner is `local`.")?;
+        print(&format!("The client {NOISY_CLIENT} sends expensive transactions as fast as it can."))?;
     }
     print("Ctrl-C ends the members, and deletes their data.\n")?;
 
@@ -130,7 +134,7 @@ async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
                     report = quiet_load => report?,
                     never = noisy.run(&mut of_noisy) => never,
                 };
-                format!("\n  quiet: {of_quiet}\n  noisy: {of_noisy}")
+                format!("\n  {QUIET_CLIENT}: {of_quiet}\n  {NOISY_CLIENT}: {of_noisy}")
             }
         };
         match find_leader(&members).await {
@@ -143,8 +147,6 @@ async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
 /// Succeeds once all members serve, and [`FIRST_LEADER`] leads them.
 async fn choose_leader(members: &[Member]) -> Result<()> {
     for member in members {
-        // Another server may have taken the port. Only the member's own log proves that the member listens there.
-        ensure!(member.read_log().contains("ready to serve client requests"), "{} is not ready", member.name);
         member.client.get("/demo/0").await?;
     }
     let status = members[FIRST_LEADER].client.status(StatusRequest {}).await?;
@@ -227,16 +229,11 @@ enum State {
 }
 
 impl Member {
-    /// The member also listens on the Unix `socket` in `dir`.
-    fn start(
-        dir: &Path,
-        (name, client_port, peer_port): (&'static str, u16, u16),
-        socket: Option<&str>,
-    ) -> Result<Self> {
+    fn start(dir: &Path, (name, client_port, peer_port): (&'static str, u16, u16)) -> Result<Self> {
         let (endpoint, peer_url, log) = (url(client_port), url(peer_port), dir.join(format!("{name}.log")));
-        let client = Client::new([&endpoint])?.with_timeout(Some(REQUEST_TIMEOUT));
+        let client = certificates::client(dir, DEMO, &[client_port])?.with_timeout(Some(REQUEST_TIMEOUT));
         let cluster = MEMBERS.map(|(name, _, port)| format!("{name}={}", url(port))).join(",");
-        let listen_urls = socket.map_or(endpoint.clone(), |socket| format!("{endpoint},unix://{socket}"));
+        let listen_urls = format!("{endpoint},https://127.0.0.1:{client_port}");
         let log_file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
         let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
         command
@@ -244,6 +241,8 @@ impl Member {
             .args(["--name", name, "--initial-cluster", &cluster, "--auto-compaction-retention=1h"])
             .args(["--listen-client-urls", &listen_urls, "--advertise-client-urls", &endpoint])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
+            .args([format!("--cert-file={DEMO}.crt"), format!("--key-file={DEMO}.key")])
+            .args(["--trusted-ca-file=ca.crt", "--client-cert-auth"])
             // On a small disk, the preallocated logs of three members would leave less than the default reserve.
             .arg("--disk-reserve-bytes=-1")
             .current_dir(dir)
@@ -259,10 +258,6 @@ impl Member {
         Ok(Self { name, endpoint, client, log, command, process, state: State::Running })
     }
 
-    fn read_log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-
     /// Starts the member again some time after it was killed. Fails if it has ended with an error.
     fn check(&mut self) -> Result<()> {
         let name = self.name;
@@ -276,7 +271,7 @@ impl Member {
                 print(&format!("{name} has left the cluster."))
             }
             (State::Running, Some(_)) => {
-                let log = self.read_log();
+                let log = fs::read_to_string(&self.log).unwrap_or_default();
                 bail!("{name} has failed. The last line of its log: {}", log.lines().last().unwrap_or_default())
             }
             (State::KilledAt(time), _) if time.elapsed() > RESTART_DELAY => {

@@ -1,6 +1,4 @@
 //! The greedy client of `actd demo --noisy`. It keeps the appliers busy with transactions that compare many keys.
-//!
-//! It connects through a Unix socket. So its owner is `local`, and a budget for it spares the quiet client.
 
 use std::{
     path::Path,
@@ -11,11 +9,9 @@ use actd_client::{Client, Compare, PutRequest, TxnRequest, pb::etcdserverpb::com
 use anyhow::{Context, Result};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Report, START_TIMEOUT};
+use super::{NOISY_CLIENT, Report, START_TIMEOUT, certificates};
 
-/// The name of the socket in the demo's directory. As in etcd, it must look like an address.
-pub(super) const SOCKET: &str = "noisy:0";
-const PREFIX: &str = "/noisy/";
+const PREFIX: &str = "/jobs/";
 const KEYS: usize = 20_000;
 const KEYS_PER_TRANSACTION: usize = 100;
 /// A transaction compares each key so many times.
@@ -30,9 +26,9 @@ pub(super) struct NoisyClient {
 }
 
 impl NoisyClient {
-    /// Writes the keys that it will compare.
-    pub(super) async fn connect(dir: &Path) -> Result<Self> {
-        let client = Client::new([format!("unix://{}", dir.join(SOCKET).display())])?.with_timeout(Some(START_TIMEOUT));
+    /// Connects only to `port`, so that one member applies its rate limit. Writes the keys that it will compare.
+    pub(super) async fn connect(dir: &Path, port: u16) -> Result<Self> {
+        let client = certificates::client(dir, NOISY_CLIENT, &[port])?.with_timeout(Some(START_TIMEOUT));
         for first in (0..KEYS).step_by(KEYS_PER_TRANSACTION) {
             let puts = (first..first + KEYS_PER_TRANSACTION).map(|n| PutRequest::new(format!("{PREFIX}{n}"), ""));
             let request = puts.fold(TxnRequest::default(), TxnRequest::then);

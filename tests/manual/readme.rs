@@ -38,8 +38,9 @@ fn the_tour_works_as_it_is_written() {
         "An operator has paused an actor",
         "m3 was killed",
         "m3 runs again",
-        "because the writes of local take",
-        "Try: `actdctl limit owner local requests_per_second=",
+        "because the writes of batch-job take",
+        "Try: `actdctl limit owner batch-job requests_per_second=",
+        "  batch-job  Txn /jobs/",
         "Intended: on m1, some requests wait for budget",
     ];
     for text in promised {
@@ -50,9 +51,9 @@ fn the_tour_works_as_it_is_written() {
         let successes = Vec::from_iter(output.lines().filter_map(|line| successes(line.strip_prefix(client)?)));
         (successes[0], successes[successes.len() - 1])
     };
-    let (before, after) = successes_before_and_after("  quiet: ");
+    let (before, after) = successes_before_and_after("  web-app: ");
     assert!(after > before * 3 / 2, "{output}");
-    let (before, after) = successes_before_and_after("  noisy: ");
+    let (before, after) = successes_before_and_after("  batch-job: ");
     assert!(after < before, "{output}");
 }
 
