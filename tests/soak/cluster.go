@@ -181,7 +181,7 @@ func (c *cluster) start(m *member) {
 
 func (m *member) startWith(flags ...string) {
 	args := []string{
-		"--net=/run/netns/" + m.name, m.programs + "/actd", "--name=" + m.name, "--data-dir=" + m.name + "/data", "--initial-cluster-state=auto",
+		"nsenter", "--net=/run/netns/" + m.name, m.programs + "/actd", "--name=" + m.name, "--data-dir=" + m.name + "/data", "--initial-cluster-state=auto",
 		"--listen-client-urls=" + m.endpoint(), "--advertise-client-urls=" + m.endpoint(), "--listen-metrics-urls=http://" + m.ip + ":2381",
 		"--listen-peer-urls=" + m.peerURL(), "--initial-advertise-peer-urls=" + m.peerURL(),
 		"--cert-file=" + m.name + ".crt", "--key-file=" + m.name + ".key", "--auth-root-password-file=password",
@@ -190,7 +190,8 @@ func (m *member) startWith(flags ...string) {
 		// These make rare things frequent.
 		"--auto-compaction-retention=30s", "--snapshot-count=2000", "--snapshot-catchup-entries=500", "--max-wals=2",
 	}
-	process, ended := startLogged(m.name+".log", exec.Command("nsenter", append(args, flags...)...)), make(chan struct{})
+	command := m.inCgroups(append(args, flags...)...)
+	process, ended := startLogged(m.name+".log", exec.Command(command[0], command[1:]...)), make(chan struct{})
 	m.process, m.ended = process, ended
 	m.shouldRun.Store(true)
 	go func() {

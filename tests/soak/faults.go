@@ -36,7 +36,7 @@ func (f *faults) until(end time.Time) {
 		{"moves of the leadership", f.moveLeader}, {"defragmentations and downloads", f.maintain},
 		{"frozen disks", f.freezeDisk}, {"slow disks", f.slowDisk}, {"broken links", f.breakLink},
 		{"full disks", f.fillDisk}, {"stalls of all disks", f.freezeAllDisks},
-		{"overloads of the disks", f.overloadDisks}, {"overloads of a core", f.overloadCore},
+		{"overloads of the disks", f.overloadDisks}, {"overloads of a core", f.overloadCore}, {"periods of varying fsync", f.varyFsync},
 	}
 	for {
 		f.random.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
@@ -134,6 +134,10 @@ func (f *faults) freezeDisk() {
 func (f *faults) slowDisk() {
 	victim := f.victim(f.members)
 	shell("m=%s; for i in $(seq %d); do fsfreeze --freeze $m; sleep 0.4; fsfreeze --unfreeze $m; done", victim.name, 1+f.random.Intn(20))
+}
+
+func freezeDiskFor(m *member, length time.Duration) {
+	shell("m=%s; fsfreeze --freeze $m; sleep %.3f; fsfreeze --unfreeze $m", m.name, length.Seconds())
 }
 
 // freezeAllDisks is a stall of shared storage. The disks return one after another.

@@ -15,11 +15,12 @@ import (
 )
 
 var (
-	duration = flag.Duration("duration", time.Minute, "time in which faults begin")
-	programs = flag.String("programs", "", "directory with actd and actdctl")
-	older    = flag.String("older", "", "directory with the programs of an older release; selects the upgrade test")
-	dir      = flag.String("dir", "", "empty directory for disks, logs and results")
-	seed     = flag.Int64("seed", 1, "decides the order of the faults")
+	duration     = flag.Duration("duration", time.Minute, "time in which faults begin")
+	programs     = flag.String("programs", "", "directory with actd and actdctl")
+	older        = flag.String("older", "", "directory with the programs of an older release; selects the upgrade test")
+	dir          = flag.String("dir", "", "empty directory for disks, logs and results")
+	cgroupPrefix = flag.String("cgroup-prefix", "", "the beginning of the names of the members' cgroups")
+	seed         = flag.Int64("seed", 1, "decides the order of the faults")
 )
 
 var report = struct {

@@ -5,8 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand"
 	"net"
-	"os"
 	"strconv"
 	"strings"
 	"sync"
@@ -41,6 +41,31 @@ func (f *faults) overloadDisksThrough(victim *member) int {
 	return f.checkFlood(f.flood(client, 600, time.Second))
 }
 
+// varyFsync lets each disk stall again and again for a random time, as network volumes do, beside a load that fits.
+func (f *faults) varyFsync() {
+	client := f.connect("app", f.anyVoter())
+	defer client.Close()
+	end := time.Now().Add(floodSeconds * time.Second)
+	var stalls sync.WaitGroup
+	for _, m := range f.members {
+		random := rand.New(rand.NewSource(f.random.Int63()))
+		stalls.Add(1)
+		go func() {
+			defer stalls.Done()
+			for time.Now().Before(end) {
+				// Most stalls are short, and one in thirty takes over 100 ms.
+				freezeDiskFor(m, time.Duration(random.ExpFloat64()*float64(30*time.Millisecond)))
+				time.Sleep(time.Duration(random.Intn(50)) * time.Millisecond)
+			}
+		}()
+	}
+	results := f.flood(client, 200, 20*time.Second)
+	stalls.Wait()
+	if rejected := f.checkFlood(results); rejected > 0 {
+		fail("%d puts were rejected, only because the fsyncs varied", rejected)
+	}
+}
+
 // overloadCore gives a member a tenth of a core, so that calls wait in its socket. Short timeouts exercise load shedding, and
 // long ones the limit of streams.
 func (f *faults) overloadCore() {
@@ -53,28 +78,15 @@ func (f *faults) overloadCore() {
 	f.checkFlood(results)
 }
 
-// limitCPU gives a member a tenth of a core, until the result is called.
-func limitCPU(m *member) (repair func()) {
-	root, file, quota := "/sys/fs/cgroup/cpu", "cpu.cfs_quota_us", "10000"
-	if _, err := os.Stat(root); err != nil {
-		root, file, quota = "/sys/fs/cgroup", "cpu.max", "10000 100000"
-	}
-	group, err := os.MkdirTemp(root, "actd-soak-")
-	must(err)
-	shell("cd %s; echo %s >%s; echo %d >cgroup.procs", group, quota, file, m.process.Process.Pid)
-	return func() {
-		shell("echo %d >%s/cgroup.procs", m.process.Process.Pid, root)
-		must(os.Remove(group))
-	}
-}
+const floodSeconds = 8
 
-// flood puts new keys at a fixed rate for eight seconds. Returns the result for each key.
+// flood puts new keys at a fixed rate. Returns the result for each key.
 func (f *faults) flood(client *etcd.Client, rate int, timeout time.Duration) map[string]error {
 	prefix, results := fmt.Sprintf("/flood/%08x/", f.random.Uint32()), map[string]error{}
 	var running sync.WaitGroup
 	var lock sync.Mutex
 	began := time.Now()
-	for n := range 8 * rate {
+	for n := range floodSeconds * rate {
 		time.Sleep(time.Until(began.Add(time.Duration(n) * time.Second / time.Duration(rate))))
 		running.Add(1)
 		go func() {

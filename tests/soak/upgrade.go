@@ -25,6 +25,8 @@ const (
 
 // upgradeAndGoBack begins with a cluster of the older release, and ends with one of this release.
 func (f *faults) upgradeAndGoBack() {
+	f.actdctl("user", "add", "tenant:"+password)
+	f.actdctl("user", "grant-role", "tenant", "app")
 	f.setLimits(olderLimits)
 	m1, m2, m3 := f.members[0], f.members[1], f.members[2]
 
@@ -33,11 +35,13 @@ func (f *faults) upgradeAndGoBack() {
 	f.workBesideOtherRelease(m1, m2)
 	f.step("upgrade the others", func() { f.restartWith(*programs, syscall.SIGTERM, m3, f.members[3], m1) })
 	f.step("the older release's limits are in force", f.expectOlderLimitsInForce)
+	f.step("the default budget has taken effect", func() { f.expectDefaultBudget(true) })
 	f.step("restore with this release", f.restore)
-	f.step("store a value and an incident that the older release does not know", f.storeNewState)
+	f.step("store limits and an incident with this release", f.storeNewState)
 
 	f.step("go back, each member after a crash", func() { f.restartWith(*older, syscall.SIGKILL, f.members...) })
-	f.step("the older release ignores the value that it refuses", f.expectOlderLimitsInForce)
+	f.step("the older release has the new limits and the incident", f.expectNewState)
+	f.step("the older release does not use the default budget", func() { f.expectDefaultBudget(false) })
 	f.step("change a limit with the older release", func() { f.actdctl("limit", "gate", "lists", "slots=3") })
 	f.step("restore with the older release", f.restore)
 
@@ -49,10 +53,13 @@ func (f *faults) upgradeAndGoBack() {
 	f.step("restore what both releases have written", f.restore)
 }
 
-// The older release stores these. The last two are its defaults, but not those of this release.
-var olderLimits = []string{"gate proposals slots=555", "actor store_writer cache_bytes=32MiB", "actor raft gate_timeout=unlimited"}
+// The older release stores these. It does not use the default budget, which is that of the owner *.
+var olderLimits = []string{
+	"gate proposals slots=555", "actor raft queue_delay=50ms", "actor raft gate_timeout=unlimited",
+	"owner * requests_per_second=20", "owner app requests_per_second=99999",
+}
 
-// The older release refuses this value. One is stored in the cluster, and one on a member.
+// This release stores these: one in the cluster, and one on a member.
 var newLimits = []string{"actor raft gate_timeout=auto --for=1h", "actor raft gate_timeout=auto --member=m1"}
 
 func (f *faults) setLimits(limits []string) {
@@ -76,13 +83,22 @@ func (f *faults) expectStored(limits []string) {
 }
 
 func (f *faults) expectOlderLimitsInForce() {
-	const cacheLimit = `actd_limit{limit="cache_bytes",name="store_writer"} 33554432`
+	const queueDelay = `actd_limit{limit="queue_delay",name="raft"} 0.05`
 	m1 := f.members[0]
-	if metrics := run("curl", "-sf", "http://"+m1.ip+":2381/metrics"); !strings.Contains(metrics, cacheLimit) {
-		fail("m1 does not have the metric %s", cacheLimit)
+	if metrics := run("curl", "-sf", "http://"+m1.ip+":2381/metrics"); !strings.Contains(metrics, queueDelay) {
+		fail("m1 does not have the metric %s", queueDelay)
 	}
 	if f.overloadDisksThrough(m1) > 0 {
 		fail("m1 has rejected puts in spite of gate_timeout=unlimited")
+	}
+}
+
+// expectDefaultBudget sends five times the default budget, as an owner that has no budget of its own.
+func (f *faults) expectDefaultBudget(isInForce bool) {
+	client := f.connect("tenant", f.members[0])
+	defer client.Close()
+	if rejected := f.checkFlood(f.flood(client, 100, 20*time.Second)); (rejected > 0) != isInForce {
+		fail("m1 has rejected %d puts of an owner with the default budget", rejected)
 	}
 }
 
@@ -144,8 +160,8 @@ func (f *faults) workBesideOtherRelease(leader, follower *member) {
 		f.step(release+" leads: "+name, work)
 	}
 	step("a snapshot", func() { f.needSnapshot(follower) })
-	step("the follower's disk hangs", func() { f.freezeDiskFor(follower, 5*time.Second) })
-	step("the leader's disk hangs", func() { f.freezeDiskFor(leader, 5*time.Second) })
+	step("the follower's disk hangs", func() { freezeDiskFor(follower, 5*time.Second) })
+	step("the leader's disk hangs", func() { freezeDiskFor(leader, 5*time.Second) })
 	for _, through := range []*member{leader, follower} {
 		step("writes that the releases admit differently, through "+through.name, func() { f.sendDifficultWrites(through) })
 	}
@@ -167,10 +183,6 @@ func (f *faults) needSnapshot(follower *member) {
 		fail("%s has caught up without a snapshot", follower.name)
 	}
 	count("snapshots from one release to the other", 1)
-}
-
-func (f *faults) freezeDiskFor(m *member, length time.Duration) {
-	shell("m=%s; fsfreeze --freeze $m; sleep %.0f; fsfreeze --unfreeze $m", m.name, length.Seconds())
 }
 
 // sendDifficultWrites sends requests that one release may refuse or shorten. All members must still apply the same changes.
