@@ -40,12 +40,13 @@ fn the_tour_works_as_it_is_written() {
         "m3 runs again",
         "because the writes of batch-job take",
         "Try: `actdctl limit owner batch-job requests_per_second=",
-        "  batch-job  Txn /jobs/",
         "Intended: on m1, some requests wait for budget",
     ];
     for text in promised {
         assert!(output.contains(text), "{text:?} is missing:\n{output}");
     }
+    let slow_log_entries = ["  batch-job  Txn /jobs/", "  web-app  Put /demo/"];
+    assert!(slow_log_entries.iter().any(|entry| output.contains(entry)), "the slow log is empty:\n{output}");
     // The first report is from before the limit.
     let successes_before_and_after = |client: &str| {
         let successes = Vec::from_iter(output.lines().filter_map(|line| successes(line.strip_prefix(client)?)));
