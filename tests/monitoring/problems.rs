@@ -70,7 +70,7 @@ fn a_disk_that_becomes_slow_or_does_not_respond() {
         let slow = SlowSyncs::start(&strace, &server, 150_000);
         let text = expect_problem(&server, "disk_slow");
         assert!(text.contains("a sync of the log takes "), "{text}");
-        let is_one_finding = |found: &[Problem]| matches!(found, [one] if one.text.contains(", so writes take "));
+        let is_one_finding = |found: &[Problem]| matches!(found, [one] if one.text.contains(" of writes were slow "));
         wait_for_problems(&server, "the consequence", is_one_finding);
         drop(slow);
         expect_no_problems(&server);

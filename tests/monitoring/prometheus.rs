@@ -102,12 +102,15 @@ fn queries() -> Vec<Query> {
         list(&board["annotations"]["list"]).iter().for_each(|annotation| add(&annotation["name"], annotation));
         let mut panels = list(&board["panels"]);
         // A folded row contains its panels.
-        panels.extend(panels.clone().iter().flat_map(|row| list(&row["panels"])));
+        let folded = Vec::from_iter(panels.iter().filter_map(|row| row["panels"].as_array()).flatten().cloned());
+        panels.extend(folded);
         let ids: BTreeSet<u64> = panels.iter().filter_map(|panel| panel["id"].as_u64()).collect();
         assert_eq!(ids.len(), panels.len(), "{path:?}: two panels have the same id, or a panel has no id");
         for panel in panels {
             assert_ne!(text(&panel["description"]), "", "{path:?}: {}", panel["title"]);
-            list(&panel["targets"]).iter().for_each(|target| add(&panel["title"], target));
+            if panel["type"] != "row" {
+                list(&panel["targets"]).iter().for_each(|target| add(&panel["title"], target));
+            }
         }
     }
     assert!(found.len() > 80, "{found:?}");
