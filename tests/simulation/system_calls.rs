@@ -2,6 +2,7 @@
 //! these functions, so the server, tokio, actix and fjall use simulated time and disks without knowing it.
 
 use std::{
+    cell::Cell,
     ffi::{CStr, OsStr},
     fs,
     os::unix::ffi::OsStrExt,
@@ -23,11 +24,15 @@ use crate::{disk, host, process, trace};
 pub const START_SECOND: u64 = 1_800_000_000;
 
 static IS_SIMULATED: AtomicBool = AtomicBool::new(false);
-static IS_RUNNING: AtomicBool = AtomicBool::new(false);
 static RANDOM_STATE: AtomicU64 = AtomicU64::new(0);
 static NOW_MILLIS: AtomicU64 = AtomicU64::new(0);
 static CLOCK_ERROR_SECONDS: AtomicI64 = AtomicI64::new(0);
 static CLOCK_DRIFT_PERMILLE: AtomicI64 = AtomicI64::new(0);
+
+thread_local! {
+    /// Only for one thread, because the main thread of the test harness also reads the clock, at any moment.
+    static IS_CLOCK_RUNNING: Cell<bool> = const { Cell::new(false) };
+}
 
 /// How the clocks of a machine differ from the true time.
 #[derive(Clone, Copy, Default)]
@@ -53,9 +58,9 @@ pub fn simulate(seed: u64) {
 
 /// Advances the time whenever `work` reads it, and then sets it back to 0.
 pub fn with_running_clock(work: impl FnOnce()) {
-    IS_RUNNING.store(true, Relaxed);
+    IS_CLOCK_RUNNING.set(true);
     work();
-    IS_RUNNING.store(false, Relaxed);
+    IS_CLOCK_RUNNING.set(false);
     NOW_MILLIS.store(0, Relaxed);
 }
 
@@ -84,7 +89,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
         // SAFETY: the kernel checks the arguments.
         _ => return unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) } as c_int,
     };
-    if IS_RUNNING.load(Relaxed) {
+    if IS_CLOCK_RUNNING.get() {
         advance(Duration::from_millis(1));
     }
     let drift = if clock == libc::CLOCK_MONOTONIC { CLOCK_DRIFT_PERMILLE.load(Relaxed) } else { 0 };
