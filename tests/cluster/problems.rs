@@ -56,10 +56,11 @@ async fn expect_problems(member: &Member, expected: &[&str]) -> String {
     let time = began.elapsed();
     println!("{expected:?} after {time:?}{}", if time > REPORT_TIME { ", TOO LATE" } else { "" });
 
-    for Problem { id, severity, text, advice, .. } in &found {
+    for Problem { id, severity, text, advice, cause, .. } in &found {
         // Numbers in the text, such as a time, can change between two requests.
         let title = text.split(':').next().expect("a title");
-        let line = format!(r#"actd_problem{{problem="{id}",severity="{}"}} 1"#, severity.name());
+        let cause = cause.map(|cause| format!(r#"cause="{cause:?}","#).to_lowercase()).unwrap_or_default();
+        let line = format!(r#"actd_problem{{{cause}problem="{id}",severity="{}"}} 1"#, severity.name());
         // The answers of the tools can be up to a second old.
         let missing_in = || {
             let doctor = doctor(&member.endpoint());
@@ -176,8 +177,6 @@ pub fn set_state(port: u16, actor: &str, state: &str) -> bool {
 fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
-        // The member must miss no entry, or it would also be behind. So it is no leader, whose successor would append
-        // one.
         let (other, _) = cluster.wait_for_agreement().await;
         let full = (other + 2) % 3;
         eventually_async(async || get(&cluster.members[full], "/version").contains(r#""etcdcluster":"3.7.0""#)).await;
@@ -192,14 +191,17 @@ fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
         // The knob needs no log entry.
         follow_advice(sick, "stepped_aside");
         expect_problems(sick, &["disk_full"]).await;
-        let text = expect_problems(&cluster.members[other], &["member_disk_full"]).await;
-        assert!(text.ends_with(&cluster.members[full].name), "{text}");
 
         let refused = cluster.members[full].client().put(put("k", "v")).await.expect_err("the disk is full");
         assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
         for n in 0..20 {
             cluster.members[other].client().put(put("k", n.to_string())).await.expect("two members have space");
         }
+        // The member has dropped these entries. Before them, it may or may not be behind: the entry that it proposes at
+        // its start races with the first measurement of its disk.
+        let text = expect_problems(&cluster.members[other], &["member_disk_full", "member_behind", "bottleneck"]).await;
+        assert!(text.contains(&cluster.members[full].name), "{text}");
+
         // It votes: with only one other member, the cluster elects a leader that has all entries.
         let third = (full + 2) % 3;
         cluster.members[third].terminate().await;
