@@ -144,7 +144,8 @@ fn a_limit_on_unacknowledged_bytes() {
 fn writes_of_which_raft_admits_few() {
     let scene = Scene::start(1);
     scene.limit("actor raft queue_delay=1ms");
-    scene.repeat_puts(LEADER, 1_000, 0);
+    // A fast processor applies hundreds of puts in a millisecond. The others must wait for many syncs even then.
+    scene.repeat_puts(LEADER, 3_000, 0);
     let reset = "Reset it with `actdctl limit actor raft queue_delay=default`";
     scene.expect(&[(LEADER, "raft queue_delay")], &[reset]);
     scene.wait_until(r#"rate(actd_gate_busy_seconds_total{gate="proposals"}[5s]) > 0.9 < 1.05"#);
