@@ -83,13 +83,11 @@ func main() {
 	for i := 0; i == 0 || running.Err() == nil; i++ {
 		client := clients[i%len(clients)]
 		for _, send := range []func(context.Context, *clientv3.Client){l.write, l.read} {
-			pending.Add(1)
-			go func() {
-				defer pending.Done()
+			pending.Go(func() {
 				ctx, cancel := context.WithTimeout(base, *timeout)
 				defer cancel()
 				send(ctx, client)
-			}()
+			})
 		}
 		<-ticks
 	}

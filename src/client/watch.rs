@@ -45,7 +45,8 @@ impl From<record::Event> for Event {
         let is_delete = event.is_delete();
         let kv = event.kv.unwrap_or_default();
         let (key, revision) = (kv.key.clone(), kv.mod_revision);
-        Self { key, value: Some(kv).filter(|_| !is_delete), previous: event.prev_kv, revision }
+        let value = if is_delete { None } else { Some(kv) };
+        Self { key, value, previous: event.prev_kv, revision }
     }
 }
 

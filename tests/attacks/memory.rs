@@ -102,6 +102,32 @@ fn messages_that_never_end() {
     check_memory(&scene, 200, || send_frames(&scene, std::iter::once(call.clone())));
 }
 
+/// The server resets a stream if it answers before the request has ended. The HTTP/2 library remembers such streams
+/// for a while, and keeps that memory until the connection closes. The limit does not count it.
+#[test]
+#[ignore = "needs an idle machine"]
+fn calls_that_the_server_resets() {
+    const CONNECTIONS: u64 = 20;
+    const BYTES_PER_CONNECTION_MAX: u64 = 512 << 10;
+    let (scene, headers) = (scene(), encode_call("/etcdserverpb.KV/Unknown"));
+    let attack = || {
+        let mut connection = Connection::open(scene.server.client_port);
+        let streams: Vec<u32> = (0..8_000).map(|call| 1 + 2 * call).collect();
+        for batch in streams.chunks(50) {
+            let calls = batch.iter().flat_map(|&stream| encode_frame(HEADERS, END_HEADERS, stream, &headers));
+            connection.send(&Vec::from_iter(calls)).expect("the connection is open");
+            let response = connection.next(batch[batch.len() - 1]).expect("a response");
+            assert_eq!(response.kind, HEADERS);
+        }
+        connection
+    };
+    // Memory that the server needs only once must not count.
+    let _first = attack();
+    let before = resident_bytes(scene.server.pid());
+    let _others: Vec<Connection> = (0..CONNECTIONS).map(|_| attack()).collect();
+    scene.assert_memory_below(before + CONNECTIONS * BYTES_PER_CONNECTION_MAX);
+}
+
 /// Sends an HTTP/1.1 request, and waits for the response.
 fn request(scene: &Scene, head: &str, body: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(("127.0.0.1", scene.server.client_port)).expect("a new connection");

@@ -418,9 +418,6 @@ fn etcd_client_crate_works() {
     check_client(|| Command::new(build_dir("clients-rust").join("debug/etcd-client-check")));
 }
 
-/// Minor version of the oldest Go that can build etcd's client: Go 1.24.
-const GO_MINOR_MIN: u32 = 24;
-
 /// Increments a number with a read and a separate write. Without the lock, concurrent increments would be lost.
 async fn increase_with_lock(client: &Client, session: &Session) -> Result<(), Error> {
     let mut mutex = Mutex::new(session, "both/lock");
@@ -449,11 +446,7 @@ async fn increase_in_transaction(client: &Client) -> Result<(), Error> {
 #[ignore = "needs go"]
 async fn the_go_client_and_ours_share_locks_and_elections() {
     const TURNS: usize = 100;
-    let go = common::tool("go");
-    let version = output_text(&run_command(Command::new(&go).arg("version"), "", COMMAND_TIMEOUT));
-    let minor = version.split("go1.").nth(1).and_then(|rest| rest.split(['.', ' ']).next()?.parse::<u32>().ok());
-    assert!(minor >= Some(GO_MINOR_MIN), "this test needs Go 1.{GO_MINOR_MIN} or newer: {version}");
-    let mut build = Command::new(go);
+    let mut build = Command::new(common::tool("go"));
     build.args(["build", "-buildvcs=false", "-o", "competitor", "."]);
     let dir = install_packages("go", &["go.mod", "go.sum", "main.go"], "main.go", &mut build);
     for program in [common::server_under_test(), common::tool("etcd")] {

@@ -224,7 +224,7 @@ impl Scene {
 /// Writes through one member until the task is aborted.
 async fn keep_writing(endpoint: String, writes: Arc<Mutex<Vec<Write>>>) {
     let client = Client::new([&endpoint]).expect("a client").with_timeout(Some(Duration::from_secs(1)));
-    for count in 0_u64.. {
+    for count in 0..u64::MAX {
         let sent_at = unix_time();
         if let Ok(revision) = client.put(format!("k{}", count % 20), format!("{endpoint}/{count}")).await {
             writes.lock().unwrap().push(Write { revision, sent_at, acknowledged_at: unix_time() });

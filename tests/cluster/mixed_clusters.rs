@@ -21,8 +21,8 @@ async fn check_calls_at_all_members(cluster: &Cluster, value: &str) {
     for writer in 0..3 {
         let key = format!("by-{writer}");
         put_with_retries(cluster, writer, &key, value).await;
-        for reader in 0..3 {
-            let mut kv = cluster.members[reader].client().kv;
+        for (reader, member) in cluster.members[..3].iter().enumerate() {
+            let mut kv = member.client().kv;
             let range = RangeRequest { key: key.clone().into(), ..Default::default() };
             let found = kv.range(range).await.expect("the linearizable read succeeds").into_inner().kvs;
             let row: actd_client::pb::record::KeyValue = prost::Message::decode(found[0].0.clone()).expect("a row");
@@ -32,8 +32,8 @@ async fn check_calls_at_all_members(cluster: &Cluster, value: &str) {
     let mut lease = cluster.members[0].client().lease;
     let id =
         lease.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await.expect("the lease is granted").into_inner().id;
-    for member in 0..3 {
-        let mut lease = cluster.members[member].client().lease;
+    for (index, member) in cluster.members[..3].iter().enumerate() {
+        let mut lease = member.client().lease;
         let (sender, requests) = tokio::sync::mpsc::channel(1);
         sender.send(LeaseKeepAliveRequest { id }).await.expect("the receiver exists");
         let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
@@ -41,7 +41,7 @@ async fn check_calls_at_all_members(cluster: &Cluster, value: &str) {
         assert_eq!(
             answers.message().await.expect("a response").map(|answer| answer.ttl),
             Some(60),
-            "renewed at member {member}"
+            "renewed at member {index}"
         );
     }
     cluster.wait_until_equal().await;

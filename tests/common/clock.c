@@ -9,8 +9,8 @@
 
 static const volatile int64_t *shift;
 
-__attribute__((constructor)) static void map_shift(void) {
-    shift = mmap(NULL, sizeof *shift, PROT_READ, MAP_SHARED, open(getenv("CLOCK_SHIFT_FILE"), O_RDONLY), 0);
+[[gnu::constructor]] static void map_shift() {
+    shift = mmap(nullptr, sizeof *shift, PROT_READ, MAP_SHARED, open(getenv("CLOCK_SHIFT_FILE"), O_RDONLY), 0);
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {

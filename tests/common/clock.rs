@@ -15,7 +15,14 @@ impl Clock {
         String::from_utf8_lossy(&libraries.stdout).contains("libc.so").then_some(())?;
         let [library, file] = ["clock.so", "clock"].map(|name| &*dir.join(name).display().to_string().leak());
         let mut compiler = Command::new(super::tool("cc"));
-        compiler.args(["-shared", "-fPIC", concat!(env!("CARGO_MANIFEST_DIR"), "/clock.c"), "-o", library]);
+        compiler.args([
+            "-std=gnu23",
+            "-shared",
+            "-fPIC",
+            concat!(env!("CARGO_MANIFEST_DIR"), "/clock.c"),
+            "-o",
+            library,
+        ]);
         assert!(compiler.status().expect("run the compiler").success());
         let env = [("LD_PRELOAD", library), ("CLOCK_SHIFT_FILE", file)];
         let clock = Self { file: File::create(file).expect("create a file"), env };

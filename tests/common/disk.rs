@@ -51,7 +51,8 @@ impl SyncTime {
     pub fn preload(server: &mut Server, time: Duration) -> Self {
         let [library, file] = ["syncs.so", "syncs"].map(|name| &*server.dir().join(name).display().to_string().leak());
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/syncs.c");
-        let status = Command::new(crate::tool("cc")).args(["-shared", "-fPIC", source, "-o", library]).status();
+        let status =
+            Command::new(crate::tool("cc")).args(["-std=gnu23", "-shared", "-fPIC", source, "-o", library]).status();
         assert!(status.expect("run the compiler").success());
         server.env.extend([("LD_PRELOAD", library), ("SYNC_DELAY_FILE", file)]);
         let sync_time = Self(File::create(file).expect("create a file"));

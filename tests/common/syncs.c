@@ -8,8 +8,8 @@
 
 static const volatile uint64_t *micros;
 
-__attribute__((constructor)) static void map_delay(void) {
-    micros = mmap(NULL, sizeof *micros, PROT_READ, MAP_SHARED, open(getenv("SYNC_DELAY_FILE"), O_RDONLY), 0);
+[[gnu::constructor]] static void map_delay() {
+    micros = mmap(nullptr, sizeof *micros, PROT_READ, MAP_SHARED, open(getenv("SYNC_DELAY_FILE"), O_RDONLY), 0);
 }
 
 int fdatasync(int file) {

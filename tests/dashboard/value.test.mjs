@@ -25,7 +25,7 @@ test("JSON is indented", () => {
   assert.throws(() => render(btoa("{"), "json"), SyntaxError);
 });
 
-test("JSON keeps all digits", { skip: !JSON.rawJSON && "needs Node.js 21" }, () => {
+test("JSON keeps all digits", () => {
   assert.equal(render(btoa("[12345678901234567891]"), "json"), "[\n  12345678901234567891\n]");
 });
 

@@ -134,7 +134,8 @@ async fn run_session(reference: &Path, subject: &Path, seed: u64, requests: u64,
                     Ok(Created::Accepted) => histogram.count("watch/created"),
                     Ok(Created::Compacted) => histogram.count("watch/created on compacted history"),
                     Ok(Created::Refused(reason)) => histogram.count(&format!("watch refused/{reason}")),
-                    Err((a, b)) => {
+                    Err(responses) => {
+                        let [a, b] = *responses;
                         session.differences.push(format!("{description}\n  reference {a:?}\n  subject   {b:?}"));
                         // The watch may exist on only one server now, so the streams cannot be compared any more.
                         session.fail_on_differences(seed, sent_requests);

@@ -214,7 +214,7 @@ impl WatchPair {
         identities: &[Identity; 2],
         request: WatchCreateRequest,
         compact_revision: i64,
-    ) -> Result<Created, (WatchResponse, WatchResponse)> {
+    ) -> Result<Created, Box<[WatchResponse; 2]>> {
         // Reference: semantics.md W-4
         for (side, identity) in self.sides.iter_mut().zip(identities) {
             side.send(Some(RequestUnion::CreateRequest(request.clone())));
@@ -223,7 +223,7 @@ impl WatchPair {
         let [a, b] = &mut self.sides;
         let (created, other) = (a.created.take().expect("received above"), b.created.take().expect("received above"));
         if created != other {
-            return Err((created, other));
+            return Err(Box::new([created, other]));
         }
         if created.canceled {
             return Ok(Created::Refused(created.cancel_reason));

@@ -113,7 +113,7 @@ func issue(name, description string, issuer *issued) *issued {
 		c.IsCA, c.KeyUsage = false, x509.KeyUsageDigitalSignature
 		c.DNSNames, c.IPAddresses = []string{"localhost"}, []net.IP{{127, 0, 0, 1}}
 	}
-	for _, trait := range strings.Split(description, "+") {
+	for trait := range strings.SplitSeq(description, "+") {
 		traits[trait](c)
 	}
 	if issuer == nil {

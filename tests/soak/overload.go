@@ -49,15 +49,13 @@ func (f *faults) varyFsync() {
 	var stalls sync.WaitGroup
 	for _, m := range f.members {
 		random := rand.New(rand.NewSource(f.random.Int63()))
-		stalls.Add(1)
-		go func() {
-			defer stalls.Done()
+		stalls.Go(func() {
 			for time.Now().Before(end) {
 				// Most stalls are short, and one in thirty takes over 100 ms.
 				freezeDiskFor(m, time.Duration(random.ExpFloat64()*float64(30*time.Millisecond)))
 				time.Sleep(time.Duration(random.Intn(50)) * time.Millisecond)
 			}
-		}()
+		})
 	}
 	results := f.flood(client, 200, 20*time.Second)
 	stalls.Wait()
@@ -88,9 +86,7 @@ func (f *faults) flood(client *etcd.Client, rate int, timeout time.Duration) map
 	began := time.Now()
 	for n := range floodSeconds * rate {
 		time.Sleep(time.Until(began.Add(time.Duration(n) * time.Second / time.Duration(rate))))
-		running.Add(1)
-		go func() {
-			defer running.Done()
+		running.Go(func() {
 			ctx, cancel := context.WithTimeout(context.Background(), timeout)
 			defer cancel()
 			key := fmt.Sprint(prefix, n)
@@ -98,7 +94,7 @@ func (f *faults) flood(client *etcd.Client, rate int, timeout time.Duration) map
 			lock.Lock()
 			defer lock.Unlock()
 			results[key] = err
-		}()
+		})
 	}
 	running.Wait()
 	return results

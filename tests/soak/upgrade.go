@@ -257,13 +257,11 @@ func inParallel(calls int, work func(n int)) {
 	const workers = 20
 	var running sync.WaitGroup
 	for worker := range workers {
-		running.Add(1)
-		go func() {
-			defer running.Done()
+		running.Go(func() {
 			for n := worker; n < calls; n += workers {
 				work(n)
 			}
-		}()
+		})
 	}
 	running.Wait()
 }

@@ -218,7 +218,7 @@ impl Load {
     ) {
         let (start, mut requests) = (Instant::now(), JoinSet::new());
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-        for n in 0.. {
+        for n in 0..usize::MAX {
             let scheduled = start + Duration::from_secs_f64(n as f64 / rate as f64);
             if scheduled > Instant::now() {
                 tokio::time::sleep_until(scheduled.into()).await;
@@ -304,7 +304,7 @@ impl Load {
 
     /// Lists the pods of one namespace after another, in turn in pages and as a stream.
     async fn list(self: Arc<Self>) {
-        for n in 0.. {
+        for n in 0..usize::MAX {
             let prefix = format!("{PODS}{}/", keys::namespace(n % keys::namespace_count(self.sizes.objects)));
             let mut range = get_range(prefix.clone(), keys::end_of(&prefix));
             let streamed = if n % 2 == 1 { self.stream(range.clone()).await.ok() } else { None };

@@ -84,7 +84,9 @@ func main() {
 // connect opens a connection from a local address. The server tells clients apart by their addresses.
 func connect(address string) *clientv3.Client {
 	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(address)}}
-	dial := func(ctx context.Context, target string) (net.Conn, error) { return dialer.DialContext(ctx, "tcp", target) }
+	dial := func(ctx context.Context, target string) (net.Conn, error) {
+		return dialer.DialContext(ctx, "tcp", target)
+	}
 	options := []grpc.DialOption{grpc.WithContextDialer(dial)}
 	client, err := clientv3.New(clientv3.Config{Endpoints: []string{*endpoint}, DialOptions: options, Logger: zap.NewNop()})
 	if err == nil {

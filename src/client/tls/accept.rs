@@ -200,7 +200,9 @@ impl Acceptor {
         let identity = identity.flatten();
         match checked {
             Ok(()) => Ok(Stream::tls(stream, identity)),
-            Err(reason) => Err(Rejected { server_name, identity, ..self.rejected(client_address, reason) }),
+            Err(reason) => {
+                Err(Rejected { server_name, identity: identity.map(Box::new), ..self.rejected(client_address, reason) })
+            }
         }
     }
 
@@ -268,6 +270,6 @@ pub struct Rejected {
     pub client_address: Option<SocketAddr>,
     /// The server name in the client's first message.
     pub server_name: String,
-    pub identity: Option<Identity>,
+    pub identity: Option<Box<Identity>>,
     pub error: io::Error,
 }

@@ -61,7 +61,7 @@ pub(crate) fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
                 (rest[1..=end].to_vec(), &rest[end + 2..])
             }
             _ => {
-                let end = rest.iter().position(|byte| [b' ', b'\t'].contains(byte)).unwrap_or(rest.len());
+                let end = rest.iter().position(|byte| b" \t".contains(byte)).unwrap_or(rest.len());
                 (rest[..end].to_vec(), &rest[end..])
             }
         };
@@ -79,7 +79,7 @@ fn parse_comparison(line: &[u8]) -> Result<Compare, Exit> {
     let (target, rest) = (&line[..open], line[open + 1..].trim_ascii());
     let (key, rest) = go::unquote(rest).ok_or_else(malformed)?;
     let rest = rest.strip_prefix(b")").ok_or_else(malformed)?;
-    let is_blank = |byte: &u8| [b' ', b'\t'].contains(byte);
+    let is_blank = |byte: &u8| b" \t".contains(byte);
     if !rest.first().is_some_and(is_blank) {
         return Err(malformed());
     }

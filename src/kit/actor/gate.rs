@@ -88,7 +88,7 @@ impl Resource {
     fn try_take(&self, n: usize, window: usize) -> bool {
         let max = self.max.load(SeqCst).min(window);
         let add = |used: usize| (used == 0 || used.saturating_add(n) <= max).then(|| used + n);
-        self.used.fetch_update(SeqCst, SeqCst, add).is_ok()
+        self.used.try_update(SeqCst, SeqCst, add).is_ok()
     }
 
     fn release(&self, n: usize, gate: &str) {
@@ -295,7 +295,7 @@ impl Gate {
                 self.0.cancelled.store(0, SeqCst);
             }
             if is_cancelled {
-                let _ = self.0.cancelled.fetch_update(SeqCst, SeqCst, |cancelled| cancelled.checked_sub(1));
+                self.0.cancelled.update(SeqCst, SeqCst, |cancelled| cancelled.saturating_sub(1));
             } else if waiter.admit.send(()).is_err() {
                 self.release(waiter.bytes);
             }

@@ -261,10 +261,10 @@ impl Knob {
     }
 
     fn spend_part(&self, amount: f64, part: f64, began: Instant) {
-        let _ = self.0.used.fetch_update(Relaxed, Relaxed, |used| Some((f64::from_bits(used) + amount).to_bits()));
+        self.0.used.update(Relaxed, Relaxed, |used| (f64::from_bits(used) + amount).to_bits());
         let earliest = self.nanos(began).saturating_sub(CREDIT.as_nanos() as u64);
         let cost = (part * amount * 1e9 / self.value() as f64) as u64;
-        let _ = self.0.paid_at.fetch_update(Relaxed, Relaxed, |paid_at| Some(paid_at.max(earliest) + cost));
+        self.0.paid_at.update(Relaxed, Relaxed, |paid_at| paid_at.max(earliest) + cost);
     }
 
     /// Returns the time until which the next work must wait for the rate, if it must. Call this only if there is such

@@ -167,7 +167,7 @@ impl Rate {
         };
         let now = now.as_nanos() as u64;
         let cost = u64::try_from(cost).unwrap_or(u64::MAX);
-        let _ = self.paid_at.fetch_update(Relaxed, Relaxed, |paid_at| Some(paid_at.max(now).saturating_add(cost)));
+        self.paid_at.update(Relaxed, Relaxed, |paid_at| paid_at.max(now).saturating_add(cost));
     }
 }
 

@@ -69,16 +69,16 @@ impl Stopwatch {
         let is_last_reason = |running: u64| running & ALL_REASONS == bit;
         let change = |running: u64| {
             if is_set && running == 0 {
-                Some(now << REASON_BITS | bit)
+                now << REASON_BITS | bit
             } else if is_set {
-                Some(running | bit)
+                running | bit
             } else if is_last_reason(running) {
-                Some(0)
+                0
             } else {
-                Some(running & !bit)
+                running & !bit
             }
         };
-        let (Ok(before) | Err(before)) = self.running.fetch_update(SeqCst, SeqCst, change);
+        let before = self.running.update(SeqCst, SeqCst, change);
         if !is_set && is_last_reason(before) {
             self.count(before >> REASON_BITS, now);
         }

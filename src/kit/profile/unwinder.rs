@@ -4,15 +4,19 @@
 //! as they are in parts of the assembly code for TLS. This one lets the kernel read the stack, so a wrong address only
 //! ends the call stack early.
 
-use std::{ffi::c_void, slice, sync::Mutex};
+use std::{
+    ffi::c_void,
+    slice,
+    sync::{Arc, Mutex},
+};
 
 use framehop::{
-    CacheNative, ExplicitModuleSectionInfo, Module, MustNotAllocateDuringUnwind, UnwindRegsNative, Unwinder as _,
+    CacheNative, ExplicitModuleSectionInfo, Module, MustNotAllocateDuringUnwind, SharedCacheNative, UnwindRegsNative,
     UnwinderNative,
 };
 
 pub(crate) struct Unwinder {
-    tables: UnwinderNative<Vec<u8>, MustNotAllocateDuringUnwind>,
+    tables: UnwinderNative<Vec<u8>>,
     /// Working memory for the handlers that run at the same time. A handler takes a free one, and never waits.
     caches: Vec<Mutex<CacheNative<MustNotAllocateDuringUnwind>>>,
 }
@@ -26,7 +30,9 @@ impl Unwinder {
         let mut tables = UnwinderNative::new();
         modules.into_iter().for_each(|module| tables.add_module(module));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { tables, caches: (0..2 * cores).map(|_| Mutex::new(CacheNative::new_in())).collect() }
+        let rules = Arc::new(SharedCacheNative::new());
+        let caches = (0..2 * cores).map(|_| Mutex::new(CacheNative::with_shared(rules.clone()))).collect();
+        Self { tables, caches }
     }
 
     /// Calls `visit` with the address of the interrupted instruction plus 1, and then with each return address, until

@@ -308,7 +308,7 @@ fn a_sole_voter_writes_the_commit_index_with_its_entries_or_for_a_checkpoint() {
     let mut member = TestMember::new_leader();
     // Returns the number of the last log write, and for each write the count of its entries and its commit index.
     let take_writes = |member: &mut TestMember| {
-        let appends: Vec<Append> = member.output.appends.drain(..).collect();
+        let appends: Vec<Append> = std::mem::take(&mut member.output.appends);
         let commit = |append: &Append| append.hard_state.as_ref().map(raftpb::HardState::commit);
         let numbers: Vec<u64> = appends.iter().map(|append| append.number).collect();
         (

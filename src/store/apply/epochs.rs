@@ -19,7 +19,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::CommittedEntry;
@@ -134,7 +134,9 @@ impl Epochs {
 
 /// Reads a row as groups of three big-endian numbers. An incomplete group at the end is ignored.
 fn decode_triples(row: &[u8]) -> impl Iterator<Item = [u64; 3]> {
-    row.chunks_exact(24).map(|mut triple| [triple.get_u64(), triple.get_u64(), triple.get_u64()])
+    let (numbers, _) = row.as_chunks::<8>();
+    let (triples, _) = numbers.as_chunks::<3>();
+    triples.iter().map(|triple| triple.map(u64::from_be_bytes))
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ impl Deadline {
     /// false.
     pub(crate) fn disable_renewals_if_expired(&self, now: u64) -> bool {
         let disable_if_expired = |deadline: u64| if deadline <= now { Some(DISABLED) } else { None };
-        self.at_ms.fetch_update(SeqCst, SeqCst, disable_if_expired).is_ok()
+        self.at_ms.try_update(SeqCst, SeqCst, disable_if_expired).is_ok()
     }
 
     /// Renews the lease, so that its deadline is at least `now + ttl_ms`. Returns false if direct renewals are disabled
@@ -50,6 +50,6 @@ impl Deadline {
             // Another handler, which read the clock later, may already have set a later deadline.
             Some(deadline.max(now + ttl_ms))
         };
-        self.at_ms.fetch_update(SeqCst, SeqCst, extend).is_ok()
+        self.at_ms.try_update(SeqCst, SeqCst, extend).is_ok()
     }
 }

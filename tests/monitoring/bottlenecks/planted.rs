@@ -202,7 +202,7 @@ fn many_logins() {
     for caller in 0..10 {
         let mut auth = auth.clone();
         scene.runtime.spawn(async move {
-            for attempt in 0.. {
+            for attempt in 0..u64::MAX {
                 let login = AuthenticateRequest { name: "root".into(), password: format!("{caller}-{attempt}") };
                 _ = auth.authenticate(login).await;
             }

@@ -232,7 +232,7 @@ impl Draw {
                 for caller in 0..rng.random_range(5..50) {
                     let mut auth = AuthClient::new(channel.clone());
                     greedy.spawn(async move {
-                        for attempt in 0.. {
+                        for attempt in 0..u64::MAX {
                             let login =
                                 AuthenticateRequest { name: "root".into(), password: format!("{caller}-{attempt}") };
                             _ = tokio::join!(auth.authenticate(login), tokio::time::sleep(Duration::from_millis(100)));

@@ -92,7 +92,7 @@ async fn make_mistakes(channel: Channel, token: String) {
     let grant = within(10 * SECOND, &token, LeaseGrantRequest { ttl: 3_600, id: 0 });
     let lease = client.lease.lease_grant(grant).await.unwrap().into_inner().id;
     let mut ticks = tokio::time::interval(Duration::from_millis(200));
-    for n in 0.. {
+    for n in 0..u64::MAX {
         ticks.tick().await;
         let (mut kv, channel, token) = (client.kv.clone(), channel.clone(), token.clone());
         tokio::spawn(async move {

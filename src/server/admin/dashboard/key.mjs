@@ -29,7 +29,9 @@ export async function openKey(key, revision) {
   keyWatch?.abort(); keyWatch = new AbortController();
   openedKey = key;
   const { signal } = keyWatch;
-  let newest = null, isShown = false;
+  /** @type {import("./api.mjs").KeyValue | null} */
+  let newest = null;
+  let isShown = false;
   const showKey = async note => {
     const { kvs: [kv] = [], header } = await range({ key }, { signal });
     if (!kv && !newest && revision) {

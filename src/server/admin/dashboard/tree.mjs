@@ -13,6 +13,7 @@ async function listChildren(prefix, count, from = prefix || "\0") {
   const found = [], { range_end } = keysBelow(prefix);
   while (found.length < count) {
     const { kvs = [], more } = await range({ key: btoa(from), range_end, keys_only: true, limit: 100 });
+    /** @type {string | null} */
     let folder = null;
     for (const key of kvs.map(kv => atob(kv.key))) {
       if (folder !== null && key.startsWith(folder)) continue;

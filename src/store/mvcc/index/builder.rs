@@ -49,7 +49,9 @@ impl IndexBuilder {
 
     fn finish_leaf(&mut self) {
         let keys = KeyBuffer::new(self.keys.iter().map(|range| whole_key(&self.key_bytes[range.clone()])));
-        let leaf = Leaf { keys, histories: self.histories.drain(..).collect(), leases: Default::default() };
+        #[expect(clippy::drain_collect, reason = "the leaf gets a vector without spare capacity")]
+        let histories = self.histories.drain(..).collect();
+        let leaf = Leaf { keys, histories, leases: Default::default() };
         self.leaves.push((take(&mut self.bound), SubTree::new(Node::Leaf(leaf))));
         self.keys.clear();
         self.key_bytes.clear();
