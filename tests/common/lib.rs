@@ -68,9 +68,9 @@ pub fn programs() -> &'static Path {
 /// so that a change in it does not recompile them. Therefore `cargo test --test integration` does not build the
 /// programs.
 fn build_programs() -> PathBuf {
-    // Cargo puts tests and benches into `TARGET/PROFILE/deps`.
+    // Cargo puts tests and benches into `TARGET/PROFILE/build/PACKAGE/HASH/out`.
     let this_program = env::current_exe().expect("this program has a path");
-    let dir = this_program.ancestors().nth(2).expect("the directory of the profile");
+    let dir = this_program.ancestors().nth(5).expect("the directory of the profile");
     let profile = dir.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
     let mut cargo = Command::new(env!("CARGO"));
     // With an example, cargo uses the same features as for tests, so it finds the results of `cargo test`.
