@@ -5,7 +5,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { Etcd3, EtcdLeaseInvalidError } from "etcd3";
 
-const [hosts, ca] = process.argv.slice(2);
+const [address, ca] = process.argv.slice(2);
+// The gRPC library uses the host as the server name for TLS, and Node.js refuses an IP address there.
+const hosts = ca ? address.replace("127.0.0.1", "localhost") : address;
 const credentials = ca && { rootCertificate: readFileSync(ca) };
 const login = (password) => new Etcd3({ hosts, credentials, auth: ca && { username: "app", password } });
 const client = login("secret");
