@@ -159,11 +159,12 @@ const READERS: u64 = 20;
 /// The memory of the server must not grow by more than this. All responses together are much larger.
 const GROWTH_MIB_MAX: u64 = 160;
 
-/// Returns whether a call has ended at its deadline. The gRPC library of etcd may reset the stream before it sends the
-/// status.
 fn is_deadline_exceeded(status: &Status) -> bool {
-    let is_reset = std::env::var_os("ACTD_UNDER_TEST").is_some() && format!("{status:?}").contains("CANCEL");
-    is_reset || (status.code(), status.message()) == (Code::DeadlineExceeded, "context deadline exceeded")
+    (status.code(), status.message()) == (Code::DeadlineExceeded, "context deadline exceeded")
+}
+
+fn is_reset_with_cancel(status: &Status) -> bool {
+    format!("{status:?}").contains("CANCEL")
 }
 
 #[tokio::test]
@@ -191,23 +192,26 @@ async fn open_streams_end_at_their_deadline() {
     assert!(watching.message().await.expect("a response").expect("a response").created);
     let ended = tokio::time::timeout(Duration::from_secs(30), watching.message()).await.expect("timed out");
     let status = ended.expect_err("an error");
-    assert!(is_deadline_exceeded(&status), "watch: {status}");
+    // The gRPC library of etcd may reset the stream before it sends the status.
+    let may_reset = std::env::var_os("ACTD_UNDER_TEST").is_some();
+    assert!(is_deadline_exceeded(&status) || (may_reset && is_reset_with_cancel(&status)), "watch: {status}");
 
-    // The test has not read the range stream and the backup stream since their first messages.
+    // The test has not read the range stream and the backup stream since their first messages. A status cannot follow
+    // a part of a message, so the server then resets the stream.
     let status = loop {
         match parts.message().await {
             Ok(part) => assert!(part.is_some(), "the range ended without an error"),
             Err(status) => break status,
         }
     };
-    assert!(is_deadline_exceeded(&status), "range: {status}");
+    assert!(is_deadline_exceeded(&status) || is_reset_with_cancel(&status), "range: {status}");
     let status = loop {
         match backup.message().await {
             Ok(part) => assert!(part.is_some(), "the backup ended without an error"),
             Err(status) => break status,
         }
     };
-    assert!(is_deadline_exceeded(&status), "backup: {status}");
+    assert!(is_deadline_exceeded(&status) || is_reset_with_cancel(&status), "backup: {status}");
 }
 
 #[tokio::test]

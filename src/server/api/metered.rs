@@ -180,11 +180,11 @@ pub(super) fn without_kind(mut status: Status) -> Status {
 }
 
 /// Returns the error of a body for which the HTTP library resets the stream. Clients take a status in the middle of a
-/// message for an internal error. After this reset they report `Unavailable`, and repeat the call. Only reads and
+/// message for an internal error. After `REFUSED_STREAM` they report `Unavailable`, and repeat the call. Only reads and
 /// watches can fail so late.
-fn reset(status: Status) -> Status {
+fn reset(status: Status, reason: h2::Reason) -> Status {
     let mut status = without_kind(status);
-    status.set_source(Arc::new(h2::Error::from(h2::Reason::REFUSED_STREAM)));
+    status.set_source(Arc::new(h2::Error::from(reason)));
     status
 }
 
@@ -537,7 +537,7 @@ impl http_body::Body for ResponseBody {
                             let status = Status::from_header_map(trailers).unwrap_or_else(|| Status::unknown(""));
                             this.record_end(Some(&status));
                             if this.is_within_message() {
-                                return Poll::Ready(Some(Err(reset(status))));
+                                return Poll::Ready(Some(Err(reset(status, h2::Reason::REFUSED_STREAM))));
                             }
                             trailers.remove(headers::ERROR_KIND);
                         }
@@ -616,10 +616,15 @@ impl InterruptibleBody {
                 let stream = &mut *lock(&interrupted);
                 let Some(mut body) = stream.body.take_if(|body| !body.is_end_recorded) else { return };
                 body.record_end(Some(&status));
-                // A client whose deadline has passed does not repeat its call.
-                let must_reset = body.is_within_message() && status.code() != Code::DeadlineExceeded;
-                stream.end =
-                    Some(if must_reset { Err(reset(status)) } else { Ok(body::trailers(&without_kind(status))) });
+                let end = if !body.is_within_message() {
+                    Ok(body::trailers(&without_kind(status)))
+                } else if status.code() == Code::DeadlineExceeded {
+                    // As etcd does. A client whose deadline has passed must not repeat its call.
+                    Err(reset(status, h2::Reason::CANCEL))
+                } else {
+                    Err(reset(status, h2::Reason::REFUSED_STREAM))
+                };
+                stream.end = Some(end);
                 (body, stream.waker.take())
             };
             drop(body);
