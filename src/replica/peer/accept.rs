@@ -248,9 +248,15 @@ impl Transport {
     /// `sender`. Both would vote and acknowledge entries under the same id.
     fn refuse_copy(&self, sender: u64, peer: &PeerHandle, headers: &HeaderMap) -> Option<HttpResponse> {
         let process_id = headers.get(wire::PROCESS_ID)?;
-        let is_copy = peer.state.load().process_id.as_ref().is_some_and(|original| process_id != original.as_str());
-        if !is_copy {
+        let state = peer.state.load();
+        let is_other_process = state.process_id.as_ref().is_some_and(|original| process_id != original.as_str());
+        if !is_other_process {
             return None;
+        }
+        // A process that is refused as a copy ends itself. But this one may be the member after a restart.
+        if !state.has_process_answered {
+            let text = "the stream of another process with this member id has not ended yet";
+            return Some(error_response(StatusCode::SERVICE_UNAVAILABLE, text));
         }
         if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::CopiedMember) {
             tracing::warn!(

@@ -58,6 +58,9 @@ pub(super) struct PeerState {
     pub connected_since: Option<Instant>,
     /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
     pub process_id: Option<String>,
+    /// Whether that process has answered the last request: the dial of its stream, or a later probe. An open stream
+    /// does not show that it still runs. On a slow link, its messages go on arriving long after its end.
+    pub has_process_answered: bool,
     /// Whether a stream that the member has dialled is open. This shows that a peer URL of this member leads here.
     pub has_accepted_stream: bool,
     pub report: MemberReport,
@@ -82,6 +85,7 @@ impl PeerState {
             urls,
             connected_since: None,
             process_id: None,
+            has_process_answered: false,
             has_accepted_stream: false,
             report: MemberReport::default(),
             latency: Latency::default(),

@@ -25,8 +25,8 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// They also reopen the stream after a short fault before the leader counts as silent.
 const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copy of another process's
-/// disk. A restarted member gets the same refusal, but only until its old stream times out. This many attempts take
-/// twice as long as that timeout.
+/// disk. A restarted member gets the same refusal, but only until its old stream times out or its old process
+/// misses a probe. This many attempts take twice as long as that timeout.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 
 pub(super) struct Dialler {
@@ -155,6 +155,7 @@ impl Peer {
         self.is_refused = false;
         if kind == StreamKind::Message {
             self.state.process_id = Some(stream.process_id);
+            self.state.has_process_answered = true;
             self.probes.on_new_stream(turn.now);
         }
         let number = self.start(Task::Read(kind, stream.bytes), turn);

@@ -116,6 +116,7 @@ impl Peer {
     }
 
     fn on_probe_answered(&mut self, probe: Running, answer: ProbeAnswer, turn: &mut Turn<Self>) {
+        self.state.has_process_answered = self.state.process_id.as_ref() == Some(&answer.process_id);
         self.warn_if_clocks_differ(&answer, turn);
         self.warn_if_settings_differ(&answer);
         self.wiring.handle.metrics.round_trip.record(answer.round_trip);
@@ -138,6 +139,7 @@ impl Peer {
     }
 
     fn on_probe_failed(&mut self, url: &Url, failure: &Failure) {
+        self.state.has_process_answered = false;
         self.state.latency.failures += 1;
         // Forget the comparison of the two members' clocks, because either may change before the next probe succeeds.
         self.state.latency.clock = None;
