@@ -253,7 +253,8 @@ impl Transport {
         if !is_other_process {
             return None;
         }
-        // A process that is refused as a copy ends itself. But this one may be the member after a restart.
+        // A sender that keeps getting 409 exits as a copy. If the old process no longer answers, the sender may be the
+        // restarted member. It gets 503, and tries again.
         if !state.has_process_answered {
             let text = "the stream of another process with this member id has not ended yet";
             return Some(error_response(StatusCode::SERVICE_UNAVAILABLE, text));

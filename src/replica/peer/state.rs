@@ -58,8 +58,8 @@ pub(super) struct PeerState {
     pub connected_since: Option<Instant>,
     /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
     pub process_id: Option<String>,
-    /// Whether that process has answered the last request: the dial of its stream, or a later probe. An open stream
-    /// does not show that it still runs. On a slow link, its messages go on arriving long after its end.
+    /// Whether the process with `process_id` has answered the last dial or probe. An open stream does not prove that
+    /// the process still runs: on a slow link, old messages can arrive long after it has exited.
     pub has_process_answered: bool,
     /// Whether a stream that the member has dialled is open. This shows that a peer URL of this member leads here.
     pub has_accepted_stream: bool,

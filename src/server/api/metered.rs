@@ -619,7 +619,7 @@ impl InterruptibleBody {
                 let end = if !body.is_within_message() {
                     Ok(body::trailers(&without_kind(status)))
                 } else if status.code() == Code::DeadlineExceeded {
-                    // As etcd does. A client whose deadline has passed must not repeat its call.
+                    // Not `REFUSED_STREAM`, which makes the client retry after its deadline. etcd also sends `CANCEL`.
                     Err(reset(status, h2::Reason::CANCEL))
                 } else {
                     Err(reset(status, h2::Reason::REFUSED_STREAM))

@@ -26,7 +26,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copy of another process's
 /// disk. A restarted member gets the same refusal, but only until its old stream times out or its old process
-/// misses a probe. This many attempts take twice as long as that timeout.
+/// misses a probe. The attempts take 10 s. The timeout takes 5 s, and a missed probe is noticed within 8 s.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 
 pub(super) struct Dialler {
