@@ -61,6 +61,14 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
 }
 
 #[test]
+fn the_metric_of_a_time_limit_is_exact() {
+    let server = start(&[]);
+    run_successfully(&server, "limit actor raft queue_delay=50ms");
+    let limit = || server.metric(r#"actd_limit{limit="queue_delay",name="raft"}"#);
+    assert_eq!(eventually("the limit has a metric", limit), 0.05);
+}
+
+#[test]
 fn doctor_names_the_limit_that_writes_wait_for() {
     // Without syncs, a busy disk cannot be the cause.
     let server = start(&["--unsafe-no-fsync"]);

@@ -55,7 +55,7 @@ func (f *faults) upgradeAndGoBack() {
 
 // The older release stores these. It does not use the default budget, which is that of the owner *.
 var olderLimits = []string{
-	"gate proposals slots=555", "actor raft queue_delay=40ms", "actor raft gate_timeout=unlimited",
+	"gate proposals slots=555", "actor raft queue_delay=50ms", "actor raft gate_timeout=unlimited",
 	"owner * requests_per_second=20", "owner app requests_per_second=99999",
 }
 
@@ -83,7 +83,7 @@ func (f *faults) expectStored(limits []string) {
 }
 
 func (f *faults) expectOlderLimitsInForce() {
-	const queueDelay = `actd_limit{limit="queue_delay",name="raft"} 0.04`
+	const queueDelay = `actd_limit{limit="queue_delay",name="raft"} 0.05`
 	m1 := f.members[0]
 	if metrics := run("curl", "-sf", "http://"+m1.ip+":2381/metrics"); !strings.Contains(metrics, queueDelay) {
 		fail("m1 does not have the metric %s", queueDelay)

@@ -291,11 +291,12 @@ fn update_actor_metrics(readings: &Readings, node: &Node) {
         let name = node.public_name(&reading.setting.name);
         let thread = placement::rpc_thread_of(&reading.setting.name);
         let labels = with_thread(&[("name", &name), ("limit", &reading.setting.key)], &thread);
-        let unit = if reading.setting.is_time() { 1e-6 } else { 1.0 };
+        // Times are in microseconds. Only a division gives exactly 0.05 for 50 ms, which a query may compare with.
+        let divisor = if reading.setting.is_time() { 1e6 } else { 1.0 };
         if ![UNLIMITED, AUTO].contains(&reading.value) {
-            readings.limit.with(&labels).set(reading.value as f64 * unit);
+            readings.limit.with(&labels).set(reading.value as f64 / divisor);
         }
-        readings.limit_used.with(&labels).set(used * unit);
+        readings.limit_used.with(&labels).set(used / divisor);
         readings.limit_wait.with(&labels).add(0, reading.waited);
     }
     for thread in registry.threads() {
