@@ -1,9 +1,10 @@
 //! One method for each call of etcd's API. After a connection error, calls marked `NOT_RETRYABLE` are repeated only if
 //! it is certain that no member has received them.
 
+use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
 
-use super::{Client, Error, namespace::HasKeys};
+use super::{Client, Error, expired, namespace::HasKeys};
 use crate::pb::{
     etcdserverpb::{kv_client::KvClient, maintenance_client::MaintenanceClient, *},
     record::RawKeyValue,
@@ -123,16 +124,30 @@ impl Client {
         let send = |channel, request| async move {
             KvClient::new(channel).max_decoding_message_size(response_bytes_max).range_stream(request).await
         };
-        let mut parts: Streaming<RangeStreamResponse> = self.open_stream(request, send).await?;
-        let mut combined = RangeResponse::default();
-        while let Some(part) = parts.message().await? {
-            let Some(part) = part.range_response else { continue };
-            combined.header = part.header.or(combined.header);
-            combined.kvs.extend::<Vec<RawKeyValue>>(part.kvs);
-            combined.more |= part.more;
-            combined.count = combined.count.max(part.count);
-        }
+        let deadline = self.timeout.map(|timeout| Instant::now() + timeout);
+        let parts = self.open_stream(request, send).await?;
+        let mut combined = match deadline {
+            None => combine_parts(parts).await?,
+            Some(deadline) => match timeout_at(deadline, combine_parts(parts)).await {
+                Ok(Ok(combined)) => combined,
+                Ok(Err(status)) if Instant::now() < deadline => return Err(status),
+                // The member resets the stream at the deadline, which can be just before this timer ends.
+                Ok(Err(_)) | Err(_) => return Err(expired(None)),
+            },
+        };
         combined.remove_prefix(&self.prefix);
         Ok(combined)
     }
+}
+
+async fn combine_parts(mut parts: Streaming<RangeStreamResponse>) -> Result<RangeResponse, Status> {
+    let mut combined = RangeResponse::default();
+    while let Some(part) = parts.message().await? {
+        let Some(part) = part.range_response else { continue };
+        combined.header = part.header.or(combined.header);
+        combined.kvs.extend::<Vec<RawKeyValue>>(part.kvs);
+        combined.more |= part.more;
+        combined.count = combined.count.max(part.count);
+    }
+    Ok(combined)
 }

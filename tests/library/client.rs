@@ -325,6 +325,30 @@ async fn a_call_ends_after_its_timeout() {
 }
 
 #[tokio::test]
+async fn a_range_stream_that_stalls_ends_after_its_timeout() {
+    let server = Server::start(&common::server_under_test(), &[]);
+    client(&server).put("k", vec![b'x'; 1 << 20]).await.expect("put");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let client = Client::new([listener.local_addr().expect("an address").to_string()]).expect("the endpoint is valid");
+    // This proxy passes only half of the value, and then keeps the connection open.
+    let proxy = async {
+        let (mut from_client, mut to_client) = listener.accept().await.expect("a connection").0.into_split();
+        let upstream = TcpStream::connect(("127.0.0.1", server.client_port)).await.expect("the server listens");
+        let (from_server, mut to_server) = upstream.into_split();
+        let mut first_half = from_server.take(1 << 19);
+        let requests = tokio::io::copy(&mut from_client, &mut to_server);
+        let _ = tokio::join!(requests, tokio::io::copy(&mut first_half, &mut to_client));
+    };
+    let client = client.with_timeout(Some(Duration::from_secs(1)));
+    let read = client.range_stream(RangeRequest { key: "k".into(), ..Default::default() });
+    tokio::select! {
+        biased;
+        result = expect_in_time("the timeout", read) => assert!(matches!(result, Err(Error::Timeout(_))), "{result:?}"),
+        () = proxy => panic!("the connection has ended"),
+    }
+}
+
+#[tokio::test]
 async fn a_call_with_wrong_settings_fails_long_before_its_timeout() {
     let server = Server::start(&common::server_under_test(), &[]);
     for (endpoint, reason) in [
