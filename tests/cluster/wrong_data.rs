@@ -129,6 +129,29 @@ fn a_copy_that_starts_while_the_original_is_down_is_reported() {
 
 #[test]
 #[ignore = "slow"]
+fn a_copy_at_the_new_url_of_a_connected_member_exits() {
+    run(|| async {
+        let mut site = Site::start(4, 3, &[]).await;
+        let (original, copy, id) = (2, 3, site.id_of(2).await);
+        site.members[original].terminate().await;
+        copy_dir(&site.members[original].data_dir(), &site.members[copy].data_dir());
+        site.members[original].start();
+        site.write(original, 3).await;
+        site.wait_for_doctor(0, "No problems found").await;
+
+        // The open streams of the original keep its old URL, while the probes reach the copy.
+        let urls = format!("--peer-urls={}", site.members[copy].peer_url());
+        eventually_async(async || site.actdctl(0, &["member", "update", &format!("{id:x}"), &urls], "")).await;
+        site.members[copy].start();
+        site.members[copy].wait_until_ended().await;
+        let log = site.members[copy].log();
+        assert!(log.contains("this data directory is a copy"), "{log}");
+        site.write(original, 3).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn an_old_leader_says_that_its_cluster_has_lost_entries() {
     run(|| async {
         let mut site = Site::start(3, 3, &[]).await;

@@ -253,11 +253,11 @@ impl Transport {
         if !is_other_process {
             return None;
         }
-        // A sender that keeps getting 409 exits as a copy. If the old process no longer answers, the sender may be the
-        // restarted member. It gets 503, and tries again.
-        if !state.has_process_answered {
-            let text = "the stream of another process with this member id has not ended yet";
-            return Some(error_response(StatusCode::SERVICE_UNAVAILABLE, text));
+        // A sender that keeps getting 409 exits as a copy. One that gets 503 waits, and can vote once the stream has
+        // ended. So 503 needs evidence that the sender is the restarted member: it answers where the old process did.
+        let has_restarted = state.probed_process_id.as_ref().is_some_and(|probed| process_id == probed.as_str());
+        if has_restarted {
+            return Some(error_response(StatusCode::SERVICE_UNAVAILABLE, wire::OLD_STREAM_IS_OPEN));
         }
         if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::CopiedMember) {
             tracing::warn!(

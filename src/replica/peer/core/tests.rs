@@ -169,20 +169,27 @@ fn the_process_id_is_published_before_its_stream_is_read_and_only_while_it_is_op
 }
 
 #[test]
-fn only_answers_to_probes_show_that_the_process_of_an_open_stream_still_runs() {
+fn only_an_answer_at_the_url_of_the_open_stream_shows_a_restart() {
     let mut peer = SteppedPeer::connected(&["a"]);
-    assert!(peer.state().has_process_answered);
     let clock = PeerClock::new(0.0, peer.now, MS);
     let answer_of = |process_id: &str| {
         let (process_id, report) = (process_id.to_owned(), MemberReport::default());
         Ok(Box::new(ProbeAnswer { process_id, report, round_trip: MS, clock, settings: None }))
     };
-    let probes = [(answer_of("second"), false), (answer_of("first"), true), (Err(fails(LinkCause::TimedOut)), false)];
-    for (result, has_answered) in probes {
+    let probed_process_after = |peer: &mut SteppedPeer, result| {
         peer.finish(|task| matches!(task, Task::Probe(_)), Outcome::Probed(result));
-        let state = peer.state();
-        assert_eq!((state.process_id.as_deref(), state.has_process_answered), (Some("first"), has_answered));
-    }
+        peer.state().probed_process_id.clone()
+    };
+    assert_eq!(probed_process_after(&mut peer, Err(fails(LinkCause::TimedOut))), None);
+    assert_eq!(probed_process_after(&mut peer, answer_of("second")).as_deref(), Some("second"));
+    assert_eq!(probed_process_after(&mut peer, Err(fails(LinkCause::TimedOut))).as_deref(), Some("second"));
+
+    peer.finish(is_read, Outcome::StreamEnded(fails(LinkCause::Other)));
+    peer.finish(is_dial, opened("second"));
+    peer.control(Control::SetUrls(urls(&["b"])));
+    // This probe has begun at the old URL.
+    assert_eq!(probed_process_after(&mut peer, Err(fails(LinkCause::TimedOut))), None);
+    assert_eq!(probed_process_after(&mut peer, answer_of("copy")), None);
 }
 
 #[test]
