@@ -37,6 +37,8 @@ for program in list(files.values()) + [args.libraries_of] * bool(args.libraries_
         files[library] = library
 # The programs of conda-forge name it, although ldd does not list it.
 files["/lib64/ld-linux-x86-64.so.2"] = "/lib64/ld-linux-x86-64.so.2"
+# Without this list, the loader misses libraries outside its default directories, such as those of a newer GCC.
+files["/etc/ld.so.cache"] = "/etc/ld.so.cache"
 
 layer = io.BytesIO()
 with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
