@@ -11,6 +11,7 @@ use tonic::{Request, Streaming};
 
 use crate::cluster::{
     members::{Cluster, Member, TIMEOUT},
+    relay::Link,
     run,
 };
 
@@ -85,5 +86,38 @@ fn a_freeze_of_a_follower_ends_no_stream_but_the_loss_of_its_leader_does() {
         cluster.network.split(&[follower.id], &[leader.id, other.id]);
         let end = timeout(TIMEOUT, watch.message()).await.expect("in time").expect_err("the stream ends");
         assert_eq!(end.message(), "etcdserver: no leader");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_restarted_follower_waits_while_the_messages_of_its_old_process_still_arrive() {
+    run(|| async {
+        let mut cluster = Cluster::start(3, &[]).await;
+        let (leader, _) = cluster.wait_for_agreement().await;
+        let (leader_id, follower) = (cluster.members[leader].id, (leader + 1) % 3);
+        let follower = &mut cluster.members[follower];
+        // The latency grows slowly, so that the stream does not time out. In the end it is longer than the 10 s after
+        // which a copy exits.
+        for step in 1..=30 {
+            let latency = Duration::from_millis(500) * step;
+            cluster.network.set_link(follower.id, leader_id, Link { latency, ..Link::default() });
+            sleep(Duration::from_millis(300)).await;
+        }
+        follower.kill();
+        let old_log_len = follower.log().len();
+        cluster.network.heal();
+        follower.start();
+
+        let leader_id = format!("{leader_id:x}");
+        let log = eventually_async(async || {
+            let log = follower.log().split_off(old_log_len);
+            assert!(!follower.has_ended(), "{log}");
+            let is_accepted = log.lines().any(|line| line.contains("peer connected") && line.contains(&leader_id));
+            is_accepted.then_some(log).ok_or("the old leader has not accepted the follower")
+        })
+        .await;
+        assert!(log.contains("previous process has not ended yet"), "{log}");
+        cluster.wait_for_agreement().await;
     });
 }
