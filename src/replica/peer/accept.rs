@@ -248,16 +248,9 @@ impl Transport {
     /// `sender`. Both would vote and acknowledge entries under the same id.
     fn refuse_copy(&self, sender: u64, peer: &PeerHandle, headers: &HeaderMap) -> Option<HttpResponse> {
         let process_id = headers.get(wire::PROCESS_ID)?;
-        let state = peer.state.load();
-        let is_other_process = state.process_id.as_ref().is_some_and(|original| process_id != original.as_str());
-        if !is_other_process {
+        let is_copy = peer.state.load().process_id.as_ref().is_some_and(|original| process_id != original.as_str());
+        if !is_copy {
             return None;
-        }
-        // A sender that keeps getting 409 exits as a copy. One that gets 503 waits, and can vote once the stream has
-        // ended. So 503 needs evidence that the sender is the restarted member: it answers where the old process did.
-        let has_restarted = state.probed_process_id.as_ref().is_some_and(|probed| process_id == probed.as_str());
-        if has_restarted {
-            return Some(error_response(StatusCode::SERVICE_UNAVAILABLE, wire::OLD_STREAM_IS_OPEN));
         }
         if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::CopiedMember) {
             tracing::warn!(

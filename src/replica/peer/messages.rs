@@ -131,8 +131,6 @@ pub(super) struct OpenedStream {
 }
 
 pub(super) struct ProbeAnswer {
-    /// Empty if the member runs etcd.
-    pub process_id: String,
     pub report: MemberReport,
     pub round_trip: Duration,
     pub clock: PeerClock,

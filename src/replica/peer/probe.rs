@@ -126,7 +126,6 @@ impl Target {
             parse_time(&response.now).filter(|_| response.ok).ok_or_else(|| Failure::other("invalid response"))?;
         idle.add(url, connection);
         Ok(ProbeAnswer {
-            process_id: wire::header_text(&head.headers, wire::PROCESS_ID).to_owned(),
             report: report_in(&head.headers),
             round_trip,
             clock: PeerClock::new(seconds, began, round_trip),

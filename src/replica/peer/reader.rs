@@ -55,8 +55,7 @@ impl Target {
             StatusCode::CONFLICT => Err(Failure::OwnCopy),
             status => {
                 let text = read_refusal_text(body).await;
-                let is_other_process =
-                    [wire::OTHER_CLUSTER_ID, wire::OTHER_MEMBER_ID, wire::OLD_STREAM_IS_OPEN].contains(&text.as_str());
+                let is_other_process = [wire::OTHER_CLUSTER_ID, wire::OTHER_MEMBER_ID].contains(&text.as_str());
                 let cause = if is_other_process { LinkCause::OtherProcess } else { LinkCause::Other };
                 Err(Failure::new(cause, format!("{status}: {text}")))
             }

@@ -58,9 +58,6 @@ pub(super) struct PeerState {
     pub connected_since: Option<Instant>,
     /// The id of the process at the member's URL, while a stream from there is open. Empty if the member runs etcd.
     pub process_id: Option<String>,
-    /// The id of the process that has last answered a probe at the URL of that stream. It differs from `process_id` if
-    /// the member has restarted, and the messages of its old process are still arriving over a slow link.
-    pub probed_process_id: Option<String>,
     /// Whether a stream that the member has dialled is open. This shows that a peer URL of this member leads here.
     pub has_accepted_stream: bool,
     pub report: MemberReport,
@@ -85,7 +82,6 @@ impl PeerState {
             urls,
             connected_since: None,
             process_id: None,
-            probed_process_id: None,
             has_accepted_stream: false,
             report: MemberReport::default(),
             latency: Latency::default(),

@@ -54,8 +54,6 @@ pub(crate) const PROCESS_ID: &str = "x-actd-process";
 /// etcd's responses to a request that was meant for another cluster, or for another member.
 pub(super) const OTHER_CLUSTER_ID: &str = "cluster ID mismatch";
 pub(super) const OTHER_MEMBER_ID: &str = "to field mismatch";
-/// Our response to a member that has restarted, while the messages of its old process are still arriving.
-pub(super) const OLD_STREAM_IS_OPEN: &str = "the stream of this member's previous process has not ended yet";
 
 /// Longer peer URLs in a header are ignored. A host name has at most 253 bytes.
 const URL_BYTES_MAX: usize = 300;

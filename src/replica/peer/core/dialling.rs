@@ -25,8 +25,8 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// They also reopen the stream after a short fault before the leader counts as silent.
 const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copy of another process's
-/// disk. A restarted member gets the same refusal, but only until its old stream times out or it has answered a probe.
-/// The attempts take 10 s. The timeout takes 5 s, and two probes take 8 s.
+/// disk. A restarted member gets the same refusal, but only until its old stream times out. This many attempts take
+/// twice as long as that timeout.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 
 pub(super) struct Dialler {
@@ -76,10 +76,6 @@ impl Dialler {
 
     pub(super) fn due_at(&self) -> Option<Instant> {
         if let Stage::Waiting { until } = self.stage { Some(until) } else { None }
-    }
-
-    pub(super) fn is_open_at(&self, url: &Url) -> bool {
-        matches!(&self.stage, Stage::Open(attempt) if attempt.url == *url)
     }
 
     /// Dials again at once, unless the stream is open. As in etcd, an open stream keeps its old URL.
@@ -159,7 +155,6 @@ impl Peer {
         self.is_refused = false;
         if kind == StreamKind::Message {
             self.state.process_id = Some(stream.process_id);
-            self.state.probed_process_id = None;
             self.probes.on_new_stream(turn.now);
         }
         let number = self.start(Task::Read(kind, stream.bytes), turn);

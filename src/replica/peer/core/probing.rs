@@ -14,11 +14,8 @@ use actd_client::admin::{
 use actd_kit::{actor::Turn, go::Url};
 use actd_store::cluster::ids::hex;
 
-use super::{Peer, position};
-use crate::peer::{
-    codec::StreamKind,
-    messages::{Failure, LargeProbe, ProbeAnswer, Task},
-};
+use super::Peer;
+use crate::peer::messages::{Failure, LargeProbe, ProbeAnswer, Task};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// The usual time between two large probes. After a stream has timed out, and while large probes stall, a large probe
@@ -119,10 +116,6 @@ impl Peer {
     }
 
     fn on_probe_answered(&mut self, probe: Running, answer: ProbeAnswer, turn: &mut Turn<Self>) {
-        // An answer from another URL does not show that the process of the stream has ended. It may be from a copy.
-        if self.diallers[position(StreamKind::Message)].is_open_at(&probe.url) {
-            self.state.probed_process_id = Some(answer.process_id.clone());
-        }
         self.warn_if_clocks_differ(&answer, turn);
         self.warn_if_settings_differ(&answer);
         self.wiring.handle.metrics.round_trip.record(answer.round_trip);

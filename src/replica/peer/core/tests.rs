@@ -132,7 +132,7 @@ impl SteppedPeer {
     /// Answers the next probe, and returns whether a large one follows.
     fn answer_probe(&mut self, round_trip: Duration, links: Option<Vec<Link>>) -> bool {
         let (report, clock) = (MemberReport { links, ..Default::default() }, PeerClock::new(0.0, self.now, round_trip));
-        let answer = Box::new(ProbeAnswer { process_id: "first".into(), report, round_trip, clock, settings: None });
+        let answer = Box::new(ProbeAnswer { report, round_trip, clock, settings: None });
         self.finish(|task| matches!(task, Task::Probe(_)), Outcome::Probed(Ok(answer)));
         self.has(|task| matches!(task, Task::ProbeLarge(_)))
     }
@@ -166,30 +166,6 @@ fn the_process_id_is_published_before_its_stream_is_read_and_only_while_it_is_op
     assert_eq!(peer.state().process_id.as_deref(), Some("first"));
     peer.finish(is_read, Outcome::StreamEnded(fails(LinkCause::Other)));
     assert_eq!(peer.state().process_id, None);
-}
-
-#[test]
-fn only_an_answer_at_the_url_of_the_open_stream_shows_a_restart() {
-    let mut peer = SteppedPeer::connected(&["a"]);
-    let clock = PeerClock::new(0.0, peer.now, MS);
-    let answer_of = |process_id: &str| {
-        let (process_id, report) = (process_id.to_owned(), MemberReport::default());
-        Ok(Box::new(ProbeAnswer { process_id, report, round_trip: MS, clock, settings: None }))
-    };
-    let probed_process_after = |peer: &mut SteppedPeer, result| {
-        peer.finish(|task| matches!(task, Task::Probe(_)), Outcome::Probed(result));
-        peer.state().probed_process_id.clone()
-    };
-    assert_eq!(probed_process_after(&mut peer, Err(fails(LinkCause::TimedOut))), None);
-    assert_eq!(probed_process_after(&mut peer, answer_of("second")).as_deref(), Some("second"));
-    assert_eq!(probed_process_after(&mut peer, Err(fails(LinkCause::TimedOut))).as_deref(), Some("second"));
-
-    peer.finish(is_read, Outcome::StreamEnded(fails(LinkCause::Other)));
-    peer.finish(is_dial, opened("second"));
-    peer.control(Control::SetUrls(urls(&["b"])));
-    // This probe has begun at the old URL.
-    assert_eq!(probed_process_after(&mut peer, Err(fails(LinkCause::TimedOut))), None);
-    assert_eq!(probed_process_after(&mut peer, answer_of("copy")), None);
 }
 
 #[test]
@@ -291,7 +267,7 @@ fn the_format_of_a_snapshot_is_chosen_only_after_the_member_was_asked() {
         assert!(!peer.has(is_transfer));
         let answer = protocol.map(|protocol| {
             let (report, clock) = (MemberReport { protocol, ..Default::default() }, PeerClock::new(0.0, peer.now, MS));
-            Box::new(ProbeAnswer { process_id: "first".into(), report, round_trip: MS, clock, settings: None })
+            Box::new(ProbeAnswer { report, round_trip: MS, clock, settings: None })
         });
         peer.finish(|task| matches!(task, Task::Probe(_)), Outcome::Probed(answer.ok_or(fails(LinkCause::TimedOut))));
         assert!(matches!(peer.take(is_transfer).task, Task::SendSnapshot { format, .. } if format == expected));
