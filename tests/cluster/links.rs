@@ -91,33 +91,36 @@ fn a_freeze_of_a_follower_ends_no_stream_but_the_loss_of_its_leader_does() {
 
 #[test]
 #[ignore = "slow"]
-fn a_restarted_follower_waits_while_the_messages_of_its_old_process_still_arrive() {
+fn a_second_process_at_the_url_of_a_member_exits_while_the_stream_of_the_first_is_open() {
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
         let (leader, _) = cluster.wait_for_agreement().await;
         let (leader_id, follower) = (cluster.members[leader].id, (leader + 1) % 3);
         let follower = &mut cluster.members[follower];
-        // The latency grows slowly, so that the stream does not time out. In the end it is longer than the 10 s after
-        // which a copy exits.
-        for step in 1..=30 {
+        // The old stream must stay open for much longer than the 10 s after which a copy exits. Its latency grows
+        // slowly, so that it does not time out.
+        for step in 1..=40 {
             let latency = Duration::from_millis(500) * step;
             cluster.network.set_link(follower.id, leader_id, Link { latency, ..Link::default() });
             sleep(Duration::from_millis(300)).await;
         }
         follower.kill();
-        let old_log_len = follower.log().len();
         cluster.network.heal();
-        follower.start();
 
-        let leader_id = format!("{leader_id:x}");
-        let log = eventually_async(async || {
-            let log = follower.log().split_off(old_log_len);
-            assert!(!follower.has_ended(), "{log}");
-            let is_accepted = log.lines().any(|line| line.contains("peer connected") && line.contains(&leader_id));
-            is_accepted.then_some(log).ok_or("the old leader has not accepted the follower")
+        // The leader cannot tell this restart from a copy that has taken over the URL, and that would vote later.
+        follower.start();
+        follower.wait_until_ended().await;
+        assert!(follower.log().contains("this data directory is a copy"), "{}", follower.log());
+
+        follower.start();
+        eventually_async(async || {
+            if follower.has_ended() {
+                follower.kill();
+                follower.start();
+            }
+            let write = timeout(Duration::from_secs(1), follower.client().put(put("key", ""))).await;
+            write.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
         })
         .await;
-        assert!(log.contains("previous process has not ended yet"), "{log}");
-        cluster.wait_for_agreement().await;
     });
 }
