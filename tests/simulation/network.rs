@@ -99,6 +99,14 @@ impl Network {
         backlogs
     }
 
+    /// Whether data of an earlier process on the machine of `process` is still arriving somewhere.
+    pub fn delivers_data_from_before(&self, process: ProcessId) -> bool {
+        self.sending.iter().map(|index| &self.pipes[*index]).any(|Pipe { from, to, .. }| {
+            let is_cut = self.links.get(&(from.machine, to.machine)) == Some(&Link::Cut);
+            from.machine == process.machine && from.number < process.number && !is_cut
+        })
+    }
+
     /// Lets a machine refuse the connections of a caller, and resets those that are open. Their data in flight is lost.
     /// The called machine notices this only if `do_both_notice` is true.
     pub fn refuse(&mut self, (caller, called): (usize, usize), do_both_notice: bool) {

@@ -284,7 +284,10 @@ impl World {
             let has_lost_entries = own.disk.has_lost_entries && error.contains("Acknowledged entries were lost");
             // An operator causes many refusals to start. Those that are wrong keep the cluster from becoming healthy.
             let is_refusal = exit == Some(Exit::Failed) && self.mix.focus.action().is_some();
-            assert!(is_disk_error || has_lost_entries || is_refusal, "m{machine} has ended: {error}");
+            // The others cannot tell a restart from a copy while the stream of the previous process is open.
+            let looks_like_copy = error.contains("is a copy") && network().delivers_data_from_before(own.id);
+            let is_expected = is_disk_error || has_lost_entries || is_refusal || looks_like_copy;
+            assert!(is_expected, "m{machine} has ended: {error}");
         }
         self.check_step(machine);
         let own = &mut self.machines[machine];
