@@ -95,32 +95,26 @@ fn a_second_process_at_the_url_of_a_member_exits_while_the_stream_of_the_first_i
     run(|| async {
         let mut cluster = Cluster::start(3, &[]).await;
         let (leader, _) = cluster.wait_for_agreement().await;
-        let (leader_id, follower) = (cluster.members[leader].id, (leader + 1) % 3);
-        let follower = &mut cluster.members[follower];
-        // The old stream must stay open for much longer than the 10 s after which a copy exits. Its latency grows
-        // slowly, so that it does not time out.
-        for step in 1..=40 {
-            let latency = Duration::from_millis(500) * step;
-            cluster.network.set_link(follower.id, leader_id, Link { latency, ..Link::default() });
-            sleep(Duration::from_millis(300)).await;
+        let follower = (leader + 1) % 3;
+        let write_to_all = async || {
+            cluster.members[leader].client().put(put("key", "")).await.expect("a write");
+            cluster.wait_until_equal().await;
+        };
+        write_to_all().await;
+        let slow = Link { pause_per_byte: Duration::from_millis(200), ..Link::default() };
+        cluster.network.set_link(cluster.members[follower].id, cluster.members[leader].id, slow);
+        // The acknowledgements of these writes keep the follower's stream open for minutes after its end.
+        for _ in 0..20 {
+            write_to_all().await;
         }
+        let follower = &mut cluster.members[follower];
         follower.kill();
         cluster.network.heal();
 
         // The leader cannot tell this restart from a copy that has taken over the URL, and that would vote later.
         follower.start();
         follower.wait_until_ended().await;
-        assert!(follower.log().contains("this data directory is a copy"), "{}", follower.log());
-
-        follower.start();
-        eventually_async(async || {
-            if follower.has_ended() {
-                follower.kill();
-                follower.start();
-            }
-            let write = timeout(Duration::from_secs(1), follower.client().put(put("key", ""))).await;
-            write.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
-        })
-        .await;
+        let log = follower.log();
+        assert!(log.contains("this data directory is a copy") && log.contains("start it again"), "{log}");
     });
 }

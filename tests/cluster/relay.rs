@@ -34,6 +34,8 @@ pub struct Link {
     pub delay: Duration,
     /// Each piece of data is on its way for this long. It still arrives if the link is cut meanwhile.
     pub latency: Duration,
+    /// Each piece of data is delivered byte by byte, with this pause between them, even if the link heals meanwhile.
+    pub pause_per_byte: Duration,
     /// Probability, for each piece of data, that the relay closes the connection instead of forwarding the data.
     pub reset_probability: f64,
 }
@@ -222,18 +224,26 @@ async fn forward_bytes(
             if n == 0 || !wait_for_link(&mut link, &mut rng).await {
                 return io::Result::Ok(());
             }
-            let latency = link.borrow().latency;
-            let _ = sender.send(((!latency.is_zero()).then(|| Instant::now() + latency), buffer[..n].to_vec())).await;
-            if latency.is_zero() {
+            let Link { latency, pause_per_byte, .. } = *link.borrow();
+            let arrival = (!latency.is_zero()).then(|| Instant::now() + latency);
+            let _ = sender.send((arrival, pause_per_byte, buffer[..n].to_vec())).await;
+            if latency.is_zero() && pause_per_byte.is_zero() {
                 // Wait until the data is written, so that a slow receiver slows the sender down.
                 drop(sender.reserve_many(sender.max_capacity()).await);
             }
         }
     };
     let deliver = async {
-        while let Some((arrival, bytes)) = on_their_way.recv().await {
+        while let Some((arrival, pause_per_byte, bytes)) = on_their_way.recv().await {
             OptionFuture::from(arrival.map(sleep_until)).await;
-            write.write_all(&bytes).await?;
+            if pause_per_byte.is_zero() {
+                write.write_all(&bytes).await?;
+                continue;
+            }
+            for byte in bytes {
+                write.write_u8(byte).await?;
+                tokio::time::sleep(pause_per_byte).await;
+            }
         }
         Ok(())
     };
