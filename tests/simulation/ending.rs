@@ -30,6 +30,7 @@ use crate::{
     log::note,
     machine::Machine,
     mix::Focus,
+    network::network,
     requests::{read, write},
     system_calls::now,
     users::User,
@@ -64,6 +65,10 @@ impl World {
             self.run_until(secs(90), |_| clients().have_ended()),
             "a call does not end, or a client waits for a lock for ever"
         );
+        // The backlog of a slow link outlasts its fault, and can make a restarted member exit as a copy.
+        self.run_until(secs(60), |world| {
+            !world.machines.iter().any(|machine| network().delivers_data_from_before(machine.id))
+        });
         self.expect_health();
         (self.tick, self.ticks_per_write) = (TICK, u32::MAX);
         let has_no_leases = |_: &Self| clients().checker.model.leases.is_empty();
