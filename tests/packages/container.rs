@@ -90,6 +90,8 @@ impl Images {
                 let copy = root.join(&library[1..]);
                 fs::create_dir_all(copy.parent().expect("a directory")).expect("create a directory");
                 fs::copy(library, copy).expect("copy a library");
+                // Without this list, the loader misses libraries outside its default directories.
+                fs::copy("/etc/ld.so.cache", root.join("etc/ld.so.cache")).expect("copy a file");
             }
         }
         images
