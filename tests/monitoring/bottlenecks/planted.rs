@@ -28,6 +28,16 @@ fn on_all_members(part: &str) -> [(usize, &str); 3] {
     [LEADER, FOLLOWER, OTHER_FOLLOWER].map(|member| (member, part))
 }
 
+/// Lets `callers` repeat a write that compares all of `keys` keys. It is cheap for the client, but not for the applier.
+fn repeat_comparisons(scene: &Scene, keys: usize, callers: usize) {
+    scene.runtime.block_on(fill(scene.server(LEADER), keys));
+    scene.repeat(LEADER, callers, async |mut client: Client| {
+        let exists = compare("/", CompareResult::Greater, TargetUnion::Version(0));
+        let all_exist = Compare { range_end: "0".into(), ..exists };
+        client.txn(conditional_txn(vec![all_exist; 4], [put("key", "").op()], [])).await.is_ok()
+    });
+}
+
 #[test]
 #[ignore = "needs prometheus, chromium, root and cgroup v1"]
 fn a_cpu_limit() {
@@ -84,12 +94,7 @@ fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
 #[ignore = "needs prometheus and chromium"]
 fn writes_that_compare_many_keys() {
     let scene = Scene::start(1);
-    scene.runtime.block_on(fill(scene.server(LEADER), 20_000));
-    scene.repeat(LEADER, 100, async |mut client: Client| {
-        let exists = compare("/", CompareResult::Greater, TargetUnion::Version(0));
-        let all_exist = Compare { range_end: "0".into(), ..exists };
-        client.txn(conditional_txn(vec![all_exist; 4], [put("key", "").op()], [])).await.is_ok()
-    });
+    repeat_comparisons(&scene, 20_000, 100);
     scene.expect(&[(LEADER, "apply work")], &["wait for apply, because the writes of 127.0.0.1"]);
 }
 
@@ -143,9 +148,11 @@ fn a_limit_on_unacknowledged_bytes() {
 #[ignore = "needs prometheus and chromium"]
 fn writes_of_which_raft_admits_few() {
     let scene = Scene::start(1);
+    // Only a few of these writes fit into a millisecond, even on a fast processor. So the gate stays full, while the
+    // applier mostly waits for the next sync. With plain puts, the client would be the bottleneck.
+    repeat_comparisons(&scene, 500, 500);
+    scene.members[LEADER].sync_time.set(Duration::from_millis(8));
     scene.limit("actor raft queue_delay=1ms");
-    // A fast processor applies hundreds of puts in a millisecond. The others must wait for many syncs even then.
-    scene.repeat_puts(LEADER, 3_000, 0);
     let reset = "Reset it with `actdctl limit actor raft queue_delay=default`";
     scene.expect(&[(LEADER, "raft queue_delay")], &[reset]);
     scene.wait_until(r#"rate(actd_gate_busy_seconds_total{gate="proposals"}[5s]) > 0.9 < 1.05"#);
