@@ -52,7 +52,8 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
     assert_eq!(server.metric(r#"actd_limit{limit="syncs_per_second",name="wal"}"#), Some(10.0));
     let table = eventually("the wait is shown", || {
         let table = run_successfully(&server, "actors");
-        table.lines().any(|line| line.contains(" wal │") && line.contains("syncs_per_second=10")).then_some(table)
+        let is_shown = table.lines().any(|line| line.contains(" wal │") && line.contains("syncs_per_second=10"));
+        if is_shown { Ok(table) } else { Err(table) }
     });
     assert!(!table.contains("verifier") && table.contains("No work waits long for"), "{table}");
     let all = run_successfully(&server, "actors --all");
