@@ -103,7 +103,7 @@ fn a_second_process_at_the_url_of_a_member_exits_while_the_stream_of_the_first_i
         write_to_all().await;
         let slow = Link { pause_per_byte: Duration::from_millis(200), ..Link::default() };
         cluster.network.set_link(cluster.members[follower].id, cluster.members[leader].id, slow);
-        // The acknowledgements of these writes keep the follower's stream open for minutes after its end.
+        // The acknowledgements of these writes keep the stream open for minutes after the follower is killed.
         for _ in 0..20 {
             write_to_all().await;
         }
@@ -111,7 +111,7 @@ fn a_second_process_at_the_url_of_a_member_exits_while_the_stream_of_the_first_i
         follower.kill();
         cluster.network.heal();
 
-        // The leader cannot tell this restart from a copy that has taken over the URL, and that would vote later.
+        // To the leader, this restart looks like a copy that has taken over the URL. So the process must exit.
         follower.start();
         follower.wait_until_ended().await;
         let log = follower.log();

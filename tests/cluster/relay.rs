@@ -34,7 +34,7 @@ pub struct Link {
     pub delay: Duration,
     /// Each piece of data is on its way for this long. It still arrives if the link is cut meanwhile.
     pub latency: Duration,
-    /// Each piece of data is delivered byte by byte, with this pause between them, even if the link heals meanwhile.
+    /// If not zero, data arrives byte by byte. What is already on its way stays slow when the link heals.
     pub pause_per_byte: Duration,
     /// Probability, for each piece of data, that the relay closes the connection instead of forwarding the data.
     pub reset_probability: f64,
@@ -209,6 +209,14 @@ async fn wait_for_link(link: &mut watch::Receiver<Link>, rng: &mut StdRng) -> bo
     now.reset_probability == 0.0 || !rng.random_bool(now.reset_probability)
 }
 
+/// Data that the relay has read and not yet delivered.
+struct Piece {
+    bytes: Vec<u8>,
+    /// `None` on a link without latency.
+    arrival: Option<Instant>,
+    pause_per_byte: Duration,
+}
+
 async fn forward_bytes(
     mut read: tokio::net::tcp::OwnedReadHalf,
     mut write: tokio::net::tcp::OwnedWriteHalf,
@@ -226,7 +234,7 @@ async fn forward_bytes(
             }
             let Link { latency, pause_per_byte, .. } = *link.borrow();
             let arrival = (!latency.is_zero()).then(|| Instant::now() + latency);
-            let _ = sender.send((arrival, pause_per_byte, buffer[..n].to_vec())).await;
+            let _ = sender.send(Piece { bytes: buffer[..n].to_vec(), arrival, pause_per_byte }).await;
             if latency.is_zero() && pause_per_byte.is_zero() {
                 // Wait until the data is written, so that a slow receiver slows the sender down.
                 drop(sender.reserve_many(sender.max_capacity()).await);
@@ -234,7 +242,7 @@ async fn forward_bytes(
         }
     };
     let deliver = async {
-        while let Some((arrival, pause_per_byte, bytes)) = on_their_way.recv().await {
+        while let Some(Piece { bytes, arrival, pause_per_byte }) = on_their_way.recv().await {
             OptionFuture::from(arrival.map(sleep_until)).await;
             if pause_per_byte.is_zero() {
                 write.write_all(&bytes).await?;
