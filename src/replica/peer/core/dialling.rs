@@ -25,8 +25,8 @@ const REDIAL_INTERVAL: Duration = Duration::from_millis(100);
 /// They also reopen the stream after a short fault before the leader counts as silent.
 const FIRST_REDIAL_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many [`Failure::OwnCopy`] in a row, this process concludes that it runs on a copy of another process's
-/// disk. A restarted member gets the same refusal, but only until its old stream times out. This many attempts take
-/// twice as long as that timeout.
+/// disk. A restarted member is refused, too, while its old stream is open. So the attempts last twice as long as a
+/// silent stream needs to time out. If a slow link keeps the old stream open for longer, that member exits as well.
 const REFUSALS_AS_COPY_MAX: u128 = 2 * STREAM_IO_TIMEOUT.as_millis() / REDIAL_INTERVAL.as_millis();
 
 pub(super) struct Dialler {
