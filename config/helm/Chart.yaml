@@ -4,7 +4,7 @@ description: A distributed, strongly consistent key-value store that speaks etcd
 type: application
 # .ci/packages/chart replaces both versions. The second one is the tag of the image.
 version: 0.5.0
-appVersion: 3.7.1-actd0.5.0
+appVersion: 3.7.5-actd0.5.0
 kubeVersion: ">=1.23.0-0"
 keywords: [actd, etcd, key-value, raft]
 annotations:

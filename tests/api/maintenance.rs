@@ -84,7 +84,7 @@ fn the_status_has_the_fields_of_etcd_3_7() {
     with_client(&[], |mut c| async move {
         let status = status_with_versions(&mut c).await;
         let header = status.header.expect("the response has a header");
-        assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.1", "3.7.0"));
+        assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.5", "3.7.0"));
         assert_eq!((status.leader, status.is_learner), (header.member_id, false));
         assert!(status.raft_term >= 2 && status.raft_term == header.raft_term);
         assert!(status.raft_applied_index <= status.raft_index && status.raft_index >= 4);

@@ -143,7 +143,7 @@ fn version_and_help_are_printed() {
     assert_eq!((code, stderr.as_str(), stdout.lines().count()), (0, "", 4));
     let starts: Vec<_> = stdout.lines().map(|line| line.split(':').next().unwrap_or_default()).collect();
     assert_eq!(starts, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
-    assert!(stdout.starts_with("etcd Version: 3.7.1\n"));
+    assert!(stdout.starts_with("etcd Version: 3.7.5\n"));
 
     for arg in ["-h", "--help", "-help"] {
         let Ok(StartupAction::Print { stdout, stderr, code }) = try_load(&["--name=x", arg], &[], None) else {

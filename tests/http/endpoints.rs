@@ -55,7 +55,7 @@ fn a_healthy_member_responds_like_etcd() {
     let (_, headers, body) = request(&server, "GET", "/version");
     let release = env!("CARGO_PKG_VERSION");
     let expected = format!(
-        r#"{{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0","actd":"{release}","commit":"unknown","build":"debug"}}"#
+        r#"{{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0","actd":"{release}","commit":"unknown","build":"debug"}}"#
     );
     assert_eq!(body, expected);
     assert!(headers.contains("content-type: application/json") && headers.contains("\r\ndate: "), "{headers}");

@@ -2,7 +2,7 @@
 //! 3.4 is installed, also compares the output with that of this older release.
 //!
 //! `tests/data/ctl/etcdctl.txt` contains each command with its output. To record it again, put the real tools of etcd
-//! 3.7.1 into a directory and run `RECORDED_TOOLS=DIRECTORY cargo test --test integration real_tools`.
+//! 3.7.5 into a directory and run `RECORDED_TOOLS=DIRECTORY cargo test --test integration real_tools`.
 
 use std::{
     env, fs,

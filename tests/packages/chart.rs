@@ -17,7 +17,7 @@ use crate::packages::release::output;
 /// Packs the chart into `out`. Returns the path of the archive.
 fn pack(out: &Path) -> PathBuf {
     let script = common::repository().join(".ci/packages/chart");
-    output(Command::new(script).arg(out).env("ACTD_VERSION", "1.2.3").env("ETCD_VERSION", "3.7.1"));
+    output(Command::new(script).arg(out).env("ACTD_VERSION", "1.2.3").env("ETCD_VERSION", "3.7.5"));
     out.join("actd-1.2.3.tgz")
 }
 
@@ -96,10 +96,10 @@ fn archive_is_reproducible_and_valid() {
     assert_eq!(std::fs::read(&chart.archive).unwrap(), std::fs::read(again).unwrap());
     output(&mut chart.helm("lint --strict", ""));
     let shown = output(&mut chart.helm("show chart", ""));
-    assert!(shown.contains("appVersion: 3.7.1-actd1.2.3\n") && shown.contains("\nversion: 1.2.3\n"), "{shown}");
+    assert!(shown.contains("appVersion: 3.7.5-actd1.2.3\n") && shown.contains("\nversion: 1.2.3\n"), "{shown}");
     let objects = chart.render("");
     let container = &find(&objects, "StatefulSet", "db-actd")["spec"]["template"]["spec"]["containers"][0];
-    assert_eq!(container["image"], "localhost/etcd:3.7.1-actd1.2.3", "the name that `.ci/packages/image` gives");
+    assert_eq!(container["image"], "localhost/etcd:3.7.5-actd1.2.3", "the name that `.ci/packages/image` gives");
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl Images {
         let packed = release::dir().unwrap_or_else(|| {
             let built = Command::new(common::repository().join(".ci/packages/image"))
                 .args([common::programs(), Path::new(ARCH), dir.path()])
-                .envs([("ACTD_VERSION", VERSION), ("ETCD_VERSION", "3.7.1"), ("SOURCE_DATE_EPOCH", "1790000000")])
+                .envs([("ACTD_VERSION", VERSION), ("ETCD_VERSION", "3.7.5"), ("SOURCE_DATE_EPOCH", "1790000000")])
                 .output()
                 .expect("the script starts");
             assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));

@@ -39,7 +39,7 @@ fn build(binaries: &Path, version: &str, out: &Path) -> PathBuf {
         .env("DPKG_DEB_COMPRESSOR_TYPE", "none")
         .env("SOURCE_DATE_EPOCH", "1767225600")
         .env("ACTD_VERSION", version)
-        .env("ETCD_VERSION", "3.7.1"));
+        .env("ETCD_VERSION", "3.7.5"));
     out.join(format!("actd_{version}-1_{ARCH}.deb"))
 }
 
@@ -141,7 +141,7 @@ fn package_is_reproducible_and_complete() {
     assert!(fs::read(&package).expect("a package") == fs::read(again).expect("a package"), "the packages differ");
 
     let control = run(Command::new("dpkg-deb").arg("--field").arg(&package));
-    assert!(control.contains("\nProvides: etcd-server (= 3.7.1), etcd-client (= 3.7.1)\n"), "{control}");
+    assert!(control.contains("\nProvides: etcd-server (= 3.7.5), etcd-client (= 3.7.5)\n"), "{control}");
     // `.ci/check-release` runs this test with the static program of a release.
     let needs_glibc = run(Command::new("readelf").arg("--dynamic").arg(built().join("actd"))).contains("libc.so.6");
     let depends = if needs_glibc { "\nDepends: adduser, libc6 (>= 2." } else { "\nDepends: adduser\n" };

@@ -111,11 +111,11 @@ socket-options: {}
                 ETCD_PEER_CERT_FILE=/rootfs/pki/peer.crt ETCD_PEER_KEY_FILE=/rootfs/pki/peer.key
                 ETCD_CLIENT_CERT_AUTH=true ETCD_TRUSTED_CA_FILE=/rootfs/pki/ca.crt ETCD_CERT_FILE=/rootfs/pki/server.crt
                 ETCD_KEY_FILE=/rootfs/pki/server.key",
-            command: "/opt/etcd-v3.7.1/etcd",
+            command: "/opt/etcd-v3.7.5/etcd",
             volumes: &["/rootfs/mnt/master-vol-1"],
-            programs: "/opt/etcd-v3.7.1",
+            programs: "/opt/etcd-v3.7.5",
             pki: "/rootfs/pki",
-            client: "/opt/etcd-v3.7.1/etcdctl --endpoints=https://127.0.0.1:4001 --cacert=/rootfs/pki/ca.crt
+            client: "/opt/etcd-v3.7.5/etcdctl --endpoints=https://127.0.0.1:4001 --cacert=/rootfs/pki/ca.crt
                 --cert=/rootfs/pki/server.crt --key=/rootfs/pki/server.key",
             ..Default::default()
         },

@@ -55,12 +55,12 @@ fn archive_has_the_name_and_the_programs_of_etcd() {
     }
     let mut pack = Command::new(common::repository().join(".ci/packages/archive"));
     pack.args([dir.path(), Path::new("arm64"), dir.path()]).env("LICENCES", dir.path().join("LICENSES.txt"));
-    output(pack.env("ETCD_VERSION", "3.7.1").env("SOURCE_DATE_EPOCH", "1790000000"));
+    output(pack.env("ETCD_VERSION", "3.7.5").env("SOURCE_DATE_EPOCH", "1790000000"));
     for (name, content) in
         [("etcd", "actd"), ("etcdctl", "actdctl"), ("etcdutl", "actdctl"), ("LICENSES.txt", "LICENSES.txt")]
     {
         let mut unpack = Command::new("tar");
-        unpack.current_dir(dir.path()).args(["-xOf", "etcd-v3.7.1-linux-arm64.tar.gz"]);
-        assert_eq!(output(unpack.arg(format!("etcd-v3.7.1-linux-arm64/{name}"))), content);
+        unpack.current_dir(dir.path()).args(["-xOf", "etcd-v3.7.5-linux-arm64.tar.gz"]);
+        assert_eq!(output(unpack.arg(format!("etcd-v3.7.5-linux-arm64/{name}"))), content);
     }
 }

@@ -233,7 +233,6 @@ fn status_fields(fields: &mut Fields, endpoint: &str, status: &StatusResponse) {
     fields.id("Leader", status.leader);
     fields.field("IsLearner", status.is_learner);
     fields.field("RaftIndex", status.raft_index);
-    fields.field("RaftTerm", status.raft_term);
     fields.field("RaftAppliedIndex", status.raft_applied_index);
     fields.field("Errors", format_args!("[{}]", status.errors.join(" ")));
     fields.quoted_text("Endpoint", endpoint.as_bytes());

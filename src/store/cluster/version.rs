@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 /// The etcd version that this server is compatible with and reports to clients.
-pub const ETCD_VERSION: &str = "3.7.1";
+pub const ETCD_VERSION: &str = "3.7.5";
 
 /// The release of actd.
 pub const ACTD_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -47,7 +47,7 @@ impl Version {
 impl FromStr for Version {
     type Err = ParseError;
 
-    /// Parses a version such as `3.7.1`. A suffix after `-` or `+` is ignored.
+    /// Parses a version such as `3.7.5`. A suffix after `-` or `+` is ignored.
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let number = |digits: &str| digits.bytes().all(|b| b.is_ascii_digit()).then(|| digits.parse().ok()).flatten();
         let core = text.split(['-', '+']).next().unwrap_or_default();

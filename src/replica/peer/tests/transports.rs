@@ -231,7 +231,7 @@ async fn dial_stream(a: &TestNode, kind: &str) -> TcpStream {
     }
     let answer = String::from_utf8(answer).unwrap().to_lowercase();
     assert!(answer.starts_with("http/1.1 200 ok\r\n"), "{answer}");
-    assert!(answer.contains("x-server-version: 3.7.1\r\n") && answer.contains("x-etcd-cluster-id: c1\r\n"), "{answer}");
+    assert!(answer.contains("x-server-version: 3.7.5\r\n") && answer.contains("x-etcd-cluster-id: c1\r\n"), "{answer}");
     socket
 }
 
