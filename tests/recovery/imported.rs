@@ -1,6 +1,11 @@
 //! A data directory that came from etcd keeps the database of that day. It must never replace the newer store.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use common::{Client, Server, calls::get_all};
 
@@ -15,15 +20,22 @@ fn moved_member() -> Server {
     let mut server = start(&[]);
     runtime().block_on(put_keys(&server, 0, 10));
     server.terminate();
-    let mut export = Command::new(common::actdctl());
-    export.arg("export").arg(server.dir().join("etcd")).arg("--data-dir").arg(server.data_dir());
-    assert!(export.output().unwrap().status.success());
+    export(&server, "etcd");
     fs::remove_dir_all(server.data_dir()).unwrap();
     copy_dir(&server.dir().join("etcd"), &server.data_dir());
     server.restart();
     runtime().block_on(put_keys(&server, 10, 10));
     server.terminate();
     server
+}
+
+/// Writes the data of a stopped member as a data directory of etcd, beside its own. Returns its path.
+fn export(server: &Server, name: &str) -> PathBuf {
+    let target = server.dir().join(name);
+    let mut export = Command::new(common::actdctl());
+    export.arg("export").arg(&target).arg("--data-dir").arg(server.data_dir());
+    assert!(export.output().unwrap().status.success());
+    target
 }
 
 fn count_keys(server: &Server) -> i64 {
@@ -80,4 +92,39 @@ fn only_a_copy_of_the_old_database_is_restored() {
         assert!(!output.status.success() && error.contains("such a copy is accepted"), "{output:?}");
     }
     assert!(restore(&server.dir().join("etcd/member/snap/db")).status.success());
+}
+
+#[test]
+fn a_database_ahead_of_its_log_is_imported_only_when_the_log_has_caught_up() {
+    let mut server = moved_member();
+    let newer = export(&server, "newer");
+    let replace_log = |from: &Path| {
+        fs::remove_dir_all(server.data_dir().join("member/wal")).unwrap();
+        copy_dir(&from.join("member/wal"), &server.data_dir().join("member/wal"));
+    };
+    fs::remove_dir_all(server.data_dir()).unwrap();
+    copy_dir(&newer, &server.data_dir());
+    replace_log(&server.dir().join("etcd"));
+    // The second start shows that the first one has kept no copy.
+    for _ in 0..2 {
+        expect_start_failure(&server.data_dir(), &["cannot import", "Start etcd once", "stop it cleanly"]);
+    }
+    replace_log(&newer);
+    server.restart();
+    assert_eq!(count_keys(&server), 20);
+}
+
+#[test]
+fn a_snapshot_of_a_newer_etcd_is_not_restored() {
+    let server = moved_member();
+    let etcd_dir = server.dir().join("etcd");
+    let mut migrate = Command::new(common::actdctl());
+    migrate.arg0("etcdutl").args(["migrate", "--force", "--target-version=3.8", "--data-dir"]).arg(&etcd_dir);
+    common::run_with_input(&mut migrate, "").unwrap();
+    let restored = server.dir().join("restored");
+    let mut restore = Command::new(common::actdctl());
+    restore.args(["snapshot", "restore", "--skip-hash-check", "--data-dir"]).arg(&restored);
+    let error = common::run_with_input(restore.arg(etcd_dir.join("member/snap/db")), "").unwrap_err();
+    assert!(error.contains("is 3.8.0") && error.contains("etcdctl downgrade enable 3.7"), "{error}");
+    assert!(!restored.exists());
 }

@@ -202,8 +202,8 @@ fn fill(
     store.commit(batch)?;
 
     let mut members = Members::load(store).map_err(|e| Error::Damaged(e.to_string()))?;
-    if let Some(version) = members.cluster_version().filter(|version| *version > Version::own().cluster_version()) {
-        return Err(newer_version_error("cluster", version));
+    if let Some(version) = members.cluster_version() {
+        check_version("cluster", version)?;
     }
     let voters = expected.map_or(&conf_state.voters, |expected| &expected.conf_state.voters);
     promote_learners(&mut members, voters, store)?;
@@ -233,11 +233,17 @@ fn promote_learners(members: &mut Members, voters: &[u64], store: &dyn Storage) 
     Ok(store.commit(batch)?)
 }
 
-fn newer_version_error(what: &str, version: Version) -> Error {
-    Error::Refused(format!(
-        "the {what} version of the database file is {version}, but this server supports at most {}",
-        Version::own().cluster_version()
-    ))
+/// Fails if a database is from a newer release of etcd. `what` names the kind of `version`.
+pub(super) fn check_version(what: &str, version: Version) -> Result<(), Error> {
+    let supported = Version::own().cluster_version();
+    if version <= supported {
+        return Ok(());
+    }
+    let Version { major, minor, .. } = supported;
+    Err(Error::Refused(format!(
+        "the {what} version of the database file is {version}, but this server supports at most {supported}; downgrade \
+         the etcd cluster with `etcdctl downgrade enable {major}.{minor}`, and then take its data again"
+    )))
 }
 
 /// The voters in the row `confState`. In the member list of some versions of etcd, a promoted member is still a
@@ -315,11 +321,7 @@ impl<'a> Importer<'a> {
                 }
                 STORAGE_VERSION => {
                     let version: Version = std::str::from_utf8(value).ok()?.parse().ok()?;
-                    return Some(if version > Version::own().cluster_version() {
-                        Err(newer_version_error("storage", version))
-                    } else {
-                        Ok(false)
-                    });
+                    return Some(check_version("storage", version).map(|()| false));
                 }
                 LIMITS_KEY => _ = actd_store::stored_limits::Table::decode(value).ok()?,
                 CONSISTENT_INDEX => self.index = u64::from_be_bytes(value.as_ref().try_into().ok()?),

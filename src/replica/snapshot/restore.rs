@@ -10,14 +10,16 @@ use std::{
 
 use actd_client::pb::{etcdserverpb::Metadata, raftpb, snappb, walpb};
 use actd_store::{
-    cluster::{Change, Members, bootstrap::NewCluster},
+    cluster::{CLUSTER_VERSION_KEY, Change, Members, bootstrap::NewCluster},
     storage::{Bucket, WriteBatch, layout::RESTORE_DIR},
 };
 use bytes::Bytes;
 use prost::Message;
 
 use super::{
-    export::{CONF_STATE, CONSISTENT_INDEX, TERM, conf_state_json},
+    bbolt::Reader,
+    export::{CONF_STATE, CONSISTENT_INDEX, STORAGE_VERSION, TERM, conf_state_json},
+    import,
     rewrite::{BucketChanges, Changes, rewrite},
     v2_member_tree,
 };
@@ -32,6 +34,7 @@ pub fn build_member(
     data_dir: &Path,
     wal_dir: &Path,
 ) -> anyhow::Result<()> {
+    check_versions(snapshot)?;
     let temp_dir = data_dir.join(RESTORE_DIR);
     let _ = fs::remove_dir_all(&temp_dir);
     let snap = temp_dir.join("member/snap");
@@ -55,6 +58,18 @@ pub fn build_member(
     fs::rename(temp_dir.join("member"), data_dir.join("member"))?;
     fs::remove_dir(&temp_dir)?;
     Ok(File::open(data_dir)?.sync_all()?)
+}
+
+/// Fails if `snapshot` is from a newer release of etcd, because the restored member could not start.
+fn check_versions(snapshot: &str) -> anyhow::Result<()> {
+    let rows = [("storage", Bucket::Meta, STORAGE_VERSION), ("cluster", Bucket::Cluster, CLUSTER_VERSION_KEY)];
+    for (what, bucket, key) in rows {
+        let reader = Reader::open(Box::new(File::open(snapshot)?))?;
+        // Old releases of etcd do not write these rows.
+        let Some(row) = reader.get(bucket.name().as_bytes(), key)? else { continue };
+        import::check_version(what, String::from_utf8_lossy(&row).parse()?)?;
+    }
+    Ok(())
 }
 
 /// Writes the log of a member whose data contains the first entries of `new_cluster`. With `snap_dir`, also writes a

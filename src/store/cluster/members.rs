@@ -106,7 +106,7 @@ struct MembersState {
 }
 
 const FIRST_STORAGE_VERSION: Version = Version::new(3, 6, 0);
-const CLUSTER_VERSION_KEY: &[u8] = b"clusterVersion";
+pub const CLUSTER_VERSION_KEY: &[u8] = b"clusterVersion";
 const DOWNGRADE_KEY: &[u8] = b"downgrade";
 const REMOVED_VALUE: &[u8] = b"removed";
 

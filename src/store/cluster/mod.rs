@@ -32,5 +32,7 @@ pub mod upgrade;
 pub mod version;
 
 pub use conf_change::{Change, DecodeError};
-pub use members::{Downgrade, Error, Member, Members, Refusal, members_from_json, members_to_json};
+pub use members::{
+    CLUSTER_VERSION_KEY, Downgrade, Error, Member, Members, Refusal, members_from_json, members_to_json,
+};
 pub use version::Version;

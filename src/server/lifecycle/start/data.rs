@@ -86,7 +86,7 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     let log_exists = Wal::exists(&*options.disk, &options.dir)?;
     // IMPORTANT: check this before the import, which would replace the store by etcd's old database.
     stores.check_current_is_not_lost()?;
-    etcd_files::import(Path::new(&config.data_dir), log_exists, &stores, &starting.waiting)?;
+    etcd_files::import(Path::new(&config.data_dir), log_exists.then_some(&options), &stores, &starting.waiting)?;
     let had_store = stores.current_name()?.is_some();
     let (peers_path, mut has_created_alone) = (config.member_path().join("first-peers.json"), false);
     if !log_exists && had_store {
@@ -361,7 +361,7 @@ fn read_in_parallel(
 }
 
 /// Returns the index and the term of the last entry.
-fn last_entry(log: &wal::Recovered) -> (u64, u64) {
+pub(super) fn last_entry(log: &wal::Recovered) -> (u64, u64) {
     log.entries.last().map_or((log.snapshot.index(), log.snapshot.term()), |entry| (entry.index(), entry.term()))
 }
 

@@ -15,32 +15,42 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_replica::snapshot::{self, bbolt::Source, import};
+use actd_replica::{
+    snapshot::{self, bbolt::Source, import},
+    wal::{self, ReadLog},
+};
 use actd_store::storage::StoreDir;
 use anyhow::{Context, bail};
 use rustix::fs::{FlockOperation, flock};
 
-use super::waiting::Waiting;
+use super::{data::last_entry, waiting::Waiting};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Imports the database `member/snap/db` if this file exists and the member has no store yet.
-pub(crate) fn import(data_dir: &Path, has_log: bool, stores: &StoreDir, waiting: &Waiting) -> anyhow::Result<()> {
+/// `log` is `None` if the member has no write-ahead log.
+pub(crate) fn import(
+    data_dir: &Path,
+    log: Option<&wal::Options>,
+    stores: &StoreDir,
+    waiting: &Waiting,
+) -> anyhow::Result<()> {
     let path = data_dir.join("member/snap/db");
     if stores.current_name()?.is_some() || !path.try_exists()? {
         return Ok(());
     }
     let shown_path = path.display();
-    if !has_log {
+    let Some(log) = log else {
         bail!(
             "{shown_path} is the database of an etcd member, but its log is missing; put the log back, or make a new \
              data directory from the database with actdctl snapshot restore --skip-hash-check"
         );
-    }
+    };
     let file = File::open(&path).with_context(|| format!("cannot open {shown_path}"))?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         bail!("{shown_path} is used by another process; stop etcd first");
     }
+    let (last_index, _) = last_entry(ReadLog::new(log.clone())?.recovered());
     let (began, bytes) = (Instant::now(), file.metadata()?.len());
     tracing::info!(database = %shown_path, bytes, "importing the data of etcd");
     waiting.set("it imports the data of etcd");
@@ -54,6 +64,15 @@ pub(crate) fn import(data_dir: &Path, has_log: bool, stores: &StoreDir, waiting:
         }
         imported => imported.with_context(|| format!("cannot import {shown_path}"))?,
     };
+    // etcd can apply an entry before its log has it. Keep no copy of such a database, because etcd will change it.
+    if imported.index > last_index {
+        import::discard(stores, imported.index)?;
+        bail!(
+            "cannot import {shown_path}: it has applied entry {}, but the write-ahead log ends at entry {last_index}. \
+             This can happen when etcd crashes. Start etcd once on this data directory, stop it cleanly, and try again",
+            imported.index
+        );
+    }
     import::make_current(stores, imported.index)?;
     tracing::info!(
         index = imported.index,
