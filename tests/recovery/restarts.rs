@@ -1,6 +1,13 @@
-//! The log is truncated even if no single process writes enough for that.
+//! Restarts: the log is truncated even if no single process writes enough for that, and a process that has crashed
+//! leaves no open connections behind.
+
+use std::{
+    io::{ErrorKind, Read, Write},
+    net::TcpStream,
+};
 
 use common::{Client, eventually};
+use rustix::process::Signal;
 
 use crate::recovery::damaged_data::runtime;
 
@@ -40,4 +47,20 @@ fn entries_from_before_a_restart_count() {
 #[ignore = "slow"]
 fn bytes_from_before_a_restart_count() {
     check_log_is_truncated(10_000, 35, 1 << 20);
+}
+
+/// After a crash, the kernel must not go on sending the old stream of a member, or its next process counts as a copy.
+#[test]
+fn only_a_crash_resets_the_connections_of_the_peer_port() {
+    let end_of_connection = |signal| {
+        let mut server = crate::support::start(&[]);
+        let mut connection = TcpStream::connect(("127.0.0.1", server.peer_port)).unwrap();
+        connection.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+        // The first byte of the response shows that the member has accepted the connection.
+        connection.read_exact(&mut [0]).unwrap();
+        server.stop(signal);
+        connection.read_to_end(&mut Vec::new()).map(drop).map_err(|error| error.kind())
+    };
+    assert_eq!(end_of_connection(Signal::KILL), Err(ErrorKind::ConnectionReset));
+    assert_eq!(end_of_connection(Signal::TERM), Ok(()));
 }

@@ -38,6 +38,7 @@ use super::{
     client::REPLACEMENTS_PATH,
     dial::{TimeoutSocket, detect_dead_connection, run_on},
     identity,
+    reset_on_crash::ResetOnCrash,
     transport::Transport,
     wire::{self, CLUSTER_ID_HEADER, STREAM_IO_TIMEOUT},
     without_data::WithoutData,
@@ -209,7 +210,7 @@ pub(super) async fn accept(listener: &PeerListener) -> (AnySocket, Option<Socket
                 let (socket, remote_address) = l.accept().await?;
                 socket.set_nodelay(true)?;
                 detect_dead_connection(&socket, Some(STREAM_IO_TIMEOUT));
-                Ok((Box::new(socket) as AnySocket, Some(remote_address)))
+                Ok((Box::new(ResetOnCrash::new(socket)?) as AnySocket, Some(remote_address)))
             }
             PeerListener::Real(Listener::Unix(l)) => Ok((Box::new(l.accept().await?.0) as AnySocket, None)),
             PeerListener::Simulated(connections) => {

@@ -41,6 +41,7 @@
 //! * [`transport`] is the handle of both actors. It passes raft's messages on, and reads what they publish.
 //! * [`listener`] serves the peer port, and [`accept`] the requests under `/raft`. [`stream`] writes accepted streams.
 //! * [`without_data`] serves the peer port before the first start. [`identity`] keeps clusters with the same id apart.
+//! * [`reset_on_crash`] ends the streams of a process that has crashed, so that its successor is accepted.
 //! * [`resume`] continues a snapshot whose connection has broken.
 //! * [`hints`] tells members when their watchers need a progress notification.
 //! * [`codec`] encodes and decodes messages, [`wire`] reads and writes headers.
@@ -89,6 +90,7 @@ mod peers;
 mod post;
 mod probe;
 mod reader;
+mod reset_on_crash;
 mod resume;
 mod state;
 mod stream;
