@@ -62,7 +62,7 @@ actd_kit::metrics_table! {
             "Number of watchers that are behind the current revision and read past events from the store.";
         watch_events: Counter, "etcd_debugging_mvcc_events_total", "Number of events sent to watchers.";
         hinted_notifications: Counter, "actd_watch_early_progress_notifications_total",
-            "Number of progress notifications that were sent after a get of a watched prefix, as Kubernetes needs them.";
+            "Number of progress notifications that were sent after a get of a watched prefix or a write conflict, as Kubernetes needs them.";
         watch_queued_bytes: Gauge, "actd_watch_queued_bytes", "Size of the watch responses queued for clients.";
 
         leases_expired: Counter, "etcd_debugging_server_lease_expired_total",

@@ -36,6 +36,7 @@ use crate::{
     },
     request::{CommittedEntry, durations::RequestDurations},
     storage::{Backlog, WriteBatch},
+    watch_hub::hints::Hint,
     writer::StoreWriter,
 };
 
@@ -129,6 +130,9 @@ pub trait Hub: Send {
     fn queue(&self, published: PublishedView, has_only_key_changes: bool) -> bool;
 
     fn wake(&self);
+
+    /// Passes the hint on if the hub has a watcher to which it applies.
+    fn offer_hint(&self, hint: Hint);
 
     /// Queues a view and wakes the hub.
     fn publish(&self, published: PublishedView) {
@@ -493,6 +497,9 @@ impl ApplierActor {
         self.answers.send();
         for hub in hubs_to_wake {
             hub.wake();
+        }
+        for hint in effects.hints {
+            self.wiring.hubs.iter().for_each(|hub| hub.offer_hint(hint));
         }
 
         if effects.needs_space_alarm {

@@ -32,6 +32,7 @@ use crate::{
     },
     storage::{Backlog, Bucket, Storage, WriteBatch},
     stored_limits, v2,
+    watch_hub::hints::Hint,
 };
 
 /// Key in `Bucket::Meta`. Its value is the index of the last applied entry: 8 bytes, big-endian.
@@ -70,6 +71,8 @@ pub struct Effects {
     /// The changes of keys in the order of their revisions, for the watch hubs. The changes of a large revision (one
     /// that deletes very many keys) are left out, to save memory.
     pub changes: Vec<Change>,
+    /// Asks the watch hubs for progress notifications, after transactions that have lost a conflict.
+    pub hints: Vec<Hint>,
     /// Tells the lease expirer which leases were granted or revoked.
     pub lease_notices: Vec<LeaseNotice>,
     pub conf_changed: Option<ConfChanged>,
@@ -334,6 +337,13 @@ impl Applier {
             }
             Request::Txn(txn) => {
                 let result = self.store.txn(&txn, &mut self.leases, has_caller);
+                if let Ok(response) = &result
+                    && !response.succeeded
+                    && let [compare] = &txn.compare[..]
+                    && compare.range_end.is_empty()
+                {
+                    self.effects.hints.extend(Hint::after_conflict(&compare.key, self.store.revision()));
+                }
                 txn.outcome(result.map_err(|e| refusal(e, index)))
             }
             Request::DeleteRange(delete) => {

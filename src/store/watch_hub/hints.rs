@@ -8,7 +8,12 @@
 //! To avoid that delay, a linearizable get of one key creates a [`Hint`]. The hub then sends a progress notification to
 //! the watchers of exactly this prefix that have set `progress_notify`.
 //!
-//! **How a hint reaches the hub.** The watch may be in any hub of any member. Each hub and each connected actd member
+//! Since Kubernetes 1.38, the API server also waits for its cache after a write has lost a conflict. So a transaction
+//! whose only comparison has failed creates a hint for each prefix of the compared key ([`Hint::after_conflict`]). Each
+//! member's applier sees this transaction, and offers the hints only to its own hubs. So conflicts cause no messages
+//! between members.
+//!
+//! **How the hint of a get reaches the hub.** The watch may be in any hub of any member. Each hub and each connected actd member
 //! has a [`HintQueue`] with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps
 //! only the newest revision for each of its prefixes. So many gets of a watched prefix cause one message, and gets of
 //! other keys cause none. `replica::peer::hints` carries prefixes and hints between members.
@@ -31,6 +36,10 @@ use super::watcher::{Slot, Watcher};
 /// A hint notifies at most this many watchers in each hub. That is plenty, because each Kubernetes API server has one
 /// watcher per prefix. Without a limit, each get could cause thousands of responses.
 pub(super) const NOTIFIED_WATCHERS_MAX: usize = 64;
+
+/// A conflict creates hints only for the shortest prefixes of its key, so that a key full of slashes cannot keep the
+/// applier busy. The prefix of a Kubernetes resource has three or four slashes, plus those of `--etcd-prefix`.
+const CONFLICT_PREFIXES_MAX: usize = 8;
 
 /// The hash of a prefix without its last slash. Members exchange it, so the hash function must not change. A collision
 /// only causes an unnecessary notification.
@@ -60,6 +69,14 @@ impl PrefixId {
 pub struct Hint {
     pub prefix: PrefixId,
     pub revision: i64,
+}
+
+impl Hint {
+    /// Returns the hints for a failed comparison of `key`. `revision` is that of the transaction's response.
+    pub(crate) fn after_conflict(key: &[u8], revision: i64) -> impl Iterator<Item = Self> {
+        let slashes = (0..key.len()).filter(|position| key[*position] == b'/').take(CONFLICT_PREFIXES_MAX);
+        slashes.map(move |slash| Self { prefix: PrefixId::of_get(&key[..slash]), revision })
+    }
 }
 
 /// The queued hints for one recipient: a hub, or another member. Any thread may offer hints, but only one thread may

@@ -17,7 +17,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::{
     HubClient, PublishedView, SlowWatcher, WatcherSample,
-    hints::HintQueue,
+    hints::{Hint, HintQueue},
     messages::{HubLanes, HubSender},
 };
 use crate::{
@@ -40,6 +40,7 @@ pub struct PublishedViewSender {
     active: Arc<AtomicBool>,
     watched_keys: Arc<ArcSwapOption<KeySet>>,
     published: HubSender,
+    client: HubClient,
     /// Number of messages that the applier has dropped because the queue was full.
     pub dropped_messages: Arc<AtomicU64>,
 }
@@ -94,6 +95,10 @@ impl apply::Hub for PublishedViewSender {
         if self.published.queued_count() > 0 {
             self.published.wake();
         }
+    }
+
+    fn offer_hint(&self, hint: Hint) {
+        self.client.offer_hint(hint);
     }
 }
 
@@ -152,16 +157,18 @@ pub fn create_hub_queues(
     let report = Arc::<Report>::default();
     let hints = Arc::<HintQueue>::default();
 
-    let view_sender = PublishedViewSender {
-        active: active.clone(),
-        watched_keys: watched_keys.clone(),
-        published: sender.clone(),
-        dropped_messages: dropped_messages.clone(),
-    };
     // A stream reports to the hub each time its connection has taken a quarter of the limit, because a report for each
     // response would cost too many messages. Until the hub receives the report, it counts these responses as queued.
     let report_threshold_bytes = stream_queue_bytes_max / 4;
-    let client = HubClient { sender, report_threshold_bytes, hints: hints.clone(), report: report.clone() };
+    let client =
+        HubClient { sender: sender.clone(), report_threshold_bytes, hints: hints.clone(), report: report.clone() };
+    let view_sender = PublishedViewSender {
+        active: active.clone(),
+        watched_keys: watched_keys.clone(),
+        published: sender,
+        client: client.clone(),
+        dropped_messages: dropped_messages.clone(),
+    };
     let mailbox =
         HubMailbox { stats: lanes.stats.clone(), report, hints, active, watched_keys, dropped_messages, lanes };
     (view_sender, client, mailbox)
