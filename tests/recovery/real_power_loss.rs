@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeMap,
     env,
-    fs::File,
+    fs::{self, File},
     os::fd::AsRawFd,
     panic::{AssertUnwindSafe, catch_unwind},
     process::Command,
@@ -42,7 +42,7 @@ impl LoopDisk {
         let image = disk.0.path().join("image");
         File::create(&image).and_then(|file| file.set_len(4 << 30)).expect("create the image");
         run(Command::new(format!("mkfs.{}", env::var("POWER_LOSS_FS").unwrap_or("ext4".into()))).arg(image));
-        std::fs::create_dir(disk.dir()).expect("create a directory");
+        fs::create_dir(disk.dir()).expect("create a directory");
         disk.mount();
         disk
     }
@@ -165,6 +165,8 @@ enum Moment {
     Transfer,
     /// The member has applied many entries that its log does not have.
     AheadOfLog,
+    /// The store writer was behind, and writes a piece of at least twice the usual size.
+    LargePiece,
     Any,
 }
 
@@ -179,8 +181,8 @@ async fn lose_power(flags: &[&str], rounds: usize) {
     common::start_all(&mut servers);
     let (model, mut hits, mut compacted, mut checked) = (Arc::<Mutex<Model>>::default(), BTreeMap::new(), 1, 1);
     let moments =
-        [Moment::AheadOfLog, Moment::Checkpoint, Moment::Rewrite, Moment::Transfer, Moment::Any].into_iter().cycle();
-    for (round, moment) in moments.take(rounds).enumerate() {
+        [Moment::AheadOfLog, Moment::Checkpoint, Moment::Rewrite, Moment::Transfer, Moment::LargePiece, Moment::Any];
+    for (round, moment) in moments.into_iter().cycle().take(rounds).enumerate() {
         let target = random_range(0..3);
         if moment == Moment::Transfer {
             servers[target].kill();
@@ -207,8 +209,10 @@ async fn lose_power(flags: &[&str], rounds: usize) {
                 let (old, mut client) = (disk.files(pieces), Client::connect(&servers[target]).await);
                 client.maintenance.defragment(DefragmentRequest {}).await.expect("the defragmentation begins");
                 // The first new piece may be that of a checkpoint.
-                wait_for(|| disk.files(pieces).iter().filter(|piece| !old.contains(piece)).count() > round / 5 % 2)
-                    .await
+                wait_for(|| {
+                    disk.files(pieces).iter().filter(|piece| !old.contains(piece)).count() > round / moments.len() % 2
+                })
+                .await
             }
             Moment::Transfer => {
                 // The leader truncates its log only after a checkpoint.
@@ -227,12 +231,25 @@ async fn lose_power(flags: &[&str], rounds: usize) {
                 client.maintenance.defragment(DefragmentRequest {}).await.expect("a checkpoint is requested");
                 is_ahead && wait_for(|| lead() >= 1_000.0).await
             }
+            Moment::LargePiece => {
+                let server = &servers[target];
+                // Checkpoints wait for the log, so the new rows pile up in memory. These writes have about 36 MB.
+                run_successfully(server, "limit actor wal state=paused");
+                for _ in 0..3 {
+                    let end = count() + 1_100;
+                    wait_for(|| count() >= end).await;
+                }
+                let old = disk.files(pieces);
+                run_successfully(server, "limit actor wal state=running");
+                let is_large = |piece: &String| fs::metadata(piece).is_ok_and(|file| file.len() > 20 << 20);
+                wait_for(|| disk.files(pieces).iter().any(|piece| !old.contains(piece) && is_large(piece))).await
+            }
             Moment::Any => true,
         };
         *hits.entry(moment).or_insert(0) += usize::from(is_hit);
         sleep(Duration::from_millis(*[0, 2, 5, 10, 20, 40, 80, 160].choose(&mut rand::rng()).expect("a delay"))).await;
         // Only the loss of all members shows whether a single one has lost acknowledged writes.
-        let lost = if round % 3 == 2 { vec![target] } else { vec![target, (target + 1) % 3, (target + 2) % 3] };
+        let lost = if round % 5 == 2 { vec![target] } else { vec![target, (target + 1) % 3, (target + 2) % 3] };
         lost.iter().for_each(|member| disks[*member].shut_down());
         lost.iter().for_each(|member| servers[*member].kill());
         writers.shutdown().await;

@@ -169,37 +169,31 @@ impl Manifests {
     }
 
     /// Writes sorted rows as pieces of about `piece_bytes`. They become part of the store with the next manifest.
+    ///
+    /// The rows are not collected first: for a large deletion, such a list would need more memory than the rows.
     pub(super) fn write_pieces(
         &mut self,
         files: &dyn Files,
-        rows: &[(Key, Bytes)],
+        rows: Rows<'_>,
         piece_bytes: u64,
     ) -> Result<Vec<Arc<Piece>>, Error> {
+        let mut rows = rows.peekable();
         let mut pieces = Vec::new();
-        for mut rest in rows.chunk_by(|(a, _), (b, _)| shared_prefix(a) == shared_prefix(b)) {
-            let target_bytes = equal_piece_bytes(rest.iter().map(row_bytes).sum(), piece_bytes);
-            while !rest.is_empty() {
-                let mut bytes = 0;
-                let is_last = |row| {
-                    bytes += row_bytes(row);
-                    bytes >= target_bytes
-                };
-                let row_count = rest.iter().position(is_last).map_or(rest.len(), |last| last + 1);
-                let rows = &rest[..row_count];
-                rest = &rest[row_count..];
-                let file = self.write(files, Space::Pieces, &mut rows.iter().cloned())?;
-                let file = PieceFile::new(self.last_number, file);
-                let (first_key, _) = &rows[0];
-                let (last_key, _) = &rows[row_count - 1];
-                pieces.push(Arc::new(Piece {
-                    file,
-                    first_key: first_key.clone(),
-                    last_key: last_key.clone(),
-                    bytes,
-                    dead_rows: RoaringTreemap::new(),
-                    dead_bytes: 0,
-                }));
-            }
+        while let Some((first_key, _)) = rows.peek() {
+            let first_key = first_key.clone();
+            let mut last_key = first_key.clone();
+            let mut bytes = 0;
+            let mut rows_of_piece = std::iter::from_fn(|| {
+                let row =
+                    rows.next_if(|(key, _)| bytes < piece_bytes && shared_prefix(key) == shared_prefix(&first_key))?;
+                bytes += row_bytes(&row);
+                last_key = row.0.clone();
+                Some(row)
+            });
+            let file = self.write(files, Space::Pieces, &mut rows_of_piece)?;
+            let file = PieceFile::new(self.last_number, file);
+            let dead_rows = RoaringTreemap::new();
+            pieces.push(Arc::new(Piece { file, first_key, last_key, bytes, dead_rows, dead_bytes: 0 }));
         }
         Ok(pieces)
     }
@@ -253,25 +247,6 @@ impl Manifests {
         self.needed.push(WrittenManifest { number: self.last_number, bytes });
         Ok(())
     }
-}
-
-/// Returns the size of equal pieces that each have at least `piece_bytes`. A smaller total stays in one piece.
-fn equal_piece_bytes(total_bytes: u64, piece_bytes: u64) -> u64 {
-    total_bytes.div_ceil((total_bytes / piece_bytes).max(1))
-}
-
-/// Takes rows until they have `target_bytes`.
-fn take_rows(rows: &mut impl Iterator<Item = (Key, Bytes)>, target_bytes: u64) -> Vec<(Key, Bytes)> {
-    let mut taken = Vec::new();
-    let mut bytes = 0;
-    for row in rows {
-        bytes += row_bytes(&row);
-        taken.push(row);
-        if bytes >= target_bytes {
-            break;
-        }
-    }
-    taken
 }
 
 /// Returns the free disk space that is required to write this many bytes of rows.
@@ -361,13 +336,11 @@ impl<F: Files> PieceStorage<F> {
             }
         }
         let total_bytes: u64 = changes.rows.iter_from(&[]).map(|row| row_bytes(&row)).sum();
-        let target_bytes = equal_piece_bytes(total_bytes, self.options.piece_bytes_for(&old));
-        // One piece at a time, because a list of all rows of a large deletion would need more memory than these rows.
-        let mut rest = changes.rows.iter_from(&[]).peekable();
-        while rest.peek().is_some() {
-            let rows = take_rows(&mut rest, target_bytes);
-            new.pieces.extend(manifests.write_pieces(&*self.files, &rows, u64::MAX)?);
+        let piece_bytes = self.equal_piece_bytes(total_bytes, &old);
+        if piece_bytes >= 2 * self.options.piece_bytes_for(&old) {
+            sim::count_branch("a checkpoint writes a large piece");
         }
+        new.pieces.extend(manifests.write_pieces(&*self.files, &mut changes.rows.iter_from(&[]), piece_bytes)?);
         new.bytes += total_bytes;
         changes.others.iter().for_each(|(key, value)| new.set_other(key, value.as_ref()));
         manifests.write_manifest(&*self.files, &old, &new, &changes.others)?;
@@ -376,6 +349,12 @@ impl<F: Files> PieceStorage<F> {
         let stored = Arc::new(new);
         self.state.rcu(|state| State { writing: Arc::default(), stored: stored.clone(), ..State::clone(state) });
         Ok(())
+    }
+
+    /// Returns the size of the equal pieces into which rows of `total_bytes` are divided.
+    pub(super) fn equal_piece_bytes(&self, total_bytes: u64, stored: &Stored) -> u64 {
+        let piece_count = total_bytes / self.options.split_bytes_for(stored, self.files.free_bytes());
+        total_bytes.div_ceil(piece_count.max(1))
     }
 
     /// Makes `pieces` the pieces of the store.

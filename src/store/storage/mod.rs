@@ -9,10 +9,10 @@
 //!   [state]. The commit itself writes no file. A little later, the applied index is saved in a small file, so that
 //!   a start after a crash can apply the log up to that index again. When the memory is [full](Backlog), the applier
 //!   takes no more entries.
-//! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB. Then it writes a
-//!   **manifest**, which is the commit point: the list of pieces, their **dead** (deleted) rows, and the changes of all
-//!   other buckets. These buckets are small, and stay in memory. Only entries that a checkpoint has stored may leave
-//!   the log.
+//! - **A [checkpoint]** writes the new rows of `Bucket::Key` as a **piece** of about 8 MiB, or of four times that
+//!   size if the disk is behind. Then it writes a **manifest**, which is the commit point: the list of pieces, their
+//!   **dead** (deleted) rows, and the changes of all other buckets. These buckets are small, and stay in memory. Only
+//!   entries that a checkpoint has stored may leave the log.
 //! - **A [rewrite]** copies the live rows of a few neighbouring pieces into a new one, so it needs room for one piece.
 //!   It drops only rows that a manifest lists as dead. The old pieces are deleted after a manifest has listed the new
 //!   one, and after their last reader.
@@ -182,7 +182,21 @@ impl Options {
     /// Large stores have larger pieces. The time that the engine needs to add a table grows with the square of their
     /// number.
     fn piece_bytes_for(&self, stored: &state::Stored) -> u64 {
-        (stored.bytes / 512).clamp(self.piece_bytes, 4 * self.piece_bytes)
+        (stored.bytes / 512).clamp(self.piece_bytes, self.large_piece_bytes())
+    }
+
+    fn large_piece_bytes(&self) -> u64 {
+        4 * self.piece_bytes
+    }
+
+    /// Returns the size of the pieces into which a checkpoint or a rewrite divides its rows. A checkpoint is due at
+    /// [`Self::piece_bytes_for`], so it has many more rows only if the writer is behind. Each piece costs seven fsyncs,
+    /// so large pieces let the writer catch up.
+    fn split_bytes_for(&self, stored: &state::Stored, free_disk_bytes: u64) -> u64 {
+        // A piece must fit into the disk's reserve, or its dead rows could never be freed once the disk is full. Only
+        // a disk with this much room is sure to have such a reserve.
+        let has_room = free_disk_bytes >= 16 * self.large_piece_bytes();
+        if has_room { self.large_piece_bytes() } else { self.piece_bytes_for(stored) }
     }
 }
 

@@ -132,11 +132,11 @@ impl<F: Files> PieceStorage<F> {
         let mut bytes = 0;
         // Writes the rows, and returns the size for the next piece.
         let mut write = |rows: &mut Vec<_>| -> Result<u64, Error> {
-            let pieces = self.manifests()?.write_pieces(&*self.files, &std::mem::take(rows), u64::MAX)?;
+            let pieces = self.manifests()?.write_pieces(&*self.files, &mut rows.drain(..), u64::MAX)?;
             stored.bytes += pieces.iter().map(|piece| piece.bytes).sum::<u64>();
             stored.pieces.extend(pieces);
             // `fill` waits while a piece is synced. Larger pieces need fewer syncs.
-            Ok((stored.bytes / 8).clamp(self.options.piece_bytes, 4 * self.options.piece_bytes))
+            Ok((stored.bytes / 8).clamp(self.options.piece_bytes, self.options.large_piece_bytes()))
         };
         let mut piece_bytes = self.options.piece_bytes;
         let result = fill(&mut |key, value| {

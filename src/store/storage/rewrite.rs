@@ -202,8 +202,10 @@ impl<F: Files> PieceStorage<F> {
         if rows.len() < count_before {
             sim::count_branch("rows die between the halves of a rewrite");
         }
-        check_room(&*self.files, rows.iter().map(row_bytes).sum())?;
-        let new = manifests.write_pieces(&*self.files, &rows, self.options.piece_bytes_for(&stored))?;
+        let total_bytes = rows.iter().map(row_bytes).sum();
+        check_room(&*self.files, total_bytes)?;
+        let piece_bytes = self.equal_piece_bytes(total_bytes, &stored);
+        let new = manifests.write_pieces(&*self.files, &mut rows.into_iter(), piece_bytes)?;
         let pieces = if sim::has(Bug::RewrittenPieceComesLast) { [before, after, &new] } else { [before, &new, after] };
         self.replace_pieces(manifests, pieces.concat())?;
         manifests.replaced.extend(old_files);

@@ -375,6 +375,22 @@ fn the_backlog_grows_with_the_changes() {
 }
 
 #[test]
+fn a_writer_that_is_behind_writes_large_pieces_unless_the_disk_is_small() {
+    let piece_count = |free_bytes| {
+        let store = MemStorage::with_piece_bytes(100_000);
+        store.with_faults(|faults| faults.free_bytes = Some(free_bytes));
+        put_rows(&store, 1..=80, 10_000);
+        store.checkpoint().unwrap();
+        let after_checkpoint = store.stored().pieces.len();
+        delete_rows(&store, (1..=80).step_by(5), 10_000);
+        free_all(&store, Threshold::Normal);
+        assert_eq!(store.dead_bytes(), 0);
+        (after_checkpoint, store.stored().pieces.len())
+    };
+    assert_eq!([piece_count(100 << 20), piece_count(5 << 20)], [(2, 2), (8, 8)]);
+}
+
+#[test]
 fn a_row_on_disk_cannot_be_overwritten() {
     let store = MemStorage::new();
     put_rows(&store, 5..=5, 1);
@@ -406,7 +422,7 @@ fn an_error_of_the_visitor_ends_a_scan() {
 
 /// Returns a store with the pieces 1 to 4, and a copy of these.
 fn store_with_pieces() -> (MemStorage, Vec<state::Piece>) {
-    let store = MemStorage::new();
+    let store = MemStorage::with_piece_bytes(512);
     put_rows(&store, 0..100, 83);
     store.checkpoint().unwrap();
     let pieces = store.stored().pieces.iter().map(|piece| state::Piece::clone(piece)).collect();

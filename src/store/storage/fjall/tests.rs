@@ -17,7 +17,8 @@ fn list(dir: &Path) -> BTreeSet<(PathBuf, u64)> {
 
 /// A store with 100 rows in four pieces, and the directory of their tables.
 fn filled_store(dir: &Path) -> (FjallStorage, PathBuf) {
-    let store = FjallStorage::create(dir, &Options { value_cache_bytes: 0, ..small_options() }).unwrap();
+    let store =
+        FjallStorage::create(dir, &Options { value_cache_bytes: 0, piece_bytes: 512, ..small_options() }).unwrap();
     put_rows(&store, 0..100, 83);
     store.checkpoint().unwrap();
     (store, dir.join("rows/keyspaces/1/tables"))
