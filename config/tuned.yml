@@ -57,7 +57,7 @@ log-outputs: [stderr]
 
 # Limits of single parts. Change them here and send SIGHUP: they take effect without a restart. They are for this member only, and values that are set with `actdctl limit` override them. See manual/limits.md.
 gates:
-  proposals: {slots: 4000, bytes: 3MiB} # writes in progress, and their work
+  proposals: {slots: 4000, bytes: 8MiB} # writes in progress, and their work
 actors:
   snapshotter: {bytes_per_second: 100MB} # leaves a part of a 1 Gbit/s link to other traffic
 

@@ -299,8 +299,9 @@ pub static TABLE: &[Group] = &[
             flag("max-request-bytes", Uint(|c| &mut c.max_request_bytes), "1572864",
                 "maximum size of a request in bytes; requests above 10 MiB delay all other writes"),
             flag("max-client-memory-bytes", Uint(|c| &mut c.max_client_memory_bytes), "0",
-                "maximum memory for requests in progress and for responses that clients have not read; 0 means an eighth of \
-                 the memory, at most 512 MiB; it must hold four times --max-request-bytes plus 1 MiB, and at least 5 MiB"),
+                "maximum memory for requests in progress and for responses that clients have not read; 0 means a quarter of \
+                 the memory limit (an eighth if that is below 512 MiB), but at most 512 MiB; it must hold four times \
+                 --max-request-bytes plus 1 MiB, and at least 5 MiB"),
             flag("client-threads", Uint(|c| &mut c.client_threads), "0",
                 "number of threads that serve clients; the threads for lists and disk reads follow it; 0 means one for each \
                  core, at most 8"),

@@ -17,8 +17,10 @@ use mimalloc as _;
 
 use crate::actor::{Permit, gate::Reservations};
 
-/// By default, clients get an eighth of the limit, but not more than this.
+/// The most memory that clients get by default.
 const CLIENT_MEMORY_MAX: u64 = 512 << 20;
+/// From this limit on, clients get a quarter of it. Below, they get an eighth, because the member needs the rest.
+const CLIENT_QUARTER_LIMIT: u64 = 512 << 20;
 /// From this limit on, buffers have their usual sizes.
 const FULL_BUFFERS_LIMIT: u64 = 1 << 30;
 /// Below this limit, buffers shrink no further, because they must hold a few requests.
@@ -50,7 +52,7 @@ pub fn buffer_bytes(usual_bytes: usize) -> usize {
 /// Returns the limit for what is held for clients. `configured` is the value of `--max-client-memory-bytes`; 0 means
 /// the default.
 pub fn client_memory_max(configured: u64) -> usize {
-    let bytes = if configured > 0 { configured } else { (LIMITS.lowest() / 8).min(CLIENT_MEMORY_MAX) };
+    let bytes = if configured > 0 { configured } else { LIMITS.client_bytes() };
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
@@ -218,6 +220,11 @@ impl Limits {
         usual_bytes * self.lowest().clamp(SMALLEST_BUFFERS_LIMIT, FULL_BUFFERS_LIMIT) / FULL_BUFFERS_LIMIT
     }
 
+    fn client_bytes(&self) -> u64 {
+        let divisor = if self.lowest() >= CLIENT_QUARTER_LIMIT { 4 } else { 8 };
+        (self.lowest() / divisor).min(CLIENT_MEMORY_MAX)
+    }
+
     /// Without a cgroup, other programs probably need the memory, too.
     fn value_cache_bytes(&self) -> u64 {
         let max = if self.cgroup.is_some() { 1 << 30 } else { 256 << 20 };
@@ -320,8 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn default_depends_on_the_memory() {
+    fn clients_get_a_quarter_from_512_mib_on() {
+        let mib = |limit: u64| Limits { machine: 64 << 30, cgroup: Some(limit << 20) }.client_bytes() >> 20;
+        assert_eq!([128, 256, 512, 1_024, 8_192].map(mib), [16, 32, 128, 256, 512]);
         assert_eq!(client_memory_max(5), 5);
-        assert!((1 << 20..=512 << 20).contains(&client_memory_max(0)), "{}", client_memory_max(0));
     }
 }

@@ -26,7 +26,7 @@ mod leases;
 mod links;
 mod load;
 mod locks;
-mod members;
+pub(crate) mod members;
 mod membership;
 #[cfg(feature = "all-tests")]
 mod mixed_clusters;
@@ -67,7 +67,7 @@ fn rounds() -> usize {
 /// mostly wait, so three of them fit on two cores.
 static RUNNING_TESTS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(3);
 
-fn run<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
+pub(crate) fn run<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let _permit = RUNNING_TESTS.acquire().await.expect("the semaphore is never closed");

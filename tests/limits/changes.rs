@@ -59,7 +59,7 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
     let answer = tool("limit gate proposals slots=2000 bytes=32MiB");
     assert_has(
         &answer,
-        &["slots is 2000 (was 4000)", "bytes is 32 MiB (was 3 MiB)", "Set on n1, n2.", "Cannot ask member n0: "],
+        &["slots is 2000 (was 4000)", "bytes is 32 MiB (was 8 MiB)", "Set on n1, n2.", "Cannot ask member n0: "],
     );
     tool("limit gate proposals slots=3000 --member=n2");
     assert_has(&error_of(&members[1], "limit gate proposals slots=1 --member=n0"), &["cannot ask member n0"]);
@@ -189,7 +189,7 @@ fn a_file_beside_flags_is_overridden_by_stored_values_unless_these_are_ignored()
     run_successfully(&server, "limit gate proposals slots=2");
     write("gates: {proposals: {slots: 3}}");
     kill_process(Pid::from_raw(server.pid() as i32).expect("a process id"), Signal::HUP).expect("the process runs");
-    let expected = json!({ "slots": 2, "bytes": 3 << 20 });
+    let expected = json!({ "slots": 2, "bytes": 8 << 20 });
     eventually("the new file", || gate_limits(&server) == expected);
 
     for (flag, expected) in [("--ignore-stored-limits", 3), ("--ignore-stored-limits=false", 2)] {

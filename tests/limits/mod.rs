@@ -4,6 +4,7 @@ mod budgets;
 mod causes;
 mod changes;
 pub(crate) mod knobs;
+mod large_writes;
 pub(crate) mod load;
 #[cfg(feature = "all-tests")]
 mod overload;

@@ -10,6 +10,7 @@ use actd_client::pb::{
     etcdserverpb::{LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
+use bytes::Bytes;
 use common::{
     Client, Server,
     calls::{block_on, delete, get, get_range, keys, put},
@@ -21,6 +22,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::{Request, Status};
 
 use crate::{
+    cluster::{self, members::Cluster, relay::Link},
     monitoring::exam::machine::throttle,
     support::{doctor, run_successfully, start},
 };
@@ -61,6 +63,9 @@ fn is_rejection<T>(result: &Result<T, Status>) -> bool {
 /// answered.
 struct Flood {
     client: Client,
+    /// Replaces `events` in the keys.
+    resource: &'static str,
+    value: Bytes,
     per_second: u32,
     deadline: Option<Duration>,
     calls: Vec<JoinHandle<Result<(), Status>>>,
@@ -68,7 +73,18 @@ struct Flood {
 
 impl Flood {
     fn new(client: &Client, per_second: u32, deadline: Option<Duration>) -> Self {
-        Self { client: client.clone(), per_second, deadline, calls: Vec::new() }
+        Self {
+            client: client.clone(),
+            resource: "events",
+            value: Bytes::new(),
+            per_second,
+            deadline,
+            calls: Vec::new(),
+        }
+    }
+
+    fn with_values(self, resource: &'static str, value_bytes: usize) -> Self {
+        Self { resource, value: vec![0; value_bytes].into(), ..self }
     }
 
     /// Sends puts while `other` runs, and returns its result.
@@ -77,7 +93,8 @@ impl Flood {
         let send = async {
             loop {
                 ticks.tick().await;
-                let mut request = Request::new(put(format!("/registry/events/{}", self.calls.len()), ""));
+                let key = format!("/registry/{}/{}", self.resource, self.calls.len());
+                let mut request = Request::new(put(key, self.value.clone()));
                 self.deadline.into_iter().for_each(|deadline| request.set_timeout(deadline));
                 let mut client = self.client.clone();
                 self.calls.push(tokio::spawn(async move { client.kv.put(request).await.map(drop) }));
@@ -297,6 +314,72 @@ fn a_disk_that_is_too_slow_for_some_deadlines_causes_no_rejection() {
         let rejected = results.iter().filter(|result| is_rejection(result)).count();
         let failed = results.iter().filter(|result| result.is_err()).count();
         assert!(failed > results.len() / 10 && rejected < results.len() / 50, "{failed} failed, {rejected} rejected");
+    });
+}
+
+#[test]
+#[ignore = "needs cc, and an idle machine"]
+fn a_disk_that_is_too_slow_for_nearly_all_deadlines_causes_no_rejection() {
+    let mut server = start(&[]);
+    server.terminate();
+    let _sync_time = SyncTime::preload(&mut server, Duration::from_millis(300));
+    server.restart();
+    block_on(async {
+        // Each put needs 300 to 600 ms. Rejections would use up the retries of a client before the disk has recovered.
+        let mut flood = Flood::new(&Client::connect(&server).await, 200, Some(Duration::from_millis(330)));
+        flood.for_seconds(4).await;
+        let results = flood.results().await;
+        let rejected = results.iter().filter(|result| is_rejection(result)).count();
+        let failed = results.iter().filter(|result| result.is_err()).count();
+        assert!(
+            failed > results.len() * 8 / 10 && rejected < results.len() / 50,
+            "{failed} failed, {rejected} rejected"
+        );
+    });
+}
+
+/// Starts a cluster whose leader sends at most 6 MB a second to each follower. Also returns a client of the leader.
+async fn start_with_thin_links(gate_bytes: &str) -> (Cluster, Client) {
+    let cluster = Cluster::start(3, &[]).await;
+    let leader = &cluster.members[cluster.wait_for_leader().await];
+    let mut tool = Command::new(common::actdctl());
+    tool.args(["--endpoints", &leader.endpoint(), "limit", "gate", "proposals", &format!("bytes={gate_bytes}")]);
+    common::run_with_input(&mut tool, "").expect("the limit is set");
+    for follower_id in cluster.ids() {
+        // The relay forwards up to 64 KiB at a time.
+        cluster.network.set_link(leader.id, follower_id, Link { delay: Duration::from_millis(10), ..Link::default() });
+    }
+    let client = leader.client();
+    (cluster, client)
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn small_writes_succeed_while_large_ones_overload_the_links() {
+    cluster::run(|| async {
+        let (_cluster, client) = start_with_thin_links("1MiB").await;
+        let mut large = Flood::new(&client, 45, Some(2 * DEADLINE)).with_values("secrets", 200_000);
+        let mut small = Flood::new(&client, 60, Some(2 * DEADLINE)).with_values("leases", 100);
+        large.beside(small.for_seconds(8)).await;
+        assert!(large.results().await.iter().any(Result::is_err), "the links are overloaded");
+        assert_eq!(small.results().await.iter().filter(|result| result.is_err()).count(), 0);
+    });
+}
+
+#[test]
+#[ignore = "needs an idle machine"]
+fn writes_that_queue_on_an_overloaded_link_are_shed() {
+    cluster::run(|| async {
+        // The link needs over a second for what the gate admits. So without load shedding, all puts would be too late.
+        let (_cluster, client) = start_with_thin_links("8MiB").await;
+        let mut flood = Flood::new(&client, 500, Some(DEADLINE / 2)).with_values("events", 20_000);
+        flood.for_seconds(4).await;
+        let first = flood.calls.len();
+        flood.for_seconds(6).await;
+        let results = flood.results().await;
+        let answered = results[first..].iter().filter(|result| result.is_ok()).count();
+        println!("{} sent, {answered} answered", results.len() - first);
+        assert!(answered > (results.len() - first) / 10);
     });
 }
 

@@ -198,10 +198,10 @@ impl World {
             assert!(now() < end, "disk or memory do not return after a compaction: {kept}");
             self.run_for(ms(700));
         }
-        // A member holds a permit for its own read once a second, and that of a lost proposal until its timeout.
+        // A member holds a permit for its own read once a second, and that of a lost proposal until 3 s after its timeout.
         for machine in self.find(|machine| machine.node().is_some()) {
             let timeout = self.machines[machine].node().map_or(secs(0), |node| node.local.settings().request_timeout);
-            self.run_until(timeout + secs(1), |world| busy_gate(&world.machines[machine]).is_none());
+            self.run_until(timeout + secs(4), |world| busy_gate(&world.machines[machine]).is_none());
             assert_eq!(busy_gate(&self.machines[machine]), None, "m{machine} keeps permits of a gate");
         }
         // Only a checkpoint truncates the log, and not for 30 s after a snapshot was sent.

@@ -1,11 +1,11 @@
 //! The queue of a [`super::Gate`]: decides whose request is admitted next.
 //!
-//! Each request has an owner. Owners get equal shares of the work, or shares in proportion to their weights, however
-//! many requests they send: the owner that has used the smallest share is next. An owner that had no requests for a
-//! while does not save up its share. Within an owner, the prefixes take turns, and so do the connections of each
-//! prefix. Requests with the same prefix and connection keep their order. Prefixes matter for Kubernetes, all of whose
-//! requests have one owner. The member's own requests get up to every second admission, so that it can, for example,
-//! revoke leases.
+//! Each request has an owner, a prefix and a connection. The owners take [turns](super::fair_turns) by the cost of their
+//! requests, so they get equal shares of the work, or shares in proportion to their weights. The prefixes of an owner
+//! divide its share in the same way, and so do the connections of a prefix. Requests with the same prefix and
+//! connection keep their order. Prefixes matter for Kubernetes, all of whose requests have one owner: its lease
+//! renewals must not wait behind its large ConfigMaps. The member's own requests get up to every second admission, so
+//! that it can, for example, revoke leases.
 //!
 //! Work that enters a gate again for each of its steps says how many are left ([`Source::steps_left`]). Within a
 //! prefix, the work with the fewest steps then goes first. So what has begun is finished before equal work begins, and
@@ -13,13 +13,9 @@
 //! connection with few requests goes first. Every eighth admission is a plain turn of the connections, so that long
 //! work never starves.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::Bound,
-};
+use std::collections::{BTreeSet, VecDeque};
 
-/// The weight of an owner without a configured one.
-pub(crate) const DEFAULT_WEIGHT: u32 = 100;
+use super::fair_turns::{DEFAULT_WEIGHT, Turns};
 
 /// One of so many admissions does not go to the shortest work.
 const PLAIN_TURN_INTERVAL: u64 = 8;
@@ -40,12 +36,6 @@ pub struct Source {
 }
 
 impl Source {
-    fn is_client(self) -> bool {
-        self.owner != 0
-    }
-}
-
-impl Source {
     /// The member itself.
     pub const MEMBER: Self = Self { owner: 0, weight: DEFAULT_WEIGHT, prefix: 0, connection: 0, steps_left: 0 };
 
@@ -55,6 +45,10 @@ impl Source {
     pub fn ahead_of_clients(self) -> Self {
         Self { owner: self.owner | 1 << 63, weight: 10 * DEFAULT_WEIGHT, ..self }
     }
+
+    fn is_client(self) -> bool {
+        self.owner != 0
+    }
 }
 
 #[derive(Debug)]
@@ -63,32 +57,19 @@ pub(crate) struct FairQueue<T> {
     own: VecDeque<T>,
     /// Whether a request of the member itself comes before those of clients. True after a client was admitted.
     is_own_next: bool,
-    /// All owners with waiting requests, and some whose requests were all admitted.
-    owners: BTreeMap<u64, Owner<T>>,
-    /// Contains `(used_share, id)` for each owner with waiting requests. The first one is next.
-    order: BTreeSet<(u64, u64)>,
-    /// The share that the last admitted owner had used. Owners that return start with this value.
-    used_share: u64,
-    len: usize,
+    owners: Turns<Owner<T>>,
 }
 
-#[derive(Debug)]
-struct Owner<T> {
-    /// The cost of all admitted requests, divided by the owner's weight.
-    used_share: u64,
-    weight: u32,
-    by_prefix: RoundRobin<Prefix<T>>,
-    len: usize,
-}
+/// The requests of an owner, by their prefixes.
+type Owner<T> = Turns<Prefix<T>>;
 
 #[derive(Debug)]
 struct Prefix<T> {
-    by_connection: RoundRobin<VecDeque<Waiting<T>>>,
+    connections: Turns<VecDeque<Waiting<T>>>,
     /// The requests that have steps.
     shortest_first: BTreeSet<Place>,
     arrivals: u64,
     admissions: u64,
-    len: usize,
 }
 
 /// Sorts the requests of a prefix.
@@ -108,169 +89,39 @@ struct Waiting<T> {
     request: T,
 }
 
-/// Queues that take turns. None of them is empty.
-#[derive(Debug)]
-struct RoundRobin<Q> {
-    queues: BTreeMap<u64, Q>,
-    /// The queue whose request was admitted last. The one with the next greater id follows.
-    last: u64,
-}
-
-impl<Q> RoundRobin<Q> {
-    fn new() -> Self {
-        Self { queues: BTreeMap::new(), last: 0 }
-    }
-
-    fn next(&self) -> Option<(u64, &Q)> {
-        let mut later = self.queues.range((Bound::Excluded(self.last), Bound::Unbounded));
-        later.next().or_else(|| self.queues.first_key_value()).map(|(id, queue)| (*id, queue))
-    }
-
-    /// Takes a request from the next queue. `take` also returns whether the queue is empty now.
-    fn pop<R>(&mut self, is_admitted: bool, take: impl FnOnce(&mut Q) -> Option<(R, bool)>) -> Option<R> {
-        let (id, _) = self.next()?;
-        let (request, is_empty) = take(self.queues.get_mut(&id)?)?;
-        if is_empty {
-            self.queues.remove(&id);
-        }
-        if is_admitted {
-            self.last = id;
-        }
-        Some(request)
-    }
-}
-
-impl<T> Prefix<T> {
-    fn new() -> Self {
-        Self { by_connection: RoundRobin::new(), shortest_first: BTreeSet::new(), arrivals: 0, admissions: 0, len: 0 }
-    }
-
-    fn push(&mut self, source: Source, cost: u64, request: T) {
-        let Source { steps_left, connection, .. } = source;
-        let requests = self.by_connection.queues.entry(connection).or_default();
-        let place = Place { steps_left, earlier_requests: requests.len(), arrival: self.arrivals, connection };
-        requests.push_back(Waiting { place, cost, request });
-        if steps_left > 0 {
-            self.shortest_first.insert(place);
-        }
-        self.arrivals += 1;
-        self.len += 1;
-    }
-
-    /// Returns the connection and the position of the shortest work, unless a plain turn is next.
-    fn shortest(&self) -> Option<(u64, usize)> {
-        let is_plain_turn = (self.admissions + 1).is_multiple_of(PLAIN_TURN_INTERVAL);
-        let place = self.shortest_first.first().filter(|_| !is_plain_turn)?;
-        let requests = self.by_connection.queues.get(&place.connection)?;
-        Some((place.connection, requests.partition_point(|waiting| waiting.place.arrival < place.arrival)))
-    }
-
-    fn next(&self) -> Option<&Waiting<T>> {
-        match self.shortest() {
-            Some((connection, position)) => self.by_connection.queues.get(&connection)?.get(position),
-            None => self.by_connection.next()?.1.front(),
-        }
-    }
-
-    fn pop(&mut self, is_admitted: bool) -> Option<Waiting<T>> {
-        let waiting = match self.shortest() {
-            Some((connection, position)) => {
-                let requests = self.by_connection.queues.get_mut(&connection)?;
-                let waiting = requests.remove(position)?;
-                if requests.is_empty() {
-                    self.by_connection.queues.remove(&connection);
-                }
-                waiting
-            }
-            None => self.by_connection.pop(is_admitted, |queue| Some((queue.pop_front()?, queue.is_empty())))?,
-        };
-        self.shortest_first.remove(&waiting.place);
-        self.admissions += u64::from(is_admitted);
-        self.len -= 1;
-        Some(waiting)
-    }
-
-    fn remove_cancelled(&mut self, is_cancelled: impl Fn(&T) -> bool) {
-        self.by_connection.queues.retain(|_, requests| {
-            requests.retain(|waiting| {
-                let must_go = is_cancelled(&waiting.request);
-                if must_go {
-                    self.shortest_first.remove(&waiting.place);
-                }
-                !must_go
-            });
-            !requests.is_empty()
-        });
-        self.len = self.by_connection.queues.values().map(VecDeque::len).sum();
-    }
-}
-
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self {
-            own: VecDeque::new(),
-            is_own_next: false,
-            owners: BTreeMap::new(),
-            order: BTreeSet::new(),
-            used_share: 0,
-            len: 0,
-        }
-    }
-}
-
-impl<T> Owner<T> {
-    /// Returns whether the owner has `share` waiting requests, and `prefix` has at least an equal part of them.
-    fn has_filled(&self, share: usize, prefix: u64) -> bool {
-        let waiting = self.by_prefix.queues.get(&prefix).map_or(0, |prefix| prefix.len);
-        let prefixes = self.by_prefix.queues.len() + usize::from(waiting == 0);
-        // An owner can invent any number of prefixes, so limit it to twice its share in total.
-        self.len >= share && (waiting >= share / prefixes || self.len >= share.saturating_mul(2))
-    }
-
-    fn use_share(&mut self, cost: u64) {
-        self.used_share += cost * u64::from(DEFAULT_WEIGHT) / u64::from(self.weight.max(1));
+        Self { own: VecDeque::new(), is_own_next: false, owners: Turns::default() }
     }
 }
 
 impl<T> FairQueue<T> {
-    #[cfg(test)]
     fn len(&self) -> usize {
-        self.len
+        self.own.len() + self.owners.len()
     }
 
     /// Returns whether this owner must not add another request to a queue that has room for `max`. A full queue still
     /// accepts requests of owners and prefixes that use less than an equal share of it.
     pub(crate) fn is_full_for(&self, source: Source, max: usize) -> bool {
-        let owner = self.owners.get(&source.owner).filter(|owner| owner.len > 0);
-        let share = max / (self.order.len() + usize::from(owner.is_none()));
-        let has_filled_share = || owner.map_or(share == 0, |owner| owner.has_filled(share, source.prefix));
-        source.is_client() && self.len >= max && has_filled_share()
+        if !source.is_client() || self.len() < max {
+            return false;
+        }
+        let Some(owner) = self.owners.get(source.owner) else { return self.owners.queue_count() >= max };
+        let share = max / self.owners.queue_count();
+        let of_prefix = owner.get(source.prefix).map_or(0, |prefix| prefix.connections.len());
+        let prefix_count = owner.queue_count() + usize::from(of_prefix == 0);
+        let has_prefix_filled_share = of_prefix >= share / prefix_count;
+        // An owner can invent any number of prefixes, so limit it to twice its share in total.
+        owner.len() >= share && (has_prefix_filled_share || owner.len() >= share.saturating_mul(2))
     }
 
     /// Adds a request. `cost` is any measure of its work, the same for all requests.
     pub(crate) fn push(&mut self, source: Source, cost: u64, request: T) {
-        self.len += 1;
         if !source.is_client() {
             return self.own.push_back(request);
         }
-        let start = self.used_share;
-        let owner = self.owners.entry(source.owner).or_insert_with(|| Owner {
-            used_share: start,
-            weight: source.weight,
-            by_prefix: RoundRobin::new(),
-            len: 0,
-        });
-        owner.weight = source.weight;
-        if owner.len == 0 {
-            owner.used_share = owner.used_share.max(start);
-            self.order.insert((owner.used_share, source.owner));
-        }
-        owner.len += 1;
-        owner.by_prefix.queues.entry(source.prefix).or_insert_with(Prefix::new).push(source, cost, request);
-    }
-
-    fn is_own_turn(&self) -> bool {
-        !self.own.is_empty() && (self.is_own_next || self.order.is_empty())
+        let owner = self.owners.push_to(source.owner, source.weight);
+        owner.push_to(source.prefix, DEFAULT_WEIGHT).push(source, cost, request);
     }
 
     /// Returns the request that is admitted next.
@@ -278,70 +129,123 @@ impl<T> FairQueue<T> {
         if self.is_own_turn() {
             return self.own.front();
         }
-        let (_, owner_id) = self.order.first()?;
-        let (_, prefix) = self.owners.get(owner_id)?.by_prefix.next()?;
-        prefix.next().map(|waiting| &waiting.request)
+        self.next_of_clients().map(|waiting| &waiting.request)
     }
 
     /// Removes the request that [`Self::next`] returns. If the request is not admitted, for example because its caller
-    /// was cancelled, its owner keeps its turn.
+    /// was cancelled, nobody is charged for it.
     pub(crate) fn pop(&mut self, is_admitted: bool) -> Option<T> {
         if self.is_own_turn() {
             self.is_own_next &= !is_admitted;
-            self.len -= 1;
             return self.own.pop_front();
         }
-        let (used_share, id) = *self.order.first()?;
-        let owner = self.owners.get_mut(&id)?;
-        let Waiting { cost, request, .. } =
-            owner.by_prefix.pop(is_admitted, |prefix| Some((prefix.pop(is_admitted)?, prefix.len == 0)))?;
-        owner.len -= 1;
-        self.len -= 1;
-        self.order.pop_first();
+        let cost = self.next_of_clients()?.cost;
+        let owner_id = self.owners.next_id()?;
         if is_admitted {
             self.is_own_next = true;
-            self.used_share = used_share;
-            owner.use_share(cost);
+            self.owners.charge(owner_id, cost);
         }
-        if owner.len > 0 {
-            self.order.insert((owner.used_share, id));
-        }
-        self.forget_idle_owners();
-        Some(request)
+        self.owners.pop_from(owner_id, |owner| {
+            let prefix_id = owner.next_id()?;
+            if is_admitted {
+                owner.charge(prefix_id, cost);
+            }
+            owner.pop_from(prefix_id, |prefix| prefix.pop(is_admitted, cost))
+        })
     }
 
     /// Removes all requests for which `is_cancelled` returns true. Returns their number.
     pub(crate) fn remove_cancelled(&mut self, is_cancelled: impl Fn(&T) -> bool) -> usize {
-        let before = self.len;
+        let before = self.len();
         self.own.retain(|request| !is_cancelled(request));
-        self.len = self.own.len();
-        for (id, owner) in &mut self.owners {
-            owner.by_prefix.queues.retain(|_, prefix| {
+        self.owners.remove_from_all(|owner| {
+            owner.remove_from_all(|prefix| {
                 prefix.remove_cancelled(&is_cancelled);
-                prefix.len > 0
+                prefix.connections.len()
             });
-            let len = owner.by_prefix.queues.values().map(|prefix| prefix.len).sum();
-            if owner.len > 0 && len == 0 {
-                self.order.remove(&(owner.used_share, *id));
-            }
-            owner.len = len;
-            self.len += len;
-        }
-        before - self.len
+            owner.len()
+        });
+        before - self.len()
     }
 
-    /// Forgets how much owners without waiting requests have used, if there are many of them. Does so only now and
-    /// then, because it visits all owners.
-    fn forget_idle_owners(&mut self) {
-        const IDLE_OWNERS_MAX: usize = 64;
-        if self.owners.len() > 2 * self.order.len() + IDLE_OWNERS_MAX {
-            self.owners.retain(|_, owner| owner.len > 0);
+    fn is_own_turn(&self) -> bool {
+        !self.own.is_empty() && (self.is_own_next || self.owners.len() == 0)
+    }
+
+    fn next_of_clients(&self) -> Option<&Waiting<T>> {
+        let owner = self.owners.get(self.owners.next_id()?)?;
+        owner.get(owner.next_id()?)?.next()
+    }
+}
+
+impl<T> Default for Prefix<T> {
+    fn default() -> Self {
+        Self { connections: Turns::default(), shortest_first: BTreeSet::new(), arrivals: 0, admissions: 0 }
+    }
+}
+
+impl<T> Prefix<T> {
+    fn push(&mut self, source: Source, cost: u64, request: T) {
+        let Source { steps_left, connection, .. } = source;
+        let requests = self.connections.push_to(connection, DEFAULT_WEIGHT);
+        let place = Place { steps_left, earlier_requests: requests.len(), arrival: self.arrivals, connection };
+        requests.push_back(Waiting { place, cost, request });
+        if steps_left > 0 {
+            self.shortest_first.insert(place);
         }
+        self.arrivals += 1;
+    }
+
+    /// Returns the connection and the position of the shortest work, unless a plain turn is next.
+    fn shortest(&self) -> Option<(u64, usize)> {
+        let is_plain_turn = (self.admissions + 1).is_multiple_of(PLAIN_TURN_INTERVAL);
+        let place = self.shortest_first.first().filter(|_| !is_plain_turn)?;
+        let requests = self.connections.get(place.connection)?;
+        Some((place.connection, requests.partition_point(|waiting| waiting.place.arrival < place.arrival)))
+    }
+
+    fn next(&self) -> Option<&Waiting<T>> {
+        match self.shortest() {
+            Some((connection, position)) => self.connections.get(connection)?.get(position),
+            None => self.connections.get(self.connections.next_id()?)?.front(),
+        }
+    }
+
+    /// Removes the request that [`Self::next`] returns. `cost` is the cost of this request.
+    fn pop(&mut self, is_admitted: bool, cost: u64) -> Option<T> {
+        let waiting = match self.shortest() {
+            Some((connection, position)) => self.connections.pop_from(connection, |requests| requests.remove(position)),
+            None => {
+                let connection = self.connections.next_id()?;
+                if is_admitted {
+                    self.connections.charge(connection, cost);
+                }
+                self.connections.pop_from(connection, VecDeque::pop_front)
+            }
+        }?;
+        self.shortest_first.remove(&waiting.place);
+        self.admissions += u64::from(is_admitted);
+        Some(waiting.request)
+    }
+
+    fn remove_cancelled(&mut self, is_cancelled: impl Fn(&T) -> bool) {
+        self.connections.remove_from_all(|requests| {
+            requests.retain(|waiting| {
+                let must_go = is_cancelled(&waiting.request);
+                if must_go {
+                    self.shortest_first.remove(&waiting.place);
+                }
+                !must_go
+            });
+            requests.len()
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     fn source(owner: u64, connection: u64) -> Source {
@@ -429,6 +333,16 @@ mod tests {
     }
 
     #[test]
+    fn small_requests_pass_the_large_ones_of_another_prefix_or_connection() {
+        for small in [Source { prefix: 1, ..source(1, 0) }, source(1, 1)] {
+            let mut queue = FairQueue::default();
+            (0..3).for_each(|_| queue.push(source(1, 0), 10, 'L'));
+            (0..20).for_each(|_| queue.push(small, 1, 's'));
+            assert_eq!(admit_all(&mut queue).iter().collect::<String>(), "LssssssssssLssssssssssL", "{small:?}");
+        }
+    }
+
+    #[test]
     fn a_prefix_that_fills_the_queue_leaves_room_for_others_up_to_a_limit() {
         let mut queue = FairQueue::default();
         let mut fill = |prefix| {
@@ -511,11 +425,5 @@ mod tests {
         assert_eq!(queue.pop(false), Some('a'));
         assert_eq!((queue.next(), queue.len()), (Some(&'b'), 2));
         assert_eq!(admit_all(&mut queue), ['b', 'd']);
-        // Owners without requests are forgotten sooner or later.
-        for owner in 1..1_000 {
-            queue.push(source(owner, 0), 1, 'x');
-            queue.pop(true);
-        }
-        assert!(queue.owners.len() < 100, "{}", queue.owners.len());
     }
 }

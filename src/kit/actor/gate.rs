@@ -35,8 +35,8 @@ use crate::metrics::{AtomicHistogram, SHORT_TIME_BUCKETS};
 /// If this many callers wait at a gate, further ones are refused, unless their owner uses less than an equal share of
 /// the queue.
 pub(super) const WAITING_MAX: usize = 10_000;
-/// The fixed cost that a request's owner is charged, in addition to its size in bytes.
-const REQUEST_COST: u64 = 4 << 10;
+/// The fixed cost of a request, which is added to its size in bytes. Fair shares are measured in this unit.
+pub const REQUEST_COST: u64 = 4 << 10;
 
 #[derive(Clone, Debug)]
 pub struct Gate(Arc<Inner>);
@@ -122,6 +122,11 @@ pub struct Permit {
 impl Permit {
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Takes a second permit of the same size, even if the gate is full. For work that outlives its request.
+    pub fn duplicate(&self) -> Self {
+        self.gate.take(self.bytes)
     }
 
     /// Reduces the permit to `bytes` bytes and releases the rest. Does nothing if the permit has fewer bytes.

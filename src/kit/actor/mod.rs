@@ -21,6 +21,7 @@ mod call_error;
 mod channel;
 pub mod control;
 pub(crate) mod fair_queue;
+mod fair_turns;
 pub mod freezes;
 pub mod gate;
 pub mod jobs;

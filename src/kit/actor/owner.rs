@@ -12,10 +12,7 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    CallError, RateLimits,
-    fair_queue::{DEFAULT_WEIGHT, Source},
-};
+use super::{CallError, RateLimits, fair_queue::Source, fair_turns::DEFAULT_WEIGHT};
 use crate::actor::tuning::OwnerBudget;
 
 #[derive(Clone, Debug)]

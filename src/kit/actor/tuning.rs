@@ -13,7 +13,7 @@ use actd_client::admin::limits::{Kind, format_count_limit, format_size_limit, pa
 use serde::{Deserialize, Serialize};
 
 use super::{
-    fair_queue::DEFAULT_WEIGHT,
+    fair_turns::DEFAULT_WEIGHT,
     knobs::{self, KNOBS},
     placement::{ACTORS, MailboxLimit, kind_of, table_index},
 };

@@ -32,7 +32,7 @@
 //! | knob `unsynced_bytes` of `wal`: log writes in flight | 64 MiB | `kit/actor/knobs.rs` |
 //! | knob `unacknowledged_bytes` of `peer`: entries in flight to a member | unlimited | `kit/actor/knobs.rs` |
 //! | mailbox | 38,192 messages, 192 MiB | `server/lifecycle/start/wiring.rs` |
-//! | gate `proposals` (knob `slots`, knob `bytes`) | 4,000 writes, 3 MiB of work | `server/admission/gates.rs` |
+//! | gate `proposals` (knob `slots`, knob `bytes`) | 4,000 writes, 8 MiB of work | `server/admission/gates.rs` |
 //! | gate `urgent_proposals` | 6,000 proposals, 64 MiB\* | `server/admission/gates.rs` |
 //! | gate `reads` | 20,000 reads | `server/admission/gates.rs` |
 //! | gate `peer_messages` | 8,192 messages, 64 MiB\* | `server/lifecycle/actors/peers.rs` |

@@ -25,13 +25,20 @@
 //! request ids can recur after a restart. After a loss, the sender repeats its pending messages with their numbers, and
 //! the leader of that term appends each number once (see `forwarded`). Nothing is repeated to a leader that has not
 //! announced this rule. Membership changes, and requests whose caller has stopped waiting, are never repeated.
+//!
+//! **A proposal that times out keeps its place at the gate** while its entry is probably still on its way. Otherwise
+//! large writes that are admitted just before their deadlines would queue without a limit on a slow link, and all small
+//! writes would wait behind them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::{
+    actor::Permit,
+    sim::{self, Bug},
+};
 use actd_store::request::{Error, Ticket};
 use raft::eraftpb as rs;
 
@@ -39,6 +46,9 @@ use super::{
     Answer, NOT_LEADER, Proposal, convert,
     forwarded::{AppendedNumbers, ForwardedRequests},
 };
+
+/// An overdue proposal keeps its permit for at most this time, because a leader may drop a proposal without a word.
+const OVERDUE_TIME_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Proposals {
@@ -49,6 +59,9 @@ pub(crate) struct Proposals {
     queued: VecDeque<Proposal>,
     /// Proposals that were passed to raft-rs but are not committed yet, by request id.
     pending: BTreeMap<u64, PendingProposal>,
+    /// Proposals whose callers got a timeout while they were pending, by request id. They are forgotten when they are
+    /// committed, or when they may have been lost.
+    overdue: BTreeMap<u64, OverdueProposal>,
     /// Proposals of other members that were not passed to raft-rs yet.
     forwarded: ForwardedRequests,
     /// The term of the newest committed entry.
@@ -57,6 +70,8 @@ pub(crate) struct Proposals {
     last_number: u64,
     /// Set if the `MsgPropose` messages up to this number may not have reached the leader, and must be repeated.
     lost_number: Option<u64>,
+    /// The last value of `lost_number`, which stays when the messages have been repeated.
+    last_lost_number: u64,
     /// The tick at which lost messages were last repeated. They are repeated at most once per tick: a full send queue
     /// also counts as a loss, so an immediate repeat could be lost again and again.
     repeat_tick: u64,
@@ -71,6 +86,11 @@ struct PendingProposal {
     number: u64,
     /// Set if the proposal may have been lost with its leader. It then times out at this tick.
     timeout_tick: Option<u64>,
+}
+
+struct OverdueProposal {
+    _permit: Permit,
+    until: Instant,
 }
 
 impl PendingProposal {
@@ -216,6 +236,8 @@ impl Proposals {
     /// proposals.
     pub(crate) fn on_message_lost(&mut self) {
         self.lost_number = Some(self.last_number);
+        self.last_lost_number = self.last_number;
+        self.overdue.clear();
     }
 
     /// Returns the `MsgPropose` messages that may have been lost and must be sent again to the leader of `term`, the
@@ -266,10 +288,11 @@ impl Proposals {
     /// Returns the ticket of a committed entry if a client of this member has proposed the entry.
     pub(crate) fn take_ticket(&mut self, entry: &rs::Entry) -> Option<Ticket> {
         // No client waits here, so there is no need to decode the entry's request id.
-        if self.pending.is_empty() {
+        if self.pending.is_empty() && self.overdue.is_empty() {
             return None;
         }
         let id = convert::request_id(entry);
+        self.overdue.remove(&id);
         let proposed_data = &self.pending.get(&id)?.proposal.data;
         // Compare the data, too, because an older entry may have the same id: after a restart, ids begin at the current
         // time, and the clock may have been set back. On the leader, the entry and the proposal share one buffer, so
@@ -289,6 +312,7 @@ impl Proposals {
             return;
         }
         self.committed_term = term;
+        self.overdue.clear();
         // Backwards, so that repeated proposals keep their order at the front of the queue.
         for (id, mut pending) in std::mem::take(&mut self.pending).into_iter().rev() {
             if pending.attempt.term >= term {
@@ -323,6 +347,7 @@ impl Proposals {
     /// Called when a snapshot replaces the log. The snapshot may contain the effect of any pending proposal, so none of
     /// them may be repeated.
     pub(crate) fn on_snapshot(&mut self) {
+        self.overdue.clear();
         for pending in self.pending.values_mut() {
             pending.attempt.is_loss_detectable = false;
         }
@@ -335,10 +360,17 @@ impl Proposals {
         // can promise that it has no effect (D-16).
         self.reject_queued(|proposal| proposal.ticket.deadline <= now, &Error::DeadlineExceeded, answers);
 
+        self.overdue.retain(|_, overdue| now < overdue.until);
         let mut expired_ids = Vec::new();
         for (id, pending) in &self.pending {
-            if pending.is_expired(now, tick) {
-                expired_ids.push(*id);
+            if !pending.is_expired(now, tick) {
+                continue;
+            }
+            expired_ids.push(*id);
+            let may_be_lost = pending.timeout_tick.is_some() || pending.number <= self.last_lost_number;
+            if !may_be_lost {
+                let permit = pending.proposal.ticket.reply.permit().duplicate();
+                self.overdue.insert(*id, OverdueProposal { _permit: permit, until: now + OVERDUE_TIME_MAX });
             }
         }
         // Pending proposals may still be committed, so their error does not say whether they take effect (D-17, D-20).
@@ -349,6 +381,7 @@ impl Proposals {
 
     /// Rejects all proposals, because this member stops.
     pub(crate) fn stop(&mut self, answers: &mut Vec<Answer>) {
+        self.overdue.clear();
         for proposal in self.queued.drain(..) {
             answers.push((proposal.ticket.reply, Err(Error::Stopped)));
         }
@@ -499,6 +532,30 @@ mod tests {
         proposals.expire(now + Duration::from_secs(5), 0, &mut answers);
         assert_eq!(errors(answers), [Error::DeadlineExceeded, Error::DeadlineExceeded, Error::Timeout]);
         assert_eq!(proposals.count(), 0);
+    }
+
+    #[test]
+    fn an_overdue_proposal_keeps_its_permit_until_it_is_committed_or_lost() {
+        let now = Instant::now();
+        let ends: [&dyn Fn(&mut Proposals, &rs::Entry); 4] = [
+            &|proposals, entry| assert!(proposals.take_ticket(entry).is_none()),
+            &|proposals, _| proposals.on_message_lost(),
+            &|proposals, _| proposals.on_committed_term(2, 0, &mut Vec::new()),
+            &|proposals, _| proposals.expire(now + OVERDUE_TIME_MAX, 0, &mut Vec::new()),
+        ];
+        for end in ends {
+            let (gate, mut proposals) = (Gate::new("test", 1, 1), Proposals::default());
+            let mut proposal = proposal(1, PutRequest::default(), now);
+            (proposal.ticket.reply, _) = ReplySender::new(0, gate.try_enter(1).unwrap());
+            proposals.queue(proposal);
+            let batch = proposals.next_batch(usize::MAX, ATTEMPT).unwrap();
+            let mut answers = Vec::new();
+            proposals.expire(now, 0, &mut answers);
+            assert_eq!(errors(answers), [Error::Timeout]);
+            assert!(gate.try_enter(1).is_none());
+            end(&mut proposals, &batch.message.entries[0]);
+            assert!(gate.try_enter(1).is_some());
+        }
     }
 
     #[test]

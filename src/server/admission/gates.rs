@@ -14,9 +14,11 @@ use crate::node::Handles;
 /// raft would refuse the proposals of all owners.
 pub(crate) const PROPOSALS_MAX: usize = 4_000;
 /// Limit on the estimated work of the writes in progress, in bytes: the size of their entries, plus the applier's work
-/// for them (see `plan`). The applier needs 10 to 40 ms for this much, which bounds the wait of a new write. The limit
-/// is still high enough for 5 MB of writes a second when an fsync takes 300 ms.
-const PROPOSAL_WORK_BYTES_MAX: usize = 3 << 20;
+/// for them (see `plan`). A quiet client waits behind this much: 25 to 100 ms of the applier's time, or 1.3 s on a link
+/// of 100 Mbit/s with two followers. With less, a slow disk would carry far fewer large values than with etcd.
+const PROPOSAL_WORK_BYTES_MAX: usize = 8 << 20;
+/// A small memory limit lowers that limit, but leaves room for two of the largest writes.
+const PROPOSAL_WORK_BYTES_MIN: usize = 3 << 20;
 /// Limits on urgent proposals, which must not wait behind the writes of clients: checkpoints of leases, and changes of
 /// limits.
 pub(crate) const URGENT_PROPOSALS_MAX: usize = 6_000;
@@ -91,7 +93,8 @@ impl Limits {
             registry.add_gate(&gate);
             gate
         };
-        let proposals = gate("proposals", PROPOSALS_MAX, PROPOSAL_WORK_BYTES_MAX);
+        let proposal_work_bytes = buffer_bytes(PROPOSAL_WORK_BYTES_MAX).max(PROPOSAL_WORK_BYTES_MIN);
+        let proposals = gate("proposals", PROPOSALS_MAX, proposal_work_bytes);
         let long_writes = gate("long_writes", UNLIMITED, buffer_bytes(LONG_WRITE_BYTES_MAX));
         let reader = Reader::new(client_threads);
         registry.add_actor(&reader.stats, || {});

@@ -36,8 +36,9 @@
 //! wait for the actor `reader` and for the memory of their response (`node::read`).
 //!
 //! A **gate** is a semaphore that limits the number or the bytes of calls in progress. An **owner** is the client
-//! identity for which a call is counted. At each gate, owners take turns. A gate with 10,000 waiting calls refuses the
-//! calls of the greediest owner. [`Class`] says which calls are exempt from which step.
+//! identity for which a call is counted. At each gate, owners, their prefixes and their connections take turns by the
+//! cost of their calls. A gate with 10,000 waiting calls refuses the calls of the greediest owner.
+//! [`Class`] says which calls are exempt from which step.
 //!
 //! etcd's own checks of a request, such as its size and the store's quota, are in `node`. The accounting of memory is
 //! in [`actd_kit::memory`] and [`actd_kit::web::clients`].

@@ -15,8 +15,8 @@ use actd_kit::actor::{LARGE_BYTES, Permit};
 use super::{Class, branches, budgets, plan::Plan};
 use crate::node::{Caller, Error, LocalMember};
 
-/// A request of at least this size counts towards the memory of its connection. Its write must not wait until the
-/// connection uses less memory, because the request itself may be what keeps the use high.
+/// A request of at least this size counts towards the memory of its connection, which covers a response of one row. If
+/// such writes also reserved their responses, they would fill the `answers_unread` gate while they wait for the disk.
 const COUNTED_REQUEST_BYTES: usize = 4_000;
 
 /// Returns whether the response to a write is longer than a single row can make it.

@@ -1,15 +1,16 @@
-//! Finds the quiet clients: those that send at most half of their fair share of calls. Load shedding spares them,
-//! because they do not cause the overload, and gates let them go first.
+//! Finds the quiet clients: those that use at most half of their fair share. Load shedding spares them, because they do
+//! not cause the overload, and gates let them go first. Shares are measured in cost, as at the gates, so a write of a
+//! megabyte counts like 250 small ones.
 
 use std::collections::BTreeMap;
 
-use actd_kit::actor::Source;
+use actd_kit::actor::{Source, gate::REQUEST_COST};
 
-/// Counts recent calls in a tree. The root has all calls, and its parts are the owners. The parts of an owner are its
+/// Counts the cost of recent calls in a tree. The root has all calls, and its parts are the owners. The parts of an owner are its
 /// prefixes, and the parts of a prefix are its connections.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
-    calls: u64,
+    cost: u64,
     weight: u64,
     parts: BTreeMap<u64, Shares>,
     /// The sum of the weights of `parts`.
@@ -17,13 +18,13 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Counts a call, and returns whether its owner, its prefix or its connection is quiet: it has sent at most half of
-    /// its fair share. `capacity` is the number of calls that the member has answered in about the same time.
-    pub(super) fn count(&mut self, source: Source, capacity: u64) -> bool {
+    /// Counts a call, and returns whether its owner, its prefix or its connection is quiet: it has used at most half of
+    /// its fair share. `capacity` is the cost of the calls that the member has answered in about the same time.
+    pub(super) fn count(&mut self, source: Source, cost: u64, capacity: u64) -> bool {
         let levels = [(source.owner, u64::from(source.weight)), (source.prefix, 1), (source.connection, 1)];
         let mut is_quiet = false;
         let mut whole = self;
-        whole.calls += 1;
+        whole.cost += cost;
         for (id, weight) in levels {
             let part = whole.parts.entry(id).or_default();
             // Update the part's weight at each call: a new part starts with 0, and an operator can change an owner's
@@ -32,14 +33,14 @@ impl Shares {
             whole.parts_weight -= part.weight;
             whole.parts_weight += weight;
             part.weight = weight;
-            part.calls += 1;
+            part.cost += cost;
 
             // Compute fair shares from the calls that the member can answer. In an overload, a share of all arriving
             // calls could alone exceed that capacity. But use at least a quarter of the arriving calls, so that the
             // quietest clients are still spared while the member answers nothing.
-            let shared_calls = capacity.clamp(whole.calls / 4, whole.calls);
-            // The fair share is `shared_calls * weight / parts_weight`. The comparison avoids this division.
-            if 2 * part.calls * whole.parts_weight <= shared_calls * weight {
+            let shared_cost = capacity.clamp(whole.cost / 4, whole.cost);
+            let fair_share = shared_cost * weight / whole.parts_weight.max(1);
+            if 2 * part.cost <= fair_share {
                 is_quiet = true;
             }
             whole = part;
@@ -47,13 +48,13 @@ impl Shares {
         is_quiet
     }
 
-    /// Halves all counts `times` times, and forgets the parts without calls.
+    /// Halves all counts `times` times, and forgets the parts that have less than one call left.
     pub(super) fn halve(&mut self, times: u32) {
-        self.calls = self.calls.unbounded_shr(times);
+        self.cost = self.cost.unbounded_shr(times);
         for part in self.parts.values_mut() {
             part.halve(times);
         }
-        self.parts.retain(|_, part| part.calls > 0);
+        self.parts.retain(|_, part| part.cost >= REQUEST_COST);
         self.parts_weight = self.parts.values().map(|part| part.weight).sum();
     }
 }
@@ -71,7 +72,7 @@ mod tests {
         let (mut shares, mut are_quiet) = (Shares::default(), [false; N]);
         for _ in 0..100 {
             for ((source, calls), is_quiet) in sources.iter().zip(&mut are_quiet) {
-                (0..*calls).for_each(|_| *is_quiet = shares.count(*source, capacity));
+                (0..*calls).for_each(|_| *is_quiet = shares.count(*source, REQUEST_COST, capacity * REQUEST_COST));
             }
         }
         are_quiet
@@ -86,6 +87,17 @@ mod tests {
         assert_eq!(are_quiet(1_000, [flood]), [false]);
         assert_eq!(are_quiet(0, [flood, (source(2, 1, 2), 1)]), [false, true]);
         assert_eq!(are_quiet(1_000, [flood, (source(2, 1, 2), 15)]), [false, false]);
+    }
+
+    #[test]
+    fn many_small_calls_are_quiet_beside_a_few_large_ones() {
+        let (mut shares, large, small) = (Shares::default(), source(1, 1, 1), source(1, 2, 1));
+        let capacity = 6 << 20;
+        shares.count(large, 1 << 20, capacity);
+        for _ in 0..9 {
+            assert!(!shares.count(large, 1 << 20, capacity));
+            assert!((0..20).all(|_| shares.count(small, REQUEST_COST, capacity)));
+        }
     }
 
     #[test]

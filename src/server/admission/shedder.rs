@@ -8,6 +8,11 @@
 //! **The rule.** The wait of a new call is estimated: its age, plus the calls that wait divided by the answers of the
 //! last second. The call is rejected if that exceeds a third of its timeout, unless its client is quiet ([`Shares`]).
 //!
+//! **Writes in replication** normally do not count as waiting, because they share their fsyncs and round trips. But on
+//! an overloaded link, they do wait for each other. So they count while nearly all slow writes miss their deadlines
+//! with most of the writes already synced here. Misses that wait for this member's disk have no such effect: rejections
+//! would make no fsync faster, and would only use up the retries of clients.
+//!
 //! **The evidence** are calls that have missed their deadlines, although the queue was moving when they were sent, and
 //! has kept moving. A load that fits misses no deadline, and during an election or a stall the queue does not move.
 //! A miss is evidence only against its own owner, because a client can fake one. And it counts only for calls with the
@@ -32,7 +37,7 @@ const STALL_TIME_MIN: Duration = Duration::from_millis(500);
 /// at least `MISSED_PERCENT_MIN` percent of the slow calls, which took more than a third of their timeout.
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
-/// A queue has collapsed if more than this percentage of its slow calls miss their deadlines.
+/// Replication has collapsed if more than this percentage of the slow calls miss their deadlines while it is behind.
 const COLLAPSED_PERCENT_MIN: u64 = 80;
 /// The length of a round of shedding. A round begins when calls miss their deadlines, and again when the expected wait
 /// of a call exceeds two thirds of its timeout.
@@ -50,16 +55,35 @@ pub(super) struct Reading {
     /// Calls in progress that do not delay each other, such as writes that share an fsync. Rejections would not make
     /// them faster.
     pub in_service: u64,
-    /// The number of answered calls since the start.
+    /// Whether most of the calls in service are writes that wait for other members, and not for this member's disk.
+    pub is_replication_behind: bool,
+    /// The number and the cost of the answered calls since the start.
     pub answers: u64,
+    pub answered_cost: u64,
     /// Any number that changes while work gets done, even if it is too late for its callers.
     pub progress: u64,
+}
+
+impl Reading {
+    fn of_empty_queue(now: Instant) -> Self {
+        Self {
+            now,
+            in_progress: 0,
+            in_service: 0,
+            is_replication_behind: false,
+            answers: 0,
+            answered_cost: 0,
+            progress: 0,
+        }
+    }
 }
 
 /// A call that may be shed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Call {
     pub source: Source,
+    /// The call's size in bytes, plus the fixed cost of a request.
+    pub cost: u64,
     /// When its client has sent it.
     pub sent_at: Instant,
     /// The time that the call may take, counted from `sent_at`.
@@ -92,6 +116,8 @@ pub(super) struct Shedder {
     /// The recent calls that were slow, and those of them that have missed their deadlines.
     slow_calls: u64,
     misses: u64,
+    /// The part of `misses` that happened while [`Reading::is_replication_behind`] was true.
+    replication_misses: u64,
     /// The calls against which there is evidence of an overload.
     evidence: Marks,
     /// The calls for which a round of shedding is running.
@@ -101,7 +127,7 @@ pub(super) struct Shedder {
 
 impl Shedder {
     pub(super) fn new(now: Instant) -> Self {
-        let empty_queue = Reading { now, in_progress: 0, in_service: 0, answers: 0, progress: 0 };
+        let empty_queue = Reading::of_empty_queue(now);
         Self {
             progress: 0,
             last_progress: now,
@@ -110,6 +136,7 @@ impl Shedder {
             newer_sample: empty_queue,
             slow_calls: 0,
             misses: 0,
+            replication_misses: 0,
             evidence: Marks::default(),
             rounds: Marks::default(),
             shares: Shares::default(),
@@ -134,6 +161,7 @@ impl Shedder {
             return;
         }
         self.misses += 1;
+        self.replication_misses += u64::from(reading.is_replication_behind);
         debug_assert!(self.misses <= self.slow_calls, "each miss is also counted as a slow call");
         let are_misses_frequent = 100 * self.misses >= MISSED_PERCENT_MIN * self.slow_calls;
         if self.misses >= MISSES_MIN && are_misses_frequent {
@@ -143,18 +171,18 @@ impl Shedder {
     }
 
     /// Notes a new call without a deadline. It is never rejected, but uses the share of its client.
-    pub(super) fn on_call_without_deadline(&mut self, reading: Reading, source: Source) {
+    pub(super) fn on_call_without_deadline(&mut self, reading: Reading, source: Source, cost: u64) {
         self.forget_old_counts(reading);
-        self.shares.count(source, 0);
+        self.shares.count(source, cost, 0);
     }
 
     /// Notes a new call, and returns whether to reject it.
     pub(super) fn must_reject(&mut self, reading: Reading, call: Call) -> bool {
         let now = reading.now;
         self.observe(reading, call.timeout);
-        let answers_per_second = self.answers_per_second(reading);
+        let capacity = self.per_second(reading, |reading| reading.answered_cost);
         // The call is counted before any return, because the shares must include the calls that pass.
-        let is_quiet = self.shares.count(call.source, answers_per_second as u64);
+        let is_quiet = self.shares.count(call.source, call.cost, capacity as u64);
         if is_quiet || !self.evidence.covers(&call, now) {
             return false;
         }
@@ -165,6 +193,7 @@ impl Shedder {
 
         let age = now - call.sent_at;
         let calls_ahead = self.calls_ahead(reading);
+        let answers_per_second = self.per_second(reading, |reading| reading.answers);
         let expected_wait = age + Duration::from_secs_f64(calls_ahead as f64 / answers_per_second);
         // The overload has returned. Begin another round before calls miss their deadlines again.
         if call.exceeds_thirds(expected_wait, 2) {
@@ -182,10 +211,8 @@ impl Shedder {
 
     /// Returns the number of calls for which a new call must wait.
     fn calls_ahead(&self, reading: Reading) -> u64 {
-        // If nearly all slow calls miss their deadlines, count the calls in service as waiting, too. They may be stuck
-        // in a queue that we cannot see, for example on a slow network link. The additional rejections do no harm,
-        // because those calls would fail anyway.
-        let has_collapsed = 100 * self.misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
+        // The writes in service may be stuck in a queue that we cannot see, on a link that is too slow for them.
+        let has_collapsed = 100 * self.replication_misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
         if has_collapsed { reading.in_progress } else { reading.in_progress.saturating_sub(reading.in_service) }
     }
 
@@ -209,11 +236,11 @@ impl Shedder {
         now - self.last_progress > stall_time
     }
 
-    /// Returns the recent rate of answers. It is never 0, so callers can divide by it.
-    fn answers_per_second(&self, reading: Reading) -> f64 {
-        let answers = reading.answers.saturating_sub(self.older_sample.answers);
+    /// Returns the recent rate at which a total has grown. It is never 0, so callers can divide by it.
+    fn per_second(&self, reading: Reading, total: impl Fn(Reading) -> u64) -> f64 {
+        let growth = total(reading).saturating_sub(total(self.older_sample));
         let period = reading.now - self.older_sample.now;
-        answers.max(1) as f64 / period.max(HALF_LIFE).as_secs_f64()
+        growth.max(1) as f64 / period.max(HALF_LIFE).as_secs_f64()
     }
 
     fn forget_old_counts(&mut self, reading: Reading) {
@@ -226,6 +253,7 @@ impl Shedder {
         self.newer_sample = reading;
         self.slow_calls = self.slow_calls.unbounded_shr(half_lives);
         self.misses = self.misses.unbounded_shr(half_lives);
+        self.replication_misses = self.replication_misses.unbounded_shr(half_lives);
         self.shares.halve(half_lives);
         self.evidence.remove_expired(reading.now);
         self.rounds.remove_expired(reading.now);

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{Gate, Knob, ReadKind, Reader, tuning::UNLIMITED};
+use actd_kit::actor::{Gate, Knob, ReadKind, Reader, gate::REQUEST_COST, tuning::UNLIMITED};
 use actd_replica::raft;
 use actd_store::{apply::ViewCell, mvcc::txn};
 
@@ -52,6 +52,7 @@ pub(crate) struct Shedding {
 struct QueueState {
     in_progress: AtomicU64,
     answers: AtomicU64,
+    answered_cost: AtomicU64,
     /// A copy of [`Shedder::has_evidence`].
     is_overloaded: AtomicBool,
     shedder: Mutex<Shedder>,
@@ -61,6 +62,7 @@ struct QueueState {
 pub(crate) struct QueuedCall {
     shedding: Arc<Shedding>,
     queue: Queue,
+    cost: u64,
     /// Set if a missed deadline of this call would be evidence of an overload.
     with_deadline: Option<CallWithDeadline>,
     is_answered: bool,
@@ -80,6 +82,7 @@ impl Shedding {
         let new_queue = |_| QueueState {
             in_progress: 0.into(),
             answers: 0.into(),
+            answered_cost: 0.into(),
             is_overloaded: false.into(),
             shedder: Shedder::new(Instant::now()).into(),
         };
@@ -102,10 +105,11 @@ impl Shedding {
         self.queues[queue as usize].is_overloaded.load(Relaxed) && !self.is_off()
     }
 
-    /// Adds a call to a queue, unless it is shed.
-    pub(crate) fn arrive(self: &Arc<Self>, queue: Queue, caller: &Caller) -> Result<QueuedCall, Error> {
+    /// Adds a call to a queue, unless it is shed. `bytes` is the call's work, as far as it is known.
+    pub(crate) fn arrive(self: &Arc<Self>, queue: Queue, caller: &Caller, bytes: usize) -> Result<QueuedCall, Error> {
+        let cost = REQUEST_COST + bytes as u64;
         let may_be_shed = caller.class.rules().shedding && caller.owner.is_some();
-        let with_deadline = if may_be_shed { self.call_with_deadline(queue, caller) } else { None };
+        let with_deadline = if may_be_shed { self.call_with_deadline(queue, caller, cost) } else { None };
         // For the queues `Gets` and `Writes`, `arrive_early` may have checked this call already. A second check would
         // count the call twice in its client's share.
         let was_checked = caller.has_arrived && matches!(queue, Queue::Gets | Queue::Writes);
@@ -117,11 +121,11 @@ impl Shedding {
                 }
             } else {
                 let source = caller.source();
-                self.with_shedder(queue, |shedder, reading| shedder.on_call_without_deadline(reading, source));
+                self.with_shedder(queue, |shedder, reading| shedder.on_call_without_deadline(reading, source, cost));
             }
         }
         self.queues[queue as usize].in_progress.fetch_add(1, Relaxed);
-        Ok(QueuedCall { shedding: self.clone(), queue, with_deadline, is_answered: false })
+        Ok(QueuedCall { shedding: self.clone(), queue, cost, with_deadline, is_answered: false })
     }
 
     /// Like [`Self::arrive`], for a call whose wait in this queue is over when it starts.
@@ -130,13 +134,13 @@ impl Shedding {
         if caller.waited().is_zero() && !self.is_overloaded(queue) {
             return Ok(());
         }
-        let queued = self.arrive(queue, caller)?;
+        let queued = self.arrive(queue, caller, 0)?;
         queued.finish();
         Ok(())
     }
 
     /// Returns the send time and the timeout by which the shedder judges a call. `None` for a call without a deadline.
-    fn call_with_deadline(&self, queue: Queue, caller: &Caller) -> Option<CallWithDeadline> {
+    fn call_with_deadline(&self, queue: Queue, caller: &Caller, cost: u64) -> Option<CallWithDeadline> {
         let deadline = caller.deadline?;
         let now = Instant::now();
         // `deadline` was computed when the member read the call, so the time until then is the client's full timeout.
@@ -148,7 +152,7 @@ impl Shedding {
             Queue::Writes | Queue::LongWrites => client_timeout.min(caller.waited() + self.request_timeout),
             Queue::Gets | Queue::DiskReads | Queue::Searches | Queue::WholeReads => client_timeout,
         };
-        let call = Call { source: caller.source(), sent_at, timeout };
+        let call = Call { source: caller.source(), cost, sent_at, timeout };
         Some(CallWithDeadline { call, client_deadline: sent_at + client_timeout })
     }
 
@@ -179,7 +183,15 @@ impl Shedding {
             Queue::Writes | Queue::LongWrites => self.view.load().applied_index,
             Queue::DiskReads | Queue::Searches | Queue::WholeReads => self.reader.stats.handled_messages(),
         };
-        Reading { now: Instant::now(), in_progress: state.in_progress.load(Relaxed), in_service, answers, progress }
+        Reading {
+            now: Instant::now(),
+            in_progress: state.in_progress.load(Relaxed),
+            in_service,
+            is_replication_behind: queue == Queue::Writes && self.raft_status.waits_for_replication(),
+            answers,
+            answered_cost: state.answered_cost.load(Relaxed),
+            progress,
+        }
     }
 }
 
@@ -194,18 +206,19 @@ pub(crate) fn arrive_early(
     local: &LocalMember,
     caller: Caller,
     request: KeyRequest<'_>,
+    request_bytes: usize,
 ) -> Result<Option<QueuedCall>, Error> {
-    let (queue, class) = match request {
-        KeyRequest::Range(_) => (Queue::Gets, Class::of_read(request)),
-        KeyRequest::Txn(txn) if txn::is_read_only(txn) => (Queue::Gets, Class::of_read(request)),
+    let (queue, class, bytes) = match request {
+        KeyRequest::Range(_) => (Queue::Gets, Class::of_read(request), 0),
+        KeyRequest::Txn(txn) if txn::is_read_only(txn) => (Queue::Gets, Class::of_read(request), 0),
         // This deletion may release a lock, and is then never shed. That depends on whether its key has a lease, which
         // a caller without the permission must not learn. Only the handler checks permissions, so leave the decision to
         // it.
         _ if class::released_key(request).is_some() => return Ok(None),
-        _ => (Queue::Writes, Class::Ordinary),
+        _ => (Queue::Writes, Class::Ordinary, request_bytes),
     };
     let caller = classify(local, Cow::Owned(caller), Some(request), class);
-    let mut queued = local.limits().shedding.arrive(queue, &caller)?;
+    let mut queued = local.limits().shedding.arrive(queue, &caller, bytes)?;
     // The handler reports whether the call misses its deadline, so this early entry in the queue must not report it.
     queued.with_deadline = None;
     Ok(Some(queued))
@@ -221,7 +234,10 @@ impl QueuedCall {
 impl Drop for QueuedCall {
     fn drop(&mut self) {
         let state = &self.shedding.queues[self.queue as usize];
-        state.answers.fetch_add(self.is_answered.into(), Relaxed);
+        if self.is_answered {
+            state.answers.fetch_add(1, Relaxed);
+            state.answered_cost.fetch_add(self.cost, Relaxed);
+        }
         if let Some(CallWithDeadline { call, client_deadline }) = self.with_deadline {
             let now = Instant::now();
             if call.is_slow(now) {

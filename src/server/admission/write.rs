@@ -135,8 +135,9 @@ pub(crate) async fn admit(
 
     // Step 7: load shedding.
     let long_work_bytes = plan::long_work_bytes(&likely_cost);
+    let work_bytes = stored_bytes + plan.work_bytes(&likely_cost) as usize;
     let queue = if long_work_bytes.is_some() { Queue::LongWrites } else { Queue::Writes };
-    held.queued = Some(limits.shedding.arrive(queue, caller)?);
+    held.queued = Some(limits.shedding.arrive(queue, caller, long_work_bytes.unwrap_or(work_bytes))?);
 
     // Step 8: the gates for values that `ignore_value` copies.
     let deadline = caller.deadline_within(local.settings().request_timeout);
@@ -174,7 +175,6 @@ pub(crate) async fn admit(
 
     // Steps 11 to 13: the gate for proposals, the quotas of prefixes, and disk space. Space is reserved last, so that
     // writes that still wait at a gate do not hold it.
-    let work_bytes = stored_bytes + plan.work_bytes(&likely_cost) as usize;
     let permit = if kind == RequestKind::LimitChange {
         // A change of limits may be what ends an overload. It uses the gate for urgent proposals, so that it reaches
         // the other members even if this member's applier is stuck.

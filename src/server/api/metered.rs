@@ -287,7 +287,7 @@ pub(crate) struct RequestProgress {
 
 impl RequestProgress {
     pub(crate) fn new(client: &Client) -> Self {
-        Self { messages: 0.into(), is_broken: false.into(), upload_millis: 0.into(), memory: client.hold_transfer(0) }
+        Self { messages: 0.into(), is_broken: false.into(), upload_millis: 0.into(), memory: client.hold_request(0) }
     }
 }
 

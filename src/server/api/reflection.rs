@@ -69,7 +69,7 @@ impl Reflection {
             Box::pin(async move {
                 client.wait_for_memory().await;
                 // The library answers in another task. Until then, all streams would find free memory.
-                let _memory = client.hold_transfer(DESCRIPTORS.len() + request.encoded_len());
+                let _memory = client.hold_unread(DESCRIPTORS.len() + request.encoded_len());
                 self.0(request).await
             })
         });

@@ -39,19 +39,21 @@ struct FirstData {
 }
 
 /// Decodes a message, and checks whether its call is shed. Returns `None` if the message is invalid.
-type Decide = fn(&LocalMember, Caller, Bytes) -> Option<Result<Option<QueuedCall>, node::Error>>;
+type Decide = fn(&LocalMember, Caller, &Bytes) -> Option<Result<Option<QueuedCall>, node::Error>>;
 
 fn decision_for(path: &str) -> Option<Decide> {
     Some(match path.strip_prefix("/etcdserverpb.KV/")? {
-        "Put" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Put(&decode(data)?))),
-        "Range" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Range(&decode(data)?))),
-        "Txn" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Txn(&decode(data)?))),
+        "Put" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Put(&decode(data)?), data.len())),
+        "Range" => {
+            |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Range(&decode(data)?), data.len()))
+        }
+        "Txn" => |local, caller, data| Some(arrive_early(local, caller, KeyRequest::Txn(&decode(data)?), data.len())),
         _ => return None,
     })
 }
 
-fn decode<M: Message + Default>(data: Bytes) -> Option<M> {
-    unary::is_one_message(&data, usize::MAX).then(|| M::decode(data.slice(MESSAGE_HEAD_BYTES..)).ok())?
+fn decode<M: Message + Default>(data: &Bytes) -> Option<M> {
+    unary::is_one_message(data, usize::MAX).then(|| M::decode(data.slice(MESSAGE_HEAD_BYTES..)).ok())?
 }
 
 /// The decision about a call that has no task yet.
@@ -88,7 +90,7 @@ impl Handler {
         caller.owner = Some(origin.owner.clone());
         caller.deadline = Some(now + timeout);
         caller.set_waited(waited);
-        if let Ok(queued) = decide(local, caller, data.clone()).unwrap_or(Ok(None)) {
+        if let Ok(queued) = decide(local, caller, &data).unwrap_or(Ok(None)) {
             request.extensions_mut().insert(FirstData { data, has_arrived: queued.is_some() });
             return queued.map(Arrival::Passed);
         }

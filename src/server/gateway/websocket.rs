@@ -130,7 +130,7 @@ async fn serve(socket: Upgraded, connection: &Connection, routes: &Routes, path:
                 _ => continue,
             };
             connection.begin_message();
-            let memory = connection.client().hold_transfer(json.len());
+            let memory = connection.client().hold_request(json.len());
             // Ignore errors of `send`. They mean that the call takes no more requests, but the client may still wait
             // for the response.
             let _ = requests.send(Ok(Frame::data(attach(json, memory)))).await;

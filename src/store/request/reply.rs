@@ -198,6 +198,10 @@ impl<T> ReplySender<T> {
         )
     }
 
+    pub fn permit(&self) -> &Permit {
+        &self.permit
+    }
+
     /// The request counts as canceled when the result is dropped.
     pub fn cancel_on_drop(&mut self) -> CancelOnDrop {
         CancelOnDrop(self.is_canceled.insert(Arc::default()).clone())

@@ -1,11 +1,12 @@
 //! Divides connections and memory between clients, so that no client can use up either.
 //!
 //! **Memory** is held for requests that have arrived, for responses that their clients have not read, and for watches.
-//! When half of the limit is in use, connections that use more than their share get no further responses until they
-//! have read the previous ones. When seven eighths are in use, their large requests are refused. Each address has the
-//! same share, and so has each connection of an address. This is not enough if, for example, a client sends nothing but
-//! headers. So at the limit, the server closes the connection that holds the most memory, of the address that holds the
-//! most. A connection without requests and unread responses never waits, so there is no deadlock.
+//! When half of the limit is in use, a connection whose unread responses exceed its share gets no further ones until it
+//! has read them. Its requests do not count for this, so gets never wait for writes. When seven eighths are in use, the
+//! large requests of a connection are refused if its requests and responses together exceed its share. Each address has
+//! the same share, and so has each connection of an address. This is not enough if, for example, a client sends nothing
+//! but headers. So at the limit, the server closes the connection that holds the most memory, of the address that holds
+//! the most. A connection without unread responses never waits, so there is no deadlock.
 //!
 //! Responses alone do not reach the limit, because large ones wait for memory first. See `unread.rs`.
 //!
@@ -115,11 +116,13 @@ struct State {
     source: Source,
     /// Memory that is held for this connection.
     memory: AtomicUsize,
-    /// The part of `memory` that is released when messages have been handled and responses have been read.
+    /// The part of `memory` that is released when requests have been handled and responses have been read.
     transfers: AtomicUsize,
+    /// The part of `transfers` that is released when responses have been read.
+    responses: AtomicUsize,
     reader: Reader,
-    must_wait: AtomicBool,
-    /// A client that must wait may continue when `transfers` has fallen to this value.
+    /// Set when memory is short and `transfers` exceeds `transfer_share`, until one of the two is no longer true.
+    is_above_share: AtomicBool,
     transfer_share: AtomicUsize,
     may_continue: Notify,
     calls: AtomicUsize,
@@ -264,8 +267,9 @@ impl Clients {
             source,
             memory: 0.into(),
             transfers: 0.into(),
+            responses: 0.into(),
             reader: Reader::default(),
-            must_wait: false.into(),
+            is_above_share: false.into(),
             transfer_share: 0.into(),
             may_continue: Notify::new(),
             calls: 0.into(),
@@ -435,11 +439,13 @@ impl Shared {
             for state in connections.values() {
                 if is_memory_short && has_more_than_share(state) {
                     state.transfer_share.store(transfer_share(state).unwrap_or_default(), SeqCst);
-                    state.must_wait.store(true, SeqCst);
+                    state.is_above_share.store(true, SeqCst);
+                    // The share may have grown beyond the unread responses.
+                    state.wake_unless_waiting();
                 }
-                // Check again: everything may have been released before `must_wait` was set.
+                // Check again: everything may have been released before the flag was set.
                 if !is_memory_short || !has_more_than_share(state) {
-                    state.stop_waiting();
+                    state.return_to_share();
                 }
             }
             self.is_memory_short.store(is_memory_short, SeqCst);
@@ -475,29 +481,47 @@ impl State {
         }
     }
 
-    fn stop_waiting(&self) {
-        if self.must_wait.swap(false, SeqCst) {
+    fn must_wait(&self) -> bool {
+        self.is_above_share.load(SeqCst) && self.responses.load(SeqCst) > self.transfer_share.load(SeqCst)
+    }
+
+    fn wake_unless_waiting(&self) {
+        if !self.must_wait() {
             self.may_continue.notify_waiters();
         }
     }
 
-    fn add(&self, bytes: usize, is_transfer: bool) {
+    fn return_to_share(&self) {
+        if self.is_above_share.swap(false, SeqCst) {
+            self.may_continue.notify_waiters();
+        }
+    }
+
+    fn add(&self, bytes: usize, purpose: Purpose) {
         self.memory.fetch_add(bytes, Relaxed);
-        if is_transfer {
+        if purpose != Purpose::Other {
             self.transfers.fetch_add(bytes, SeqCst);
+        }
+        if purpose == Purpose::Response {
+            self.responses.fetch_add(bytes, SeqCst);
         }
         let shared = &self.clients.0;
         shared.connection_bytes.fetch_add(bytes, SeqCst);
         shared.on_growth();
     }
 
-    fn release(&self, bytes: usize, is_transfer: bool) {
+    fn release(&self, bytes: usize, purpose: Purpose) {
         self.memory.fetch_sub(bytes, Relaxed);
-        if is_transfer {
+        if purpose == Purpose::Response {
+            self.responses.fetch_sub(bytes, SeqCst);
+        }
+        if purpose != Purpose::Other {
             let transfers = self.transfers.fetch_sub(bytes, SeqCst) - bytes;
             // Do not wait until the client has no transfers at all: with many calls at once, that may never happen.
             if transfers <= self.transfer_share.load(SeqCst) {
-                self.stop_waiting();
+                self.return_to_share();
+            } else if self.is_above_share.load(SeqCst) {
+                self.wake_unless_waiting();
             }
         }
         let shared = &self.clients.0;
@@ -555,15 +579,15 @@ impl Client {
         CallInProgress(self.clone())
     }
 
-    /// Returns whether memory is short and this connection uses more than its share.
+    /// Returns whether memory is short and the unread responses of this connection exceed its share.
     pub fn must_wait(&self) -> bool {
-        self.0.must_wait.load(Relaxed)
+        self.0.must_wait()
     }
 
     /// Returns whether a large request of this connection must be refused. The threshold is higher than for responses,
     /// because a request frees its memory without waiting for the client.
     pub fn must_refuse(&self) -> bool {
-        self.must_wait() && self.all().memory_used() >= self.all().memory_max() / 8 * 7
+        self.0.is_above_share.load(Relaxed) && self.all().memory_used() >= self.all().memory_max() / 8 * 7
     }
 
     /// Waits while [`Self::must_wait`] is true. Called before a response is created.
@@ -579,16 +603,21 @@ impl Client {
 
     /// Counts memory for this client until the returned value is dropped.
     pub fn hold(&self, bytes: usize) -> HeldMemory {
-        self.new_held(bytes, false)
+        self.new_held(bytes, Purpose::Other)
     }
 
-    /// Like [`Self::hold`], for messages and responses.
-    pub fn hold_transfer(&self, bytes: usize) -> HeldMemory {
-        self.new_held(bytes, true)
+    /// Like [`Self::hold`], for a request that is being received or handled.
+    pub fn hold_request(&self, bytes: usize) -> HeldMemory {
+        self.new_held(bytes, Purpose::Request)
     }
 
-    fn new_held(&self, bytes: usize, is_transfer: bool) -> HeldMemory {
-        let held = HeldMemory { client: self.clone(), bytes: 0.into(), is_transfer };
+    /// Like [`Self::hold`], for a response that the client has not read yet.
+    pub fn hold_unread(&self, bytes: usize) -> HeldMemory {
+        self.new_held(bytes, Purpose::Response)
+    }
+
+    fn new_held(&self, bytes: usize, purpose: Purpose) -> HeldMemory {
+        let held = HeldMemory { client: self.clone(), bytes: 0.into(), purpose };
         held.resize(bytes);
         held
     }
@@ -617,7 +646,15 @@ impl Drop for CallInProgress {
 pub struct HeldMemory {
     client: Client,
     bytes: AtomicUsize,
-    is_transfer: bool,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Request,
+    Response,
+    /// Memory that may stay for long, such as that of watchers.
+    Other,
 }
 
 impl HeldMemory {
@@ -629,8 +666,8 @@ impl HeldMemory {
         }
         let previous = self.bytes.swap(bytes, Relaxed);
         match bytes.cmp(&previous) {
-            Ordering::Greater => self.client.0.add(bytes - previous, self.is_transfer),
-            Ordering::Less => self.client.0.release(previous - bytes, self.is_transfer),
+            Ordering::Greater => self.client.0.add(bytes - previous, self.purpose),
+            Ordering::Less => self.client.0.release(previous - bytes, self.purpose),
             Ordering::Equal => {}
         }
     }
@@ -675,7 +712,7 @@ mod tests {
         // Another connection of the same address, and one of another address.
         let small = [open(&clients, ADDRESSES[0]).await.unwrap(), open(&clients, ADDRESSES[1]).await.unwrap()];
         let _small_memory = small.each_ref().map(|open| open.client.hold(10_000));
-        let memory = large.client.hold_transfer(400_000);
+        let memory = large.client.hold_unread(400_000);
         assert!(!large.client.must_wait());
         memory.resize(500_000);
         assert!(large.client.must_wait() && small.iter().all(|open| !open.client.must_wait()));
@@ -690,14 +727,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn responses_wait_for_unread_responses_but_not_for_requests() {
+        let clients = Clients::new(10, 1_000_000);
+        let connections = [open(&clients, ADDRESSES[0]).await.unwrap(), open(&clients, ADDRESSES[1]).await.unwrap()];
+        let [client, other] = connections.each_ref().map(|open| &open.client);
+        // Each of the two addresses has a share of 250,000 bytes.
+        let _other_memory = other.hold(10_000);
+        let _writes = client.hold_request(600_000);
+        assert!(!client.must_wait());
+        let responses = client.hold_unread(300_000);
+        assert!(client.must_wait() && client.must_refuse());
+        let mut waiting = pin!(client.wait_for_memory());
+        assert!(timeout(Duration::from_millis(10), &mut waiting).await.is_err());
+        responses.resize(200_000);
+        timeout(Duration::from_secs(10), waiting).await.expect("the writes keep no response waiting");
+    }
+
+    #[tokio::test]
     async fn a_client_continues_when_it_is_back_at_its_share() {
         let clients = Clients::new(10, 1_000_000);
         let idle = open(&clients, ADDRESSES[0]).await.unwrap();
         let busy = open(&clients, ADDRESSES[1]).await.unwrap();
         // Memory stays short, because of calls that never end.
         let _calls = idle.client.hold(500_000);
-        let _next_transfer = busy.client.hold_transfer(10_000);
-        let large = busy.client.hold_transfer(300_000);
+        let _next_transfer = busy.client.hold_unread(10_000);
+        let large = busy.client.hold_unread(300_000);
         assert!(busy.client.must_wait());
         drop(large);
         assert!(!busy.client.must_wait());

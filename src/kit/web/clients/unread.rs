@@ -222,7 +222,7 @@ impl Client {
 
     fn own(&self, bytes: usize) -> OwnBytes {
         self.all().0.unread.unshared_bytes.fetch_add(bytes, SeqCst);
-        OwnBytes(self.hold_transfer(bytes))
+        OwnBytes(self.hold_unread(bytes))
     }
 
     /// Counts a part of a response until it is dropped.
@@ -252,7 +252,7 @@ impl State {
 
     /// The part of [`Unread::shared_bytes`] that this connection keeps in memory, approximately.
     pub(super) fn shared_bytes(&self) -> usize {
-        self.claimed_bytes().saturating_sub(self.transfers.load(SeqCst)).min(self.clients.0.unread.shared_bytes())
+        self.claimed_bytes().saturating_sub(self.responses.load(SeqCst)).min(self.clients.0.unread.shared_bytes())
     }
 
     fn claimed_bytes(&self) -> usize {

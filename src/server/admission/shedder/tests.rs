@@ -1,3 +1,5 @@
+use actd_kit::actor::gate::REQUEST_COST;
+
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -14,7 +16,7 @@ struct Scene {
 impl Scene {
     fn new() -> Self {
         let now = Instant::now();
-        let reading = Reading { now, in_progress: 1, in_service: 1, answers: 0, progress: 0 };
+        let reading = Reading { in_progress: 1, in_service: 1, ..Reading::of_empty_queue(now) };
         Self { shedder: Shedder::new(now), reading, owner: 1, timeout: TIMEOUT }
     }
 
@@ -28,6 +30,7 @@ impl Scene {
     fn run(&mut self, millis: u64, wait_millis: u64) -> usize {
         let rejections = (0..millis / 10).filter(|_| {
             self.reading.answers += 1;
+            self.reading.answered_cost += REQUEST_COST;
             self.reading.progress += 1;
             self.is_rejected(wait_millis)
         });
@@ -43,7 +46,7 @@ impl Scene {
         self.reading.now += STEP;
         let (now, wait) = (self.reading.now, Duration::from_millis(wait_millis));
         let source = Source { owner: self.owner, ..Source::MEMBER };
-        let call = Call { source, sent_at: now - wait, timeout: self.timeout };
+        let call = Call { source, cost: REQUEST_COST, sent_at: now - wait, timeout: self.timeout };
         if self.shedder.has_evidence() && self.shedder.must_reject(self.reading, call) {
             return true;
         }
@@ -103,11 +106,15 @@ fn calls_that_wait_count_but_not_those_that_share_an_fsync() {
 }
 
 #[test]
-fn calls_in_service_count_while_nearly_all_calls_fail() {
-    let mut scene = Scene::overloaded();
-    scene.run(2_000, 1_000);
-    scene.reading = Reading { in_progress: 90, in_service: 90, ..scene.reading };
-    assert_eq!(scene.run(100, 0), 10);
+fn calls_in_service_count_while_nearly_all_fail_in_replication_but_not_on_a_slow_disk() {
+    let rejections = |is_replication_behind| {
+        let mut scene = Scene::new();
+        scene.reading.is_replication_behind = is_replication_behind;
+        scene.run(3_200, 1_000);
+        scene.reading = Reading { in_progress: 90, in_service: 90, ..scene.reading };
+        scene.run(100, 0)
+    };
+    assert_eq!([rejections(true), rejections(false)], [10, 0]);
 }
 
 #[test]

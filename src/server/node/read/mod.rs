@@ -260,7 +260,7 @@ impl<Q: Query> Read<Q> {
         let needs_disk = matches!(attempt, Err(mvcc::Error::NotInMemory));
         let completing = self.complete(attempt, limits, ReadKind::Short, 0);
         let mut found =
-            if needs_disk { self.in_queue(Queue::DiskReads, completing).await? } else { completing.await? };
+            if needs_disk { self.in_queue(Queue::DiskReads, 0, completing).await? } else { completing.await? };
         let bytes = found.as_ref().map(|found| found.bytes);
         if bytes.is_none_or(|bytes| bytes >= LARGE_BYTES) {
             budgets::wait(budgets::check_large_response(&keys.local, caller, Some(query.request()))?).await;
@@ -299,16 +299,21 @@ impl<Q: Query> Read<Q> {
         );
         let finish = |found| keys.finish(caller, query, Found { rows, ..found });
         let cost = rows * ROW_COST;
-        if has_few_rows && let Some(found) = self.in_queue(Queue::Searches, self.search(cost)).await? {
+        if has_few_rows && let Some(found) = self.in_queue(Queue::Searches, cost, self.search(cost)).await? {
             return Ok(Answer::Short(finish(found)));
         }
-        let (found, memory) = self.in_queue(Queue::WholeReads, self.read_whole(cost)).await?;
+        let (found, memory) = self.in_queue(Queue::WholeReads, cost, self.read_whole(cost)).await?;
         Ok(Answer::Whole(finish(found), memory))
     }
 
-    /// Runs `steps`, unless the read is shed before them.
-    async fn in_queue<T>(&self, queue: Queue, steps: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let queued = self.keys.local.limits.shedding.arrive(queue, &self.caller)?;
+    /// Runs `steps`, unless the read is shed before them. `cost` is the estimated work of the read, in bytes.
+    async fn in_queue<T>(
+        &self,
+        queue: Queue,
+        cost: usize,
+        steps: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let queued = self.keys.local.limits.shedding.arrive(queue, &self.caller, cost)?;
         let result = steps.await?;
         queued.finish();
         Ok(result)
@@ -421,7 +426,7 @@ mod tests {
         let (node, _mailbox) = test_node(dir.path());
         node.has_joined.set(()).unwrap();
         let connection = Clients::new(10, 1_000_000).open(None, true).await.unwrap();
-        let unread = connection.client.hold_transfer(600_000);
+        let unread = connection.client.hold_unread(600_000);
         let mut stranger = Caller::client(1);
         stranger.memory = Some(connection.client.clone());
         let request = RangeRequest { serializable: true, ..test_support::range("secret", "") };
