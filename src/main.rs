@@ -40,6 +40,7 @@ fn start_memory_purge() {
 }
 
 fn main() -> ExitCode {
+    actd_kit::memory::configure_allocator();
     // `actd` is also the command line tool, so that a package needs only one program and links with other names.
     if let Some(code) = actd_ctl::run_if_named(&std::env::args_os().collect::<Vec<_>>()) {
         return code;

@@ -27,6 +27,8 @@ mod long_lists;
 mod manual;
 #[cfg(feature = "all-tests")]
 mod memory_limit;
+#[cfg(feature = "all-tests")]
+mod memory_warning;
 mod monitoring;
 #[cfg(feature = "all-tests")]
 mod packages;

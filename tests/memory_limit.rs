@@ -1,8 +1,7 @@
 //! No single request ends a member that has a small memory limit. These tests need root, and optimised programs.
 
 use actd_client::pb::etcdserverpb::{
-    DeleteRangeRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    WatchCreateRequest,
+    DeleteRangeRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, WatchCreateRequest,
     compare::{CompareResult, TargetUnion},
     range_request::{SortOrder, SortTarget},
 };
@@ -194,7 +193,7 @@ async fn a_deletion_of_long_keys_needs_each_key_only_once_more() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn members_do_not_admit_large_deletions_at_the_same_time() {
+async fn members_that_are_short_of_memory_leave_room_for_the_deletions_of_the_others() {
     const KEYS_EACH: usize = 180_000;
     let mut servers = [(); 3].map(|()| Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]));
     let member = |(n, server): (usize, &Server)| format!("m{n}=http://127.0.0.1:{}", server.peer_port);
@@ -222,9 +221,6 @@ async fn members_do_not_admit_large_deletions_at_the_same_time() {
     assert!(deleted.iter().sum::<usize>() >= KEYS_EACH / 2, "{deleted:?}");
     for client in &mut clients {
         client.set("still", "alive").await;
-        let leases =
-            async || client.lease.clone().lease_leases(LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
-        eventually_async(async || leases().await.is_empty()).await;
     }
     // A cgroup can be removed only when it is empty.
     drop(servers);

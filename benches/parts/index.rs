@@ -104,7 +104,7 @@ pub fn run(options: &Options) {
         let (mut index, mut revision) = (Index::default(), 1);
         measure(results, &format!("load rows/{name}"), keys, |n| {
             revision += 1;
-            index.load_row(&list[n], Row::put(Revision::new(revision, 0), revision, 1, 300));
+            index.load_row(&list[n], Row::put(Revision::new(revision, 0), revision, 1, 300), 0);
         });
         let per_key = |now: isize, before: isize| (now - before) as f64 / keys as f64 - names[0].len() as f64;
         let requested = per_key(REQUESTED_BYTES.load(Ordering::Relaxed), before.0);

@@ -75,11 +75,11 @@ fn write_keys(storage: &Arc<FjallStorage>, keys: i64, revisions: i64) {
         fn exists(&self, _: i64) -> bool {
             false
         }
-        fn lease_of(&self, _: &[u8]) -> i64 {
-            0
+        fn is_empty(&self) -> bool {
+            true
         }
-        fn attach(&mut self, _: i64, _: &Bytes) {}
-        fn detach(&mut self, _: &[u8]) {}
+        fn attach(&mut self, _: i64, _: &[u8]) {}
+        fn detach(&mut self, _: i64, _: &[u8]) {}
     }
     let mut store = Store::open(storage.clone(), &mut NoLeases).expect("open the store");
     let value = Bytes::from(vec![b'v'; VALUE_BYTES]);

@@ -1,19 +1,23 @@
 //! The memory limit of this process, and all that follows from it. The limit is that of the cgroup, or else the
 //! machine's memory. It is read once, at the start.
 //!
-//! - **Buffers and caches** have their usual sizes from 1 GiB on, and shrink in proportion below that
-//!   ([`buffer_bytes`]).
-//! - **A large request** reserves its memory first ([`FreeMemory`]). The free memory is measured, because no sum of
-//!   counters would include everything. An eighth of the limit stays free for small requests, and for buffers that are
-//!   not full yet.
+//! These mechanisms keep a member within its limit:
 //!
-//! No result of the applier depends on any of this. The memory of connections is counted in [`crate::web::clients`].
+//! | mechanism | purpose | place |
+//! |---|---|---|
+//! | buffers and caches shrink below 1 GiB | bounds what queues inside the member | [`buffer_bytes`] |
+//! | freed memory is returned at once below 1 GiB | keeps the allocator from hoarding it | [`configure_allocator`] |
+//! | the memory for clients is divided into shares | bounds requests and watchers | [`crate::web::clients`] |
+//! | large responses wait at gates | bounds what clients have not read | `web::clients::unread`, `admission::responses` |
+//! | a large request reserves free memory | refuses a read or write that cannot fit | [`FreeMemory`] |
+//! | a compacted list drops its rows | frees them when memory is short | `node::read::kept_rows` |
+//! | the need is computed from the data | warns before a deletion, snapshot or start cannot fit | `store::memory_need` |
+//!
+//! All of them are local, and no result of the applier depends on them.
 
 use std::{fs, path::Path, sync::LazyLock, time::Duration};
 
 use actd_client::admin::limits::format_bytes;
-// Links the library that has `mi_collect`.
-use mimalloc as _;
 
 use crate::actor::{Permit, gate::Reservations};
 
@@ -32,16 +36,24 @@ const RESERVATION_POLL: Duration = Duration::from_millis(10);
 
 static LIMITS: LazyLock<Limits> = LazyLock::new(Limits::read);
 
-unsafe extern "C" {
-    fn mi_collect(force: bool);
+/// Returns the memory limit of this process.
+pub fn limit() -> u64 {
+    LIMITS.lowest()
+}
+
+/// Lets the allocator return freed memory at once if the limit is small. By default, it keeps that memory for four
+/// seconds, which saves page faults. But a few large requests then leave about 50 MiB behind.
+pub fn configure_allocator() {
+    if limit() < FULL_BUFFERS_LIMIT {
+        mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
+    }
 }
 
 /// Returns free memory to the operating system. Without `all`, only that which has not been used for a while.
 pub fn purge(all: bool) {
     // mimalloc ignores the call in a thread that has never allocated memory.
     drop(std::hint::black_box(Box::new(0_u8)));
-    // SAFETY: any thread may call this function at any time. It does not move or free memory that is in use.
-    unsafe { mi_collect(all) };
+    mimalloc::collect(all);
 }
 
 /// Returns the size for a buffer or cache that has `usual_bytes` if memory is plenty.
@@ -61,7 +73,9 @@ pub fn value_cache_bytes() -> u64 {
     LIMITS.value_cache_bytes()
 }
 
-/// Admits large requests by the memory that is free at the moment. Clones share their reservations.
+/// Admits large requests by the memory that is free at the moment. That memory is measured, because no sum of counters
+/// would include everything. An eighth of the limit stays free for small requests, and for buffers that are not full
+/// yet. Clones share their reservations.
 #[derive(Clone)]
 pub struct FreeMemory {
     limit: u64,
@@ -89,18 +103,14 @@ impl FreeMemory {
         Self::new(LIMITS.lowest(), used_bytes)
     }
 
-    pub fn new(limit: u64, used_bytes: fn() -> u64) -> Self {
+    fn new(limit: u64, used_bytes: fn() -> u64) -> Self {
         Self { limit, used_bytes, reservations: Reservations::default() }
-    }
-
-    pub fn limit(&self) -> u64 {
-        self.limit
     }
 
     /// Waits while other large requests have reserved the memory. Fails if `bytes` do not fit even without them.
     pub async fn reserve(&self, bytes: u64) -> Result<Reservation, OutOfMemory> {
         loop {
-            if let Some(reservation) = self.try_reserve(bytes) {
+            if let Some(reservation) = self.reserve_if_free(bytes) {
                 return Ok(reservation);
             }
             self.check_limit(bytes)?;
@@ -115,8 +125,17 @@ impl FreeMemory {
         }
     }
 
-    /// Like [`Self::reserve`], but returns `None` instead of waiting or failing.
-    pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
+    /// Like [`Self::reserve`], but fails instead of waiting.
+    pub fn try_reserve(&self, bytes: u64) -> Result<Reservation, OutOfMemory> {
+        if let Some(reservation) = self.reserve_if_free(bytes) {
+            return Ok(reservation);
+        }
+        self.check_limit(bytes)?;
+        purge(true);
+        self.reserve_if_free(bytes).ok_or_else(|| self.refusal(bytes))
+    }
+
+    fn reserve_if_free(&self, bytes: u64) -> Option<Reservation> {
         if bytes <= SMALL_REQUEST_BYTES {
             return Some(Reservation::default());
         }
@@ -125,15 +144,6 @@ impl FreeMemory {
         let (permit, reserved_by_others) = self.reservations.reserve(bytes);
         let fits = bytes + reserved_by_others <= self.free_bytes();
         fits.then_some(Reservation(Some(permit)))
-    }
-
-    /// Like [`Self::reserve`], but fails instead of waiting.
-    pub fn reserve_now(&self, bytes: u64) -> Result<Reservation, OutOfMemory> {
-        if let Some(reservation) = self.try_reserve(bytes) {
-            return Ok(reservation);
-        }
-        purge(true);
-        self.try_reserve(bytes).ok_or_else(|| self.refusal(bytes))
     }
 
     /// Reserves memory for work that cannot be refused anymore.
@@ -160,16 +170,6 @@ impl FreeMemory {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether the process has begun to use the last eighth of its limit.
-    pub fn is_short(&self) -> bool {
-        self.check_free(1).is_err()
-    }
-
-    /// Returns the last eighth of the limit, which no large request may use.
-    pub fn spare_bytes(&self) -> u64 {
-        self.limit - self.usable_bytes()
     }
 
     fn refusal(&self, needed: u64) -> OutOfMemory {
@@ -306,7 +306,7 @@ mod tests {
         // 224 MiB are usable, so 124 are free.
         let memory = FreeMemory::new(256 << 20, || 100 << 20);
         let first = memory.reserve(100 << 20).await.unwrap();
-        assert!(memory.try_reserve(24 << 20).is_some());
+        assert!(memory.try_reserve(24 << 20).is_ok());
         let [mut fitting, mut too_large] = [100, 125].map(|mib| Box::pin(memory.reserve(mib << 20)));
         assert!((&mut fitting).now_or_never().is_none() && (&mut too_large).now_or_never().is_none());
         assert!(memory.reserve(225 << 20).await.is_err(), "it can never fit, so it does not wait");
@@ -321,9 +321,9 @@ mod tests {
     #[test]
     fn small_requests_pass_on_a_full_member() {
         let memory = FreeMemory::new(256 << 20, || 250 << 20);
-        assert!(memory.is_short());
-        assert!(memory.try_reserve(SMALL_REQUEST_BYTES).is_some());
-        assert!(memory.try_reserve(SMALL_REQUEST_BYTES + 1).is_none());
+        assert!(memory.check_free(1).is_err());
+        assert!(memory.try_reserve(SMALL_REQUEST_BYTES).is_ok());
+        assert!(memory.try_reserve(SMALL_REQUEST_BYTES + 1).is_err());
     }
 
     #[test]

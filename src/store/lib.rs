@@ -10,12 +10,14 @@
 //! - [`storage`] keeps all of this as rows. Only this module uses the engine fjall. [`writer`] decides when its files
 //!   are written.
 //! - [`watch_hub`] sends changes to watchers.
+//! - [`memory_need`] computes how much memory all of this can need.
 
 pub mod apply;
 pub mod auth;
 pub mod cluster;
 pub mod lease;
 pub mod lease_expirer;
+pub mod memory_need;
 pub mod metrics;
 pub mod mvcc;
 mod protobuf;

@@ -362,7 +362,8 @@ fn small_writes_succeed_while_large_ones_overload_the_links() {
         let mut small = Flood::new(&client, 60, Some(2 * DEADLINE)).with_values("leases", 100);
         large.beside(small.for_seconds(8)).await;
         assert!(large.results().await.iter().any(Result::is_err), "the links are overloaded");
-        assert_eq!(small.results().await.iter().filter(|result| result.is_err()).count(), 0);
+        let failures = Vec::from_iter(small.results().await.into_iter().filter_map(Result::err));
+        assert!(failures.is_empty(), "{} have failed, the first with {}", failures.len(), failures[0]);
     });
 }
 

@@ -190,3 +190,15 @@ fn a_key_is_shown_only_to_callers_who_may_read_it() {
     let entries = of_stranger["entries"].as_array().unwrap();
     assert!(entries.len() >= 3 && entries.iter().all(|entry| entry["key"] == serde_json::json!([])), "{of_stranger}");
 }
+
+#[test]
+fn calls_of_the_auth_service_have_no_sizes() {
+    let (server, sync_time) = start_with_syncs(&[]);
+    sync_time.set(SLOW_SYNC);
+    run_successfully(&server, "user add ann:secret");
+    run_successfully(&server, "put key value");
+    assert!(wait_for_entry(&server, "key").request_bytes > 0);
+    let log: SlowLog = serde_json::from_value(get_json(&server, "/slowlog?limit=500")).unwrap();
+    let user_add = log.requests.iter().find(|request| request.method == "UserAdd").unwrap();
+    assert_eq!((user_add.request_bytes, user_add.response_bytes), (0, 0));
+}

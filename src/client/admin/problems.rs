@@ -528,6 +528,11 @@ problems! {
         "The store is almost full",
         "Clients notice nothing yet. When the quota is reached, puts fail.",
         "See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes.";
+    MEMORY_SHORT, Warning, "memory_short", "actdMemoryShort",
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself],
+        "The memory limit is too low for the data",
+        "Clients notice little yet. But a large deletion, a lease expiry or a snapshot could get this member killed, and again at each restart.",
+        "Raise the memory limit of all members, one after the other. If a compaction would help, run `actdctl compaction now`. Otherwise you can delete keys in small ranges, and then compact.";
     DISK_FILLS, Warning, "disk_fills", "actdDiskFills",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk has little space left",

@@ -27,6 +27,7 @@ pub struct SlowRequest {
     /// Its first key, or the start of its range. A long key is truncated, and ends with `…`. `None` if the request has
     /// no key, or the caller may not read it.
     pub key: Option<String>,
+    /// Both sizes are 0 for the Auth service, because they would give away the length of a password.
     pub request_bytes: u64,
     pub response_bytes: u64,
     /// The name of its gRPC status code, such as `OK`.

@@ -31,7 +31,7 @@ use actd_client::admin::problems::{Details, Problem, ProblemKind, Severity};
 use actd_kit::logs::timestamp;
 pub use detector::Detector;
 use memory::{IndexHistory, LeaderChanges};
-pub use observation::{MemberObservation, Observation};
+pub use observation::{MemberObservation, MemoryObservation, Observation};
 
 /// The problems that rules have found, each kind once.
 #[derive(Clone, Debug, Default)]

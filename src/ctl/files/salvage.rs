@@ -189,7 +189,7 @@ fn drop_keys_of_ended_leases(store: &FjallStorage) -> anyhow::Result<usize> {
     let leases = Leases::load(store, 0)?;
     let mut keys = BTreeSet::new();
     for_each_record(store, |_, record| {
-        if record.lease != 0 && !leases.exists(record.lease) {
+        if record.lease != 0 && !leases.current_set().contains(record.lease) {
             keys.insert(record.key.to_vec());
         } else {
             keys.remove(&record.key[..]);

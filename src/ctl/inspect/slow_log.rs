@@ -61,8 +61,9 @@ fn describe(request: &SlowRequest) -> String {
     let (time, took) = (format_second(request.time_ms / 1000), format_seconds(Some(request.seconds)));
     let key = request.key.as_ref().map(|key| format!(" {key}")).unwrap_or_default();
     let (received, sent) = (format_bytes(request.request_bytes), format_bytes(request.response_bytes));
-    let first_line =
-        format!("{took:>9}  {time}  {member}  {owner}  {method}{key}  {outcome}, {received} in, {sent} out");
+    let has_sizes = request.request_bytes > 0 || request.response_bytes > 0;
+    let sizes = if has_sizes { format!(", {received} in, {sent} out") } else { String::new() };
+    let first_line = format!("{took:>9}  {time}  {member}  {owner}  {method}{key}  {outcome}{sizes}");
 
     let (mut shown, short): (Vec<_>, Vec<_>) =
         request.stages.iter().partition(|stage| stage.seconds >= SHOWN_SHARE * request.seconds);

@@ -536,8 +536,9 @@ mod tests {
 
     #[test]
     fn an_overdue_proposal_keeps_its_permit_until_it_is_committed_or_lost() {
+        type End<'a> = &'a dyn Fn(&mut Proposals, &rs::Entry);
         let now = Instant::now();
-        let ends: [&dyn Fn(&mut Proposals, &rs::Entry); 4] = [
+        let ends: [End; 4] = [
             &|proposals, entry| assert!(proposals.take_ticket(entry).is_none()),
             &|proposals, _| proposals.on_message_lost(),
             &|proposals, _| proposals.on_committed_term(2, 0, &mut Vec::new()),

@@ -218,16 +218,6 @@ impl Status {
         }
     }
 
-    /// Returns whether at most half of the writes that are not committed yet wait for this member's disk. The others
-    /// wait for a link or for another member.
-    pub fn waits_for_replication(&self) -> bool {
-        let last_index = self.last_index.load(Relaxed);
-        let unsynced = last_index.saturating_sub(self.durable_index.load(Relaxed));
-        let uncommitted = last_index.saturating_sub(self.commit.load(Relaxed));
-        // The proposals of a follower are not in its log until the leader has sent them back.
-        2 * unsynced <= uncommitted.max(self.proposals_pending.load(Relaxed))
-    }
-
     pub(crate) fn has_pending_requests(&self) -> bool {
         self.proposals_pending.load(Relaxed) + self.reads_pending.load(Relaxed) > 0
     }

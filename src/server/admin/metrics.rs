@@ -362,8 +362,10 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     let response_gates =
         gates.iter().filter(|gate| ["answers_unread", "answers_whole", "large_revisions"].contains(&gate.name()));
     let responses: usize = response_gates.map(|gate| gate.byte_usage().used).sum();
+    let view = node.local.view().load();
     for (part, bytes) in [
-        ("key_index", node.local.view().load().kv.index.memory_bytes() as f64),
+        ("key_index", view.kv.index.memory_bytes() as f64),
+        ("leases", view.leases.memory_bytes() as f64),
         ("value_cache", cache.bytes as f64),
         ("store", storage.memory_bytes() as f64),
         ("raft_log", node.health().load.inspection.as_ref().map_or(0, |raft| raft.log_bytes) as f64),
@@ -372,6 +374,9 @@ fn update_memory_metrics(readings: &Readings, node: &Node) {
     ] {
         readings.memory.with(&[("part", part)]).set(bytes);
     }
+    let limit = actd_kit::memory::limit();
+    readings.memory_limit.set(limit as f64);
+    readings.memory_need.set(node.local.memory_need().bytes(limit) as f64);
 }
 
 /// CPU times in `/proc` are in ticks. Every Linux system has the same number of ticks per second.

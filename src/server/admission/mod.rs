@@ -1,5 +1,5 @@
 //! Admission control: decides whether a call may begin its work, and when. A call that is refused here has had no
-//! effect.
+//! effect. Admission control is local: it proposes nothing, and asks no other member.
 //!
 //! The applier cannot make these decisions: it must compute the same results on all members, whatever their load, disk,
 //! memory or budgets.
@@ -17,17 +17,16 @@
 //!
 //! | | a write | waits for | or is refused if | see |
 //! |---|---|---|---|---|
-//! | 5 | deletes very much in a cluster | the large writes of other members | | [`large_write_lock`] |
-//! | 6 | has a large response | `answers_unread` or `answers_whole` | | [`responses`] |
-//! | 7 | any | | it is shed, if step 2 could not decide | [`shedding`] |
-//! | 8 | has `ignore_value` | the gate of each prefix with a quota | | [`mod@write`] |
-//! | 9 | keeps the applier busy | `long_writes` | | [`plan`], [`branches`] |
-//! | 10 | deletes, copies or returns much | memory that others have reserved | it cannot fit | [`memory`] |
-//! | 11 | any | `proposals` | `gate_timeout` has passed | [`gates`], [`queue_delay`] |
-//! | 12 | adds keys or bytes | a quota that others have reserved | the prefix is full | [`mod@write`] |
-//! | 13 | deletes many keys | | no quorum has the disk space | [`deletions`] |
+//! | 5 | has a large response | `answers_unread` or `answers_whole` | | [`responses`] |
+//! | 6 | any | | it is shed, if step 2 could not decide | [`shedding`] |
+//! | 7 | has `ignore_value` | the gate of each prefix with a quota | | [`mod@write`] |
+//! | 8 | keeps the applier busy | `long_writes` | | [`plan`], [`branches`] |
+//! | 9 | deletes, copies or returns much | memory that others have reserved | it cannot fit | [`memory`] |
+//! | 10 | any | `proposals` | `gate_timeout` has passed | [`gates`], [`queue_delay`] |
+//! | 11 | adds keys or bytes | a quota that others have reserved | the prefix is full | [`mod@write`] |
+//! | 12 | deletes many keys | | no quorum has the disk space | [`deletions`] |
 //!
-//! After step 11, writes are applied in order. So the limits of steps 9 and 11 decide how long a quiet client (one that
+//! After step 10, writes are applied in order. So the limits of steps 8 and 10 decide how long a quiet client (one that
 //! sends little) waits behind busy ones. Both limits are fixed amounts of work, and do not shrink when the latency
 //! rises. A slower disk raises the latency too, but needs more writes in progress, not fewer.
 //!
@@ -49,7 +48,6 @@ pub(crate) mod budgets;
 mod class;
 pub(crate) mod deletions;
 pub(crate) mod gates;
-mod large_write_lock;
 mod memory;
 mod plan;
 pub(crate) mod queue_delay;

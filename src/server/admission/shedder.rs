@@ -8,10 +8,10 @@
 //! **The rule.** The wait of a new call is estimated: its age, plus the calls that wait divided by the answers of the
 //! last second. The call is rejected if that exceeds a third of its timeout, unless its client is quiet ([`Shares`]).
 //!
-//! **Writes in replication** normally do not count as waiting, because they share their fsyncs and round trips. But on
-//! an overloaded link, they do wait for each other. So they count while nearly all slow writes miss their deadlines
-//! with most of the writes already synced here. Misses that wait for this member's disk have no such effect: rejections
-//! would make no fsync faster, and would only use up the retries of clients.
+//! **Calls in service** normally do not count as waiting, because they share their fsyncs and round trips. But on an
+//! overloaded link or CPU, they do wait for each other. So they count while nearly all slow calls miss their deadlines.
+//! A miss has no such effect if one fsync takes over a third of the timeout: rejections would make no fsync faster, and
+//! would only use up the retries of clients.
 //!
 //! **The evidence** are calls that have missed their deadlines, although the queue was moving when they were sent, and
 //! has kept moving. A load that fits misses no deadline, and during an election or a stall the queue does not move.
@@ -37,7 +37,7 @@ const STALL_TIME_MIN: Duration = Duration::from_millis(500);
 /// at least `MISSED_PERCENT_MIN` percent of the slow calls, which took more than a third of their timeout.
 const MISSES_MIN: u64 = 3;
 const MISSED_PERCENT_MIN: u64 = 5;
-/// Replication has collapsed if more than this percentage of the slow calls miss their deadlines while it is behind.
+/// A queue has collapsed if more than this percentage of its slow calls miss their deadlines despite a fast disk.
 const COLLAPSED_PERCENT_MIN: u64 = 80;
 /// The length of a round of shedding. A round begins when calls miss their deadlines, and again when the expected wait
 /// of a call exceeds two thirds of its timeout.
@@ -55,8 +55,8 @@ pub(super) struct Reading {
     /// Calls in progress that do not delay each other, such as writes that share an fsync. Rejections would not make
     /// them faster.
     pub in_service: u64,
-    /// Whether most of the calls in service are writes that wait for other members, and not for this member's disk.
-    pub is_replication_behind: bool,
+    /// How long an fsync takes at the moment. Zero for reads, which wait for none.
+    pub sync_time: Duration,
     /// The number and the cost of the answered calls since the start.
     pub answers: u64,
     pub answered_cost: u64,
@@ -70,7 +70,7 @@ impl Reading {
             now,
             in_progress: 0,
             in_service: 0,
-            is_replication_behind: false,
+            sync_time: Duration::ZERO,
             answers: 0,
             answered_cost: 0,
             progress: 0,
@@ -116,8 +116,8 @@ pub(super) struct Shedder {
     /// The recent calls that were slow, and those of them that have missed their deadlines.
     slow_calls: u64,
     misses: u64,
-    /// The part of `misses` that happened while [`Reading::is_replication_behind`] was true.
-    replication_misses: u64,
+    /// The part of `misses` that slow fsyncs do not explain.
+    fast_disk_misses: u64,
     /// The calls against which there is evidence of an overload.
     evidence: Marks,
     /// The calls for which a round of shedding is running.
@@ -136,7 +136,7 @@ impl Shedder {
             newer_sample: empty_queue,
             slow_calls: 0,
             misses: 0,
-            replication_misses: 0,
+            fast_disk_misses: 0,
             evidence: Marks::default(),
             rounds: Marks::default(),
             shares: Shares::default(),
@@ -153,6 +153,11 @@ impl Shedder {
     pub(super) fn on_slow_call(&mut self, reading: Reading, call: Call, has_missed: bool) {
         self.observe(reading, call.timeout);
         self.slow_calls += 1;
+        // Without evidence, calls are not counted when they arrive. Count the slow ones, so that a quiet client is
+        // known from the first rejection on.
+        if !self.has_evidence() {
+            self.shares.count(call.source, call.cost, 0);
+        }
         if !has_missed {
             return;
         }
@@ -161,7 +166,8 @@ impl Shedder {
             return;
         }
         self.misses += 1;
-        self.replication_misses += u64::from(reading.is_replication_behind);
+        let is_disk_slow = call.exceeds_thirds(reading.sync_time, 1);
+        self.fast_disk_misses += u64::from(!is_disk_slow);
         debug_assert!(self.misses <= self.slow_calls, "each miss is also counted as a slow call");
         let are_misses_frequent = 100 * self.misses >= MISSED_PERCENT_MIN * self.slow_calls;
         if self.misses >= MISSES_MIN && are_misses_frequent {
@@ -211,8 +217,8 @@ impl Shedder {
 
     /// Returns the number of calls for which a new call must wait.
     fn calls_ahead(&self, reading: Reading) -> u64 {
-        // The writes in service may be stuck in a queue that we cannot see, on a link that is too slow for them.
-        let has_collapsed = 100 * self.replication_misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
+        // The calls in service may be stuck in a queue that we cannot see, for example on a slow network link.
+        let has_collapsed = 100 * self.fast_disk_misses > COLLAPSED_PERCENT_MIN * self.slow_calls;
         if has_collapsed { reading.in_progress } else { reading.in_progress.saturating_sub(reading.in_service) }
     }
 
@@ -253,7 +259,7 @@ impl Shedder {
         self.newer_sample = reading;
         self.slow_calls = self.slow_calls.unbounded_shr(half_lives);
         self.misses = self.misses.unbounded_shr(half_lives);
-        self.replication_misses = self.replication_misses.unbounded_shr(half_lives);
+        self.fast_disk_misses = self.fast_disk_misses.unbounded_shr(half_lives);
         self.shares.halve(half_lives);
         self.evidence.remove_expired(reading.now);
         self.rounds.remove_expired(reading.now);

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::actor::{Gate, Knob, ReadKind, Reader, gate::REQUEST_COST, tuning::UNLIMITED};
+use actd_kit::actor::{Gate, Knob, ReadKind, Reader, Stats, gate::REQUEST_COST, tuning::UNLIMITED};
 use actd_replica::raft;
 use actd_store::{apply::ViewCell, mvcc::txn};
 
@@ -45,6 +45,9 @@ pub(crate) struct Shedding {
     request_timeout: Duration,
     view: ViewCell,
     raft_status: Arc<raft::Status>,
+    last_sync_micros: Arc<AtomicU64>,
+    /// `None` only in unit tests.
+    wal_writer: Option<Arc<Stats>>,
     long_writes: Gate,
     reader: Arc<Reader>,
 }
@@ -92,6 +95,8 @@ impl Shedding {
             request_timeout: handles.settings.request_timeout,
             view: handles.view.clone(),
             raft_status: handles.raft_status.clone(),
+            last_sync_micros: handles.last_sync_micros.clone(),
+            wal_writer: handles.registry.actors().iter().find(|actor| actor.name == "wal").cloned(),
             long_writes,
             reader,
         }
@@ -183,14 +188,25 @@ impl Shedding {
             Queue::Writes | Queue::LongWrites => self.view.load().applied_index,
             Queue::DiskReads | Queue::Searches | Queue::WholeReads => self.reader.stats.handled_messages(),
         };
+        let now = Instant::now();
+        let is_write = matches!(queue, Queue::Writes | Queue::LongWrites);
         Reading {
-            now: Instant::now(),
+            now,
             in_progress: state.in_progress.load(Relaxed),
             in_service,
-            is_replication_behind: queue == Queue::Writes && self.raft_status.waits_for_replication(),
+            sync_time: if is_write { self.sync_time(now) } else { Duration::ZERO },
             answers,
             answered_cost: state.answered_cost.load(Relaxed),
             progress,
+        }
+    }
+
+    /// Returns the duration of the last WAL fsync, or of the current one if that has already taken longer.
+    fn sync_time(&self, now: Instant) -> Duration {
+        let last = Duration::from_micros(self.last_sync_micros.load(Relaxed));
+        match self.wal_writer.as_ref().and_then(|actor| actor.current_turn(now)) {
+            Some((_, current)) => last.max(current),
+            None => last,
         }
     }
 }

@@ -11,12 +11,10 @@ use actd_kit::{
     actor::{Gate, LARGE_BYTES, Permit, tuning::AUTO},
     memory::Reservation,
 };
-use actd_store::request::{self, LoggedRequest, Outcome, Response, durations::RequestKind, stages};
+use actd_store::request::{self, LoggedRequest, Outcome, Response, durations::RequestKind};
 
 use super::{
-    Class, branches, budgets, classify, deletions,
-    large_write_lock::LargeWriteLock,
-    memory,
+    Class, branches, budgets, classify, deletions, memory,
     plan::{self, Plan},
     responses,
     shedding::{Queue, QueuedCall},
@@ -42,7 +40,6 @@ pub(crate) struct Held {
     pub response: Option<Permit>,
     permits: Vec<Permit>,
     memory: Reservation,
-    lock: Option<LargeWriteLock>,
     queued: Option<QueuedCall>,
     /// The predicted result of a transaction's compares, if the transaction was admitted with the cost of only one
     /// branch.
@@ -74,7 +71,7 @@ impl Held {
 ///
 /// Rare steps are boxed, so that the future of a plain write stays small.
 pub(crate) async fn admit(
-    local: &Arc<LocalMember>,
+    local: &LocalMember,
     caller: &Caller,
     logged: Option<&LoggedRequest>,
     entry_bytes: usize,
@@ -106,21 +103,10 @@ pub(crate) async fn admit(
     let owner_delay = budgets::take_of_owner(local, caller, stored_bytes)?;
     budgets::wait(owner_delay).await;
 
-    // Steps 5 and 6: the lock for large writes, and the memory for the response. The lock comes first. Otherwise a
-    // write could wait for the lock while it has the memory that the holder of the lock needs.
-    let needs_lock = LargeWriteLock::is_needed(local, &plan.cost);
-    if needs_lock {
-        // Acquiring the lock proposes a lease grant. Run it outside this call's tracking of stages, so that the grant's
-        // progress is not recorded as the progress of this write.
-        held.lock = stages::scope(None, LargeWriteLock::acquire(local, caller)).await?;
-    }
-    let has_large_response = plan.cost.response_bytes >= LARGE_BYTES as u64;
-    if has_large_response {
+    // Step 5: the memory for a large response.
+    if plan.cost.response_bytes >= LARGE_BYTES as u64 {
         held.response = Box::pin(responses::reserve(local, caller, &plan, entry_bytes)).await?;
-    }
-    if needs_lock || has_large_response {
-        // A client can prolong the waits for the lock and the response's memory, and meanwhile add keys to the write's
-        // ranges. So estimate the cost again.
+        // A client can prolong that wait, and meanwhile add keys to the write's ranges. So estimate the cost again.
         plan = Plan::of(&local.view().load(), logged);
     }
 
@@ -133,20 +119,20 @@ pub(crate) async fn admit(
         None => plan.cost,
     };
 
-    // Step 7: load shedding.
+    // Step 6: load shedding.
     let long_work_bytes = plan::long_work_bytes(&likely_cost);
     let work_bytes = stored_bytes + plan.work_bytes(&likely_cost) as usize;
     let queue = if long_work_bytes.is_some() { Queue::LongWrites } else { Queue::Writes };
     held.queued = Some(limits.shedding.arrive(queue, caller, long_work_bytes.unwrap_or(work_bytes))?);
 
-    // Step 8: the gates for values that `ignore_value` copies.
+    // Step 7: the gates for values that `ignore_value` copies.
     let deadline = caller.deadline_within(local.settings().request_timeout);
     let waiter = Waiter { local, caller, deadline };
     if plan.cost.copied_values > 0 {
         Box::pin(waiter.enter_copy_gates(&plan, held)).await?;
     }
 
-    // Step 9: the gate for writes that keep the applier busy.
+    // Step 8: the gate for writes that keep the applier busy.
     if let Some(bytes) = long_work_bytes {
         let permit = waiter.enter(&limits.long_writes, bytes).await?;
         held.permits.push(permit);
@@ -158,7 +144,7 @@ pub(crate) async fn admit(
         }
     }
 
-    // Step 10: the memory to apply the write. The applier cannot refuse a branch that was not predicted, so both
+    // Step 9: the memory to apply the write. The applier cannot refuse a branch that was not predicted, so both
     // branches must fit. Only the memory of the predicted one stays reserved.
     if let Some(logged) = logged
         && memory::must_reserve(&plan.cost)
@@ -173,7 +159,7 @@ pub(crate) async fn admit(
         }
     }
 
-    // Steps 11 to 13: the gate for proposals, the quotas of prefixes, and disk space. Space is reserved last, so that
+    // Steps 10 to 12: the gate for proposals, the quotas of prefixes, and disk space. Space is reserved last, so that
     // writes that still wait at a gate do not hold it.
     let permit = if kind == RequestKind::LimitChange {
         // A change of limits may be what ends an overload. It uses the gate for urgent proposals, so that it reaches

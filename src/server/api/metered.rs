@@ -150,6 +150,8 @@ impl Call {
                 stages,
                 at: now,
                 method: &self.method().name,
+                // The size of a login would give away the length of its password.
+                shows_sizes: self.method().service != "etcdserverpb.Auth",
                 owner: &origin.owner,
                 code,
             });

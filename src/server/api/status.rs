@@ -45,7 +45,7 @@ fn kind_of_error(error: &node::Error) -> Option<CallError> {
     use node::Error::*;
     use request::Error::*;
     Some(match error {
-        Request(TooManyRequests) | TooManyLongResponses { .. } | OtherLargeWrite => CallError::Overload,
+        Request(TooManyRequests) | TooManyLongResponses { .. } => CallError::Overload,
         Shed => CallError::Shed,
         TooManyPasswords => CallError::AboveShare,
         Request(Timeout) | TimeoutAppliedIndex | TimeoutLeaderFailed | TimeoutConnectionLost => CallError::Timeout,
@@ -158,7 +158,7 @@ fn node_status(e: node::Error) -> Status {
         Learner | BadTransferee | NoClusterVersion | DowngradeInProgress => Code::FailedPrecondition,
         // etcd does not assign a code to this error (G-2).
         NotEnoughStarted => Code::Unknown,
-        NotCaughtUp | OtherLargeWrite => return Status::unavailable(e.to_string()),
+        NotCaughtUp => return Status::unavailable(e.to_string()),
         NotPrimaryLessor => return Status::unknown(e.to_string()),
         TooManyKeys { .. }
         | NoRoomForDeletion { .. }

@@ -85,6 +85,7 @@ impl Handler {
                     stages,
                     at: now,
                     method: "Event",
+                    shows_sizes: true,
                     owner: &origin.owner,
                     code: Code::Ok,
                 });

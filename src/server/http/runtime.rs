@@ -377,7 +377,14 @@ async fn serve_socket(
         }
         let code = if accepted.is_ok() { Code::Ok } else { Code::Unavailable };
         let owner = owner.owner_without_token();
-        node.local.record_stages(&Ended { stages: &stages, at: Instant::now(), method: "Handshake", owner, code });
+        node.local.record_stages(&Ended {
+            stages: &stages,
+            at: Instant::now(),
+            shows_sizes: true,
+            method: "Handshake",
+            owner,
+            code,
+        });
         accepted
     });
     connection.client().add_task(handshake.abort_handle());

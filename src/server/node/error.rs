@@ -36,8 +36,6 @@ pub enum Error {
          `actdctl compaction now` between large deletions"
     )]
     NoMemoryForWrite(OutOfMemory),
-    #[error("cannot accept the write now: other large deletions are in progress; nothing was changed; try again")]
-    OtherLargeWrite,
     #[error("cannot list the keys of the lease: {0}; ask for its time to live without the keys")]
     NoMemoryForLeaseKeys(OutOfMemory),
     #[error("too many long responses at once; the limit for their memory was reached for {timeout:?}")]

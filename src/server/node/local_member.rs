@@ -28,6 +28,7 @@ use actd_store::{
         learners::{self, MarkSupport},
         upgrade,
     },
+    memory_need::MemoryNeed,
     request,
     storage::CurrentStore,
 };
@@ -158,6 +159,14 @@ impl LocalMember {
 
     pub fn backup(&self) -> &Arc<BackupState> {
         &self.backup
+    }
+
+    pub(crate) fn has_backup(&self) -> bool {
+        self.backup.target.is_some()
+    }
+
+    pub(crate) fn memory_need(&self) -> MemoryNeed {
+        MemoryNeed::of(&self.view.load(), self.has_backup())
     }
 
     pub(crate) fn member_connections(&self) -> &Arc<dyn MemberConnections> {

@@ -46,7 +46,10 @@ mod versions;
 mod views;
 mod watches;
 
-use std::sync::{Arc, atomic::AtomicBool};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64},
+};
 
 use actd_control::{accounts::Accounts, backup::BackupState, guard, monitor};
 use actd_kit::actor::Registry;
@@ -121,6 +124,8 @@ pub struct Handles {
     pub storage: Arc<CurrentStore>,
     pub raft: RaftSender,
     pub raft_status: Arc<raft::Status>,
+    /// The duration of the last WAL fsync, in microseconds.
+    pub last_sync_micros: Arc<AtomicU64>,
     pub leases: LeaseSender,
     pub store_writer: StoreWriter,
     pub snapshotter: SnapshotterHandle,

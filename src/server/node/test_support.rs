@@ -82,6 +82,7 @@ pub(crate) fn test_node(dir: &Path) -> (Node, RaftMailbox) {
         metrics: Metrics::default(),
         guard: Arc::new(actd_control::guard::Handle::new().0),
         monitor: Arc::new(actd_control::monitor::Handle::new().0),
+        last_sync_micros: Arc::default(),
         is_stopping: Arc::default(),
         logins: Arc::new(Logins::new(tokens, 4, &[0; 32])),
         leases: Mailbox::new("leases", 1, 1).0,

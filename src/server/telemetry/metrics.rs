@@ -260,7 +260,10 @@ actd_kit::metrics_table! {
         cache_hits: Counter, "actd_value_cache_hits_total", "Number of rows that were found in the value cache.";
         cache_misses: Counter, "actd_value_cache_misses_total", "Number of rows that were not in the value cache, and were read from the files.";
         memory: Labeled<Gauge>, "actd_memory_bytes",
-            "Estimated memory by its use: key_index, value_cache, store (its buffers and block cache), raft_log, mailboxes of actors, and responses that clients have not read. Shared bytes count once. Short new events are only in actd_watch_queued_bytes.";
+            "Estimated memory by its use: key_index, leases (with their keys), value_cache, store (its buffers and block cache), raft_log, mailboxes of actors, and responses that clients have not read. Shared bytes count once. Short new events are only in actd_watch_queued_bytes.";
+        memory_need: Gauge, "actd_memory_need_bytes",
+            "Memory that the member may need to delete all keys, receive a snapshot or restart, including its buffers and clients. Above 90 % of the limit, the member warns.";
+        memory_limit: Gauge, "actd_memory_limit_bytes", "Memory limit of the member's cgroup at its start, or else the memory of the machine.";
         cpu: MetricFamily, "process_cpu_seconds_total", "User and system CPU time spent by the process.";
         virtual_memory: Gauge, "process_virtual_memory_bytes", "Virtual memory size of the process.";
         virtual_memory_max: Gauge, "process_virtual_memory_max_bytes",

@@ -71,6 +71,8 @@ pub(crate) struct Ended<'a> {
     pub stages: &'a Stages,
     pub at: Instant,
     pub method: &'a str,
+    /// Whether the slow log may show the sizes of the request and the response. Everybody can read that log.
+    pub shows_sizes: bool,
     pub owner: &'a Owner,
     pub code: Code,
 }
@@ -130,6 +132,7 @@ impl StageMetrics {
         let slow_stage = slow.map(|slow| slow.stage).or(is_client_slow.then_some(Stage::Client));
         let now = unix_time();
         if is_worth_an_entry && owner.usage.is_among_slowest(total, now) {
+            let shown_size = |bytes: &AtomicU64| if ended.shows_sizes { bytes.load(Relaxed) } else { 0 };
             monitor.add_slow_call(SlowCall {
                 ended_at: now,
                 class,
@@ -137,8 +140,8 @@ impl StageMetrics {
                 owner: owner.name.clone(),
                 key: stages.key().map(|key| key.beginning().to_vec()).unwrap_or_default(),
                 is_key_truncated: stages.key().is_some_and(|key| key.is_truncated()),
-                request_bytes: stages.request_bytes.load(Relaxed),
-                response_bytes: stages.response_bytes.load(Relaxed),
+                request_bytes: shown_size(&stages.request_bytes),
+                response_bytes: shown_size(&stages.response_bytes),
                 outcome: code_label(ended.code),
                 times,
                 slow_stage,

@@ -159,7 +159,7 @@ fn get(store: &Store, request: &v2::Request, includes_hidden: bool, memory: &Fre
     if node.dir {
         let bytes = estimate_bytes(store, &path, request, includes_hidden) as u64;
         let too_large = |e| Error::new(ErrorCode::Raft, format!("cannot list the directory: {e}; list a smaller one"));
-        _reservation = Some(memory.reserve_now(bytes).map_err(too_large)?);
+        _reservation = Some(memory.try_reserve(bytes).map_err(too_large)?);
         node_json.nodes = children(store, &path, request, includes_hidden, now);
     }
     Ok(json_line(&EventJson { action: Action::Get.name(), node: Some(node_json), prev_node: None }))

@@ -737,24 +737,6 @@ impl Applier {
     }
 }
 
-impl mvcc::store::Leases for Leases {
-    fn exists(&self, lease: i64) -> bool {
-        self.exists(lease)
-    }
-
-    fn lease_of(&self, key: &[u8]) -> i64 {
-        self.lease_of(key)
-    }
-
-    fn attach(&mut self, lease: i64, key: &Bytes) {
-        self.attach(lease, key);
-    }
-
-    fn detach(&mut self, key: &[u8]) {
-        self.detach(key);
-    }
-}
-
 /// Returns the error for the caller of a refused request. All members refuse the request with the same error.
 ///
 /// If the store of this member cannot be read, this is no refusal: the other members have executed the request. So the

@@ -10,6 +10,7 @@ use prost::Message;
 use super::{Access, Auth, Error, ROOT};
 use crate::{
     lease::{LeaseSet, Leases},
+    mvcc::store::Leases as _,
     storage::{Bucket, MemStorage, Storage, WriteBatch},
 };
 

@@ -8,12 +8,22 @@ use std::{
 use imbl::{OrdMap, OrdSet};
 
 use super::{Deadline, secs_to_ms};
+use crate::mvcc::memory::with_rounding;
+
+/// The measured memory of a lease without its keys: its entry here, its row in the store, and its timer on the leader.
+const LEASE_BYTES: u64 = 500;
+/// The first node of [`LeaseKeys::Many`].
+const KEY_SET_BYTES: u64 = 320;
+/// The memory of an attached key, without its bytes: the head of its allocation, and its share of the tree's nodes.
+const KEY_BYTES: u64 = 64;
 
 /// All leases and their keys. The set uses persistent maps: a clone is a cheap snapshot, and a change copies only a few
 /// nodes of a map.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseSet {
     leases: OrdMap<i64, Lease>,
+    /// The estimated memory of all [`LeaseKeys`].
+    key_memory_bytes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -42,7 +52,26 @@ enum LeaseKeys {
     Many(OrdSet<Arc<[u8]>>),
 }
 
+impl LeaseKeys {
+    fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::None => false,
+            Self::One(only_key) => **only_key == *key,
+            Self::Many(keys) => keys.contains(key),
+        }
+    }
+}
+
+fn key_memory_bytes(key: &[u8]) -> u64 {
+    KEY_BYTES + with_rounding(key.len() as u64)
+}
+
 impl LeaseSet {
+    /// Estimates the memory of the leases and their keys.
+    pub fn memory_bytes(&self) -> u64 {
+        self.leases.len() as u64 * LEASE_BYTES + self.key_memory_bytes
+    }
+
     pub fn len(&self) -> usize {
         self.leases.len()
     }
@@ -133,8 +162,12 @@ impl LeaseSet {
         let keys = match lease.keys {
             LeaseKeys::None => Vec::new(),
             LeaseKeys::One(key) => vec![key],
-            LeaseKeys::Many(keys) => keys.iter().cloned().collect(),
+            LeaseKeys::Many(keys) => {
+                self.key_memory_bytes -= KEY_SET_BYTES;
+                keys.iter().cloned().collect()
+            }
         };
+        self.key_memory_bytes -= keys.iter().map(|key| key_memory_bytes(key)).sum::<u64>();
         Some(keys)
     }
 
@@ -143,37 +176,47 @@ impl LeaseSet {
         lease.remaining_at_checkpoint = remaining;
     }
 
-    /// Attaches a key to a lease. Returns false if the lease does not exist.
-    pub(super) fn attach(&mut self, id: i64, key: Arc<[u8]>) -> bool {
-        let Some(lease) = self.leases.get_mut(&id) else { return false };
+    /// Attaches a key to a lease, unless it is attached already. Panics if the lease does not exist.
+    pub(super) fn attach(&mut self, id: i64, key: &[u8]) {
+        // Check first, because `get_mut` copies the nodes that a view shares.
+        if self.has_key(id, key) {
+            return;
+        }
+        let Some(lease) = self.leases.get_mut(&id) else { panic!("cannot attach a key to the unknown lease {id:x}") };
+        self.key_memory_bytes += key_memory_bytes(key);
         match &mut lease.keys {
-            LeaseKeys::None => lease.keys = LeaseKeys::One(key),
-            LeaseKeys::One(one) => {
-                let one = Arc::clone(one);
-                lease.keys = LeaseKeys::Many([one, key].into_iter().collect());
+            LeaseKeys::None => lease.keys = LeaseKeys::One(key.into()),
+            LeaseKeys::One(only_key) => {
+                lease.keys = LeaseKeys::Many([Arc::clone(only_key), key.into()].into_iter().collect());
+                self.key_memory_bytes += KEY_SET_BYTES;
             }
             LeaseKeys::Many(keys) => {
-                keys.insert(key);
+                keys.insert(key.into());
             }
         }
-        true
     }
 
+    /// Does nothing if the key is not attached to this lease. That happens while a lease is revoked, and for a key from
+    /// an old release of etcd that has outlived its lease.
     pub(super) fn detach(&mut self, id: i64, key: &[u8]) {
-        let lease = self.leases.get_mut(&id).expect("keys are attached to leases that exist");
-        match &mut lease.keys {
-            LeaseKeys::None => {}
-            LeaseKeys::One(only_key) => {
-                debug_assert_eq!(&only_key[..], key, "a key is detached only from its own lease");
-                lease.keys = LeaseKeys::None;
-            }
-            LeaseKeys::Many(keys) => {
-                keys.remove(key);
-                if keys.len() == 1 {
-                    let last = keys.get_min().expect("its length is 1");
-                    lease.keys = LeaseKeys::One(Arc::clone(last));
-                }
-            }
+        if !self.has_key(id, key) {
+            return;
         }
+        let lease = self.leases.get_mut(&id).expect("the lease has a key");
+        self.key_memory_bytes -= key_memory_bytes(key);
+        let LeaseKeys::Many(keys) = &mut lease.keys else {
+            lease.keys = LeaseKeys::None;
+            return;
+        };
+        keys.remove(key);
+        if keys.len() == 1 {
+            let last = keys.get_min().expect("its length is 1");
+            lease.keys = LeaseKeys::One(Arc::clone(last));
+            self.key_memory_bytes -= KEY_SET_BYTES;
+        }
+    }
+
+    fn has_key(&self, id: i64, key: &[u8]) -> bool {
+        self.leases.get(&id).is_some_and(|lease| lease.keys.contains(key))
     }
 }

@@ -1,13 +1,16 @@
 //! The replicated state of leases. The applier owns it, and only log entries change it. So it is equal on all members.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use actd_client::pb::leasepb;
 use bytes::Bytes;
 use prost::Message;
 
 use super::{LeaseSet, TTL_MAX};
-use crate::storage::{self, Bucket, Storage, WriteBatch};
+use crate::{
+    mvcc,
+    storage::{self, Bucket, Storage, WriteBatch},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -20,13 +23,10 @@ pub enum Error {
 }
 
 /// All leases and their keys. The stored row of a lease does not contain its keys. Instead, the newest row of each key
-/// contains its lease. So after a restart, [`Leases::attach`] must be called for each key whose lease still exists.
+/// contains its lease. So after a restart, the store attaches each key whose lease still exists.
 #[derive(Debug, Default)]
 pub struct Leases {
     set: LeaseSet,
-    /// Maps each attached key to its lease. `set` maps each lease to its keys. Never iterate over this map, because its
-    /// order differs between members.
-    lease_by_key: HashMap<Arc<[u8]>, i64>,
     min_ttl: i64,
 }
 
@@ -50,7 +50,7 @@ impl Leases {
     }
 
     /// Returns the current leases. The applier publishes them as part of a view.
-    pub(crate) fn current_set(&self) -> &LeaseSet {
+    pub fn current_set(&self) -> &LeaseSet {
         &self.set
     }
 
@@ -81,13 +81,6 @@ impl Leases {
     pub fn revoke(&mut self, id: i64, batch: &mut WriteBatch) -> Result<Vec<Arc<[u8]>>, Error> {
         let keys = self.set.remove(id).ok_or(Error::NotFound)?;
         batch.delete(Bucket::Lease, Bytes::copy_from_slice(&row_key(id)));
-        for key in &keys {
-            self.lease_by_key.remove(key);
-        }
-        // A hash map never shrinks by itself. Free its memory now, because the caller needs memory to delete the keys.
-        if self.lease_by_key.len() < self.lease_by_key.capacity() / 8 {
-            self.lease_by_key.shrink_to_fit();
-        }
         Ok(keys)
     }
 
@@ -101,38 +94,24 @@ impl Leases {
         }
         Ok(())
     }
+}
 
-    pub fn exists(&self, lease: i64) -> bool {
+impl mvcc::store::Leases for Leases {
+    fn is_empty(&self) -> bool {
+        self.set.is_empty()
+    }
+
+    fn exists(&self, lease: i64) -> bool {
         self.set.contains(lease)
     }
 
-    /// Returns the lease of `key`, or 0 if the key has none.
-    pub fn lease_of(&self, key: &[u8]) -> i64 {
-        self.lease_by_key.get(key).copied().unwrap_or(0)
-    }
-
-    /// Attaches `key` to `lease`, and detaches it from its previous lease. If `lease` is 0, the key is only detached.
     /// Panics if the lease does not exist.
-    pub fn attach(&mut self, lease: i64, key: &Bytes) {
-        if lease == 0 {
-            self.detach(key);
-            return;
-        }
-        assert!(self.set.contains(lease), "cannot attach a key to the unknown lease {lease:x}");
-        if self.lease_of(key) == lease {
-            return;
-        }
-        self.detach(key);
-        // The set gets a copy of the key. A slice of the request would keep the whole request in memory.
-        let key: Arc<[u8]> = key[..].into();
-        self.set.attach(lease, Arc::clone(&key));
-        self.lease_by_key.insert(key, lease);
+    fn attach(&mut self, lease: i64, key: &[u8]) {
+        self.set.attach(lease, key);
     }
 
-    pub fn detach(&mut self, key: &[u8]) {
-        if let Some(lease) = self.lease_by_key.remove(key) {
-            self.set.detach(lease, key);
-        }
+    fn detach(&mut self, lease: i64, key: &[u8]) {
+        self.set.detach(lease, key);
     }
 }
 

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
-use crate::storage::{Bucket, MemStorage, Storage, WriteBatch};
+use crate::{
+    mvcc::store::Leases as _,
+    storage::{Bucket, MemStorage, Storage, WriteBatch},
+};
 
 fn leases_with(leases: &[(i64, i64)]) -> Leases {
     let mut state = Leases::new(2);
@@ -100,23 +103,23 @@ fn damaged_row_is_rejected() {
 }
 
 #[test]
-fn key_belongs_only_to_its_newest_lease() {
+fn a_key_is_detached_only_from_a_lease_that_has_it() {
     // Reference: semantics.md L-14, L-15, L-29, L-30, L-33
     let mut leases = leases_with(&[(1, 10), (2, 10)]);
     let mut batch = WriteBatch::default();
-    for name in ["c", "a", "b"] {
+    for name in ["c", "a", "b", "a"] {
         leases.attach(1, &key(name));
     }
-    leases.attach(2, &key("b"));
-    assert_eq!(leases.lease_of(b"b"), 2);
+    leases.detach(1, b"b");
+    leases.attach(2, b"b");
+    leases.detach(2, b"a");
+    leases.detach(3, b"a");
     assert_eq!(revoke(&mut leases, 1).unwrap(), [key("a"), key("c")]);
     assert_eq!(leases.revoke(1, &mut batch), Err(Error::NotFound));
-    assert_eq!(leases.lease_of(b"a"), 0);
     leases.grant(1, 30, &mut batch).unwrap();
-    assert_eq!(leases.current_set().keys(1).count(), 0);
-    leases.detach(b"b");
-    assert_eq!(leases.lease_of(b"b"), 0);
-    assert_eq!(revoke(&mut leases, 2).unwrap(), Vec::<Bytes>::new());
+    assert_eq!(revoke(&mut leases, 1).unwrap(), Vec::<Bytes>::new());
+    assert_eq!(revoke(&mut leases, 2).unwrap(), [key("b")]);
+    assert_eq!(leases.current_set().memory_bytes(), 0);
 }
 
 #[test]
@@ -195,28 +198,31 @@ fn leases_agree_with_a_simple_model() {
                     assert_eq!(leases.checkpoint(id, remaining, true, &mut batch).is_ok(), known.is_some());
                 }
                 4 => {
-                    leases.detach(&name);
-                    model_keys.remove(&name);
+                    leases.detach(id, &name);
+                    model_keys.retain(|key, lease| (key, *lease) != (&name, id));
                 }
                 _ if leases.exists(id) => {
+                    if let Some(previous) = model_keys.insert(name.clone(), id).filter(|previous| *previous != id) {
+                        leases.detach(previous, &name);
+                    }
                     leases.attach(id, &name);
-                    model_keys.insert(name.clone(), id);
                 }
                 _ => {}
             }
             storage.commit(batch).unwrap();
             if rng.random_range(0..100) == 0 {
+                let memory_bytes = leases.current_set().memory_bytes();
                 leases = Leases::load(&storage, 2).unwrap();
                 for (name, id) in &model_keys {
                     leases.attach(*id, name);
                 }
+                assert_eq!(leases.current_set().memory_bytes(), memory_bytes, "seed {seed} step {step}");
             }
             let set = leases.current_set();
             let expected: Vec<_> = model.iter().map(|(id, (ttl, remaining))| (*id, *ttl, *remaining)).collect();
             let found: Vec<_> = set.iter().map(|lease| (lease.id, lease.ttl, lease.remaining_at_checkpoint)).collect();
             assert_eq!(found, expected, "seed {seed} step {step}");
             assert_eq!(set.keys(id).map(Bytes::copy_from_slice).collect::<Vec<_>>(), keys_of(&model_keys, id));
-            assert_eq!(leases.lease_of(&name), model_keys.get(&name).copied().unwrap_or(0));
             if let Some((set, keys)) = &old_set {
                 for (id, keys) in keys {
                     assert!(set.keys(*id).eq(keys.iter().map(|key| &key[..])), "seed {seed} step {step}");

@@ -305,11 +305,11 @@ fn no_lease_expires_early() {
                 }
                 3..9 => match expirer.on_renew(id, now) {
                     Renewal::Renewed { ttl, .. } => {
-                        assert!(state.exists(id));
+                        assert!(state.current_set().contains(id));
                         client_deadlines.insert(id, now + ttl as u64 * 1000);
                     }
                     Renewal::Expired => assert!(leading && client_deadlines[&id] <= now),
-                    Renewal::Unknown => assert!(leading && !state.exists(id)),
+                    Renewal::Unknown => assert!(leading && !state.current_set().contains(id)),
                     Renewal::NotLeader => assert!(!leading),
                 },
                 9 if state.revoke(id, batch).is_ok() => expirer.on_revoked(id),

@@ -10,7 +10,7 @@ use actd_client::pb::etcdserverpb::{
     range_request::SortTarget, request_op::Request,
 };
 
-use super::{KeyRange, View, memory, range};
+use super::{KeyRange, View, index::Summary, memory, range};
 use crate::storage::CHANGE_OVERHEAD_BYTES;
 
 /// Maximum number of keys whose row sizes the estimate of one request looks up one by one. A range that would exceed
@@ -66,10 +66,9 @@ impl Cost {
         compares.plus(branch)
     }
 
-    /// Estimates the memory that each member needs to apply the write. The response is not included, because only the
-    /// member that received the request builds it.
-    pub fn replicated_memory_bytes(&self) -> u64 {
-        self.deleted_keys * memory::DELETED_KEY_BYTES + self.new_row_bytes()
+    /// Estimates the memory that each member needs for the deletions of the write.
+    pub fn deletion_memory_bytes(&self) -> u64 {
+        self.deleted_keys * memory::DELETED_KEY_BYTES + self.tombstone_bytes
     }
 
     /// Returns the size of the new rows that are not part of the request: tombstones, and copies of values.
@@ -107,9 +106,12 @@ pub fn row_bytes(view: &View, key: &[u8]) -> u64 {
 
 /// Returns the disk space that a checkpoint requires for the tombstone of an average key in `range`.
 pub fn bytes_per_tombstone(view: &View, range: KeyRange<'_>) -> u64 {
+    average_tombstone_bytes(&view.index.summary(range))
+}
+
+pub(super) fn average_tombstone_bytes(sum: &Summary) -> u64 {
     /// Bytes that protobuf needs for the tag and the length of the key in a tombstone.
     const ENCODING_BYTES: u64 = 3;
-    let sum = view.index.summary(range);
     let average_key_bytes = sum.key_bytes.div_ceil(sum.keys.max(1)) as u64;
     CHANGE_OVERHEAD_BYTES + ENCODING_BYTES + average_key_bytes
 }

@@ -5,22 +5,22 @@
 //! key before it adds them to the index. This is about twice as fast as adding them in their stored order, because most
 //! rows then go to the same leaf of the index as the row before.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::ops::Range;
 
 use actd_client::pb::record::RawKeyValue;
+use actd_kit::memory::buffer_bytes;
 use bytes::Bytes;
 
 use super::{Revision, error::Error, index::Index, range::decode_key_value, store::row_bytes, view::Sizes};
 use crate::mvcc::key_revisions::Row;
 
-/// Maximum number of rows that the loader collects and sorts before it adds them to the index. A full batch needs about
-/// 6 MiB.
-fn batch_rows() -> usize {
-    actd_kit::limit!(64 << 10, in_tests: 50)
-}
-
-/// The loader also ends a batch when the keys of its rows reach this total length.
+/// The memory for the rows that the loader collects and sorts before it adds them to the index, and for their keys.
+const BATCH_ROW_BYTES: usize = 4 << 20;
 const BATCH_KEY_BYTES: usize = 16 << 20;
+
+fn batch_rows() -> usize {
+    actd_kit::limit!(buffer_bytes(BATCH_ROW_BYTES) / size_of::<LoadedRow>(), in_tests: 50)
+}
 
 pub(super) struct IndexLoader {
     loaded: LoadedState,
@@ -33,6 +33,7 @@ struct LoadedRow {
     /// Position of the key in [`IndexLoader::batch_keys`].
     key: Range<usize>,
     row: Row,
+    lease: i64,
 }
 
 /// The part of the store's state that is built from the rows.
@@ -41,13 +42,11 @@ pub(super) struct LoadedState {
     pub sizes: Sizes,
     /// Main revision of the newest row.
     pub newest_revision: i64,
-    /// The lease of each key that has one, as stored in the newest row of the key.
-    pub lease_by_key: BTreeMap<Bytes, i64>,
 }
 
 impl LoadedState {
     pub(crate) fn new() -> Self {
-        Self { index: Index::default(), sizes: Sizes::EMPTY, newest_revision: 0, lease_by_key: BTreeMap::new() }
+        Self { index: Index::default(), sizes: Sizes::EMPTY, newest_revision: 0 }
     }
 
     /// Adds the size of a row to the total size of the store.
@@ -88,18 +87,10 @@ impl IndexLoader {
         };
         let start = self.batch_keys.len();
         self.batch_keys.extend_from_slice(&record.key);
-        self.batch.push(LoadedRow { key: start..self.batch_keys.len(), row });
-
-        // Rows arrive oldest first, so the newest row of a key decides its lease.
-        let loaded = &mut self.loaded;
-        if record.lease != 0 && !tombstone {
-            loaded.lease_by_key.insert(Bytes::copy_from_slice(&record.key), record.lease);
-        } else if !loaded.lease_by_key.is_empty() {
-            loaded.lease_by_key.remove(&record.key);
-        }
-        loaded.add_size(bytes);
-        loaded.newest_revision = rev.main;
-        if self.batch.len() >= batch_rows() || self.batch_keys.len() >= BATCH_KEY_BYTES {
+        self.batch.push(LoadedRow { key: start..self.batch_keys.len(), row, lease: record.lease });
+        self.loaded.add_size(bytes);
+        self.loaded.newest_revision = rev.main;
+        if self.batch.len() >= batch_rows() || self.batch_keys.len() >= buffer_bytes(BATCH_KEY_BYTES) {
             self.flush();
         }
         Ok(())
@@ -113,8 +104,8 @@ impl IndexLoader {
             let by_key = keys[a.key.clone()].cmp(&keys[b.key.clone()]);
             by_key.then_with(|| a.row.revision.cmp(&b.row.revision))
         });
-        for LoadedRow { key, row } in self.batch.drain(..) {
-            self.loaded.index.load_row(&keys[key], row);
+        for LoadedRow { key, row, lease } in self.batch.drain(..) {
+            self.loaded.index.load_row(&keys[key], row, lease);
         }
         self.batch_keys.clear();
     }

@@ -194,6 +194,11 @@ impl History {
         }
     }
 
+    /// Returns whether the rows need memory of their own, because they are not stored inline.
+    pub(crate) fn is_list(&self) -> bool {
+        matches!(self.rows, StoredRows::Many(_))
+    }
+
     pub(crate) fn is_alive(&self) -> bool {
         match &self.rows {
             // A tombstone is never stored inline.

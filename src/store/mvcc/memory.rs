@@ -8,7 +8,7 @@ use actd_client::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
 };
 
-use super::{KeyRange, KeySet, Revision, View, cost, range};
+use super::{KeyRange, KeySet, Revision, View, cost, index::Summary, range};
 
 /// Memory that a deletion needs for each key, besides the key itself: two rows in the index, the key's share of a
 /// copied index leaf, and the tombstone.
@@ -67,7 +67,7 @@ impl RowMemory {
 }
 
 /// Adds an eighth to `bytes`, because the allocator rounds sizes up by that much on average.
-fn with_rounding(bytes: u64) -> u64 {
+pub(crate) fn with_rounding(bytes: u64) -> u64 {
     bytes + bytes / 8
 }
 
@@ -81,8 +81,24 @@ pub(super) fn of_rows(count: u64, bytes: u64) -> u64 {
 pub(super) fn of_deleted_keys(view: &View, range: KeyRange<'_>, count: u64) -> u64 {
     // Count the length of all keys in the range, including keys that are already deleted. `count` times the average
     // length could be too low, because short deleted keys would lower the average.
-    let key_bytes = view.index.summary(range).key_bytes as u64;
+    of_tombstones(count, view.index.summary(range).key_bytes as u64)
+}
+
+fn of_tombstones(count: u64, key_bytes: u64) -> u64 {
     count * DELETED_KEY_BYTES + with_rounding(key_bytes)
+}
+
+/// Returns the memory that each member needs to delete all of these keys.
+pub(crate) fn of_deleting_all(keys: &Summary, has_backup: bool) -> u64 {
+    let count = keys.live_keys as u64;
+    let backup_bytes = if has_backup { of_backup(count * cost::average_tombstone_bytes(keys)) } else { 0 };
+    of_tombstones(count, keys.key_bytes as u64) + backup_bytes
+}
+
+/// Returns the memory that the continuous backup needs for new rows of this size. It holds three copies of them: as
+/// records, as a block, and compressed.
+pub fn of_backup(row_bytes: u64) -> u64 {
+    3 * row_bytes
 }
 
 pub fn of_put(view: &View, put: &PutRequest) -> u64 {

@@ -7,7 +7,7 @@ use actd_client::pb::etcdserverpb::{
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
-    Error, Leases,
+    Error,
     range::{self, ReadLimits},
     test_support::{self, CountingStorage, TestStore, op, put, put_leased, txn},
 };

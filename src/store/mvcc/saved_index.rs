@@ -23,7 +23,6 @@
 
 use std::io::{self, Read, Write};
 
-use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -135,7 +134,7 @@ pub fn load(input: &mut dyn Read) -> io::Result<SavedIndex> {
     read_section(input, |rest| {
         let lease = read_number(rest)?;
         let key = read_key(rest)?;
-        state.lease_by_key.insert(Bytes::copy_from_slice(key), lease);
+        state.index.load_lease(key, lease);
         Ok(())
     })?;
     Ok(SavedIndex { state, compact_revision })

@@ -41,14 +41,15 @@ pub const SCHEDULED_COMPACT_KEY: &[u8] = b"scheduledCompactRev";
 /// encoded as a row key.
 pub const FINISHED_COMPACT_KEY: &[u8] = b"finishedCompactRev";
 
-/// Tells which lease each key belongs to. The store updates this information with every put and delete.
+/// Tells which keys belong to each lease. The store updates this information with every put and delete. The lease of
+/// each key is in the key index.
 pub trait Leases {
+    fn is_empty(&self) -> bool;
     fn exists(&self, lease: i64) -> bool;
-    /// Returns the lease of `key`, or 0 if the key has none.
-    fn lease_of(&self, key: &[u8]) -> i64;
-    /// Attaches `key` to `lease`, and detaches it from its previous lease.
-    fn attach(&mut self, lease: i64, key: &Bytes);
-    fn detach(&mut self, key: &[u8]);
+    /// Does nothing if `key` is attached to `lease` already.
+    fn attach(&mut self, lease: i64, key: &[u8]);
+    /// Does nothing if `lease` does not exist, or does not have `key`.
+    fn detach(&mut self, lease: i64, key: &[u8]);
 }
 
 /// The key-value store with all its data. Only the applier may change it. Readers use a [`View`].
@@ -244,11 +245,13 @@ impl Store {
         // clean-up would find those rows.
         let cleaned_revision = if obsolete_rows.is_empty() { Some(cleaned_revision) } else { None };
 
-        for (key, lease) in &loaded.lease_by_key {
-            loaded.index.load_lease(key, *lease);
-            if leases.exists(*lease) {
-                leases.attach(*lease, key);
-            }
+        if !leases.is_empty() {
+            loaded.index.visit(KeyRange::ALL, i64::MAX, &mut |key, meta| {
+                if meta.lease != 0 && leases.exists(meta.lease) {
+                    leases.attach(meta.lease, key);
+                }
+                true
+            });
         }
 
         // A compaction may have deleted the newest rows. Even then, the revision of the store must not go down. So it
@@ -627,12 +630,14 @@ impl Store {
         let meta = self.index.put_with_lease(&req.key, rev, row_bytes, lease);
         debug_assert_eq!(meta.created, create_revision, "the index must have the create revision of the row");
         debug_assert_eq!(meta.version, version, "the index must have the version of the row");
-        if lease == 0 {
-            leases.detach(&req.key);
-        } else {
-            // The lease gets a copy of the key. A slice would keep the whole request in memory as long as the lease
-            // exists.
-            leases.attach(lease, &Bytes::copy_from_slice(&req.key));
+        if let Some(old) = old
+            && old.lease != 0
+            && old.lease != lease
+        {
+            leases.detach(old.lease, &req.key);
+        }
+        if lease != 0 {
+            leases.attach(lease, &req.key);
         }
 
         // Watchers get no previous record for a key that this write has created, even if the same write first deleted
@@ -699,7 +704,9 @@ impl Store {
         let row_bytes = self.write_row(rev, true, row.clone());
         let deleted = self.index.delete(key, rev, row_bytes);
         debug_assert_eq!(deleted, Some(old), "the index must contain the deleted key");
-        leases.detach(key);
+        if old.lease != 0 {
+            leases.detach(old.lease, key);
+        }
 
         // The rest of this function records the change for watchers. Skip it in a large revision, whose changes
         // watchers read from the index instead.

@@ -39,6 +39,10 @@ impl TestLeases {
     pub fn of(lease_ids: &[i64]) -> Self {
         Self { lease_ids: lease_ids.iter().copied().collect(), lease_by_key: BTreeMap::new() }
     }
+
+    pub fn lease_of(&self, key: &[u8]) -> i64 {
+        self.lease_by_key.get(key).copied().unwrap_or(0)
+    }
 }
 
 impl Leases for TestLeases {
@@ -46,16 +50,19 @@ impl Leases for TestLeases {
         self.lease_ids.contains(&lease)
     }
 
-    fn lease_of(&self, key: &[u8]) -> i64 {
-        self.lease_by_key.get(key).copied().unwrap_or(0)
+    fn is_empty(&self) -> bool {
+        self.lease_ids.is_empty()
     }
 
-    fn attach(&mut self, lease: i64, key: &Bytes) {
-        self.lease_by_key.insert(key.clone(), lease);
+    fn attach(&mut self, lease: i64, key: &[u8]) {
+        let previous = self.lease_by_key.insert(Bytes::copy_from_slice(key), lease);
+        assert!(previous.is_none_or(|previous| previous == lease), "the key must leave its previous lease first");
     }
 
-    fn detach(&mut self, key: &[u8]) {
-        self.lease_by_key.remove(key);
+    fn detach(&mut self, lease: i64, key: &[u8]) {
+        if self.lease_of(key) == lease {
+            self.lease_by_key.remove(key);
+        }
     }
 }
 

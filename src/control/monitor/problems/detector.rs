@@ -6,7 +6,7 @@
 //!
 //! - [`members`]: the quorum, members that are away or differ from this one, and replacements.
 //! - [`delays`]: members that lag, slow requests, and bottlenecks.
-//! - [`storage`]: slow or full disks, and the quota of the store.
+//! - [`storage`]: slow or full disks, the quota of the store, and the memory for its data.
 //! - [`refusals`]: refused requests and connections.
 //! - [`process`]: crashes, paused actors, and certificates.
 //!
@@ -73,6 +73,7 @@ pub struct Detector {
     /// Recent sizes of the store, the oldest first.
     store_sizes: VecDeque<StoreSize>,
     sync_times: SyncTimes,
+    is_memory_short: bool,
     /// Whether the counters have grown while nothing was observed.
     has_missed_observations: bool,
     /// The last known [`revision_difference`](super::MemberObservation::revision_difference) of each member.
@@ -145,6 +146,7 @@ impl Detector {
         self.find_lagging_members(now, &mut found);
         self.find_disk_problems(now, &mut found);
         self.find_store_problems(now, &mut found);
+        self.find_memory_shortage(now, &mut found);
         self.refusals.update(now, &mut found);
         process::find_crashes(now, &mut found);
         process::find_paused_actors(now, &mut found);

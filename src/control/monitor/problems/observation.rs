@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use actd_client::admin::{links::Link, problems::ProblemKind};
 use actd_kit::web::refusals;
 use actd_replica::peer::{AddressFault, Obstacle, Speed, Stalls};
-use actd_store::cluster::repair::Replacement;
+use actd_store::{cluster::repair::Replacement, memory_need::MemoryNeed};
 
 use super::{Found, failures::Outcomes, leaks::Holdings, overload::Overload};
 use crate::{
@@ -19,6 +19,13 @@ use crate::{
     },
 };
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MemoryObservation {
+    pub limit: u64,
+    pub need: MemoryNeed,
+    pub need_after_compaction: MemoryNeed,
+}
+
 /// What is known about the member and its cluster at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
@@ -29,6 +36,7 @@ pub struct Observation {
     pub own_id: u64,
     /// Whether this member has caught up with its cluster once since the start.
     pub has_joined: bool,
+    pub memory: MemoryObservation,
     /// Id of the leader, or 0 if no leader is known.
     pub leader: u64,
     /// Whether the current leader was chosen by the previous one, for example because that one stopped.

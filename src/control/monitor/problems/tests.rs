@@ -8,10 +8,11 @@ use actd_kit::{actor::threads::CpuWaits, web::refusals};
 use actd_replica::peer::Obstacle;
 use actd_store::{
     cluster::repair::Replacement,
+    memory_need::MemoryNeed,
     request::stages::{Class, Stage},
 };
 
-use super::{Detector, MemberObservation, Observation, settings::CommonFlags, silence::Silences};
+use super::{Detector, MemberObservation, MemoryObservation, Observation, settings::CommonFlags, silence::Silences};
 use crate::{
     guard::{DiskFault, disks::DiskObservation},
     monitor::bottlenecks::{ActorTimes, Greedy, Waits},
@@ -571,4 +572,24 @@ fn a_listener_that_fails_again_and_again() {
     });
     assert_eq!(counts, [0, 0, 1]);
     assert_eq!(run.observe(3, &now), []);
+}
+
+#[test]
+fn a_shortage_of_memory_names_a_limit_and_does_not_flap() {
+    const MIB: u64 = 1 << 20;
+    let mut run = Run::default();
+    // Buffers and clients get 500 MiB of the limit, and a snapshot needs the data twice.
+    let mut problems_with = |data_mib: u64, compacted_mib: u64| {
+        let need = |mib| MemoryNeed { data_bytes: mib * MIB, deletion_bytes: 0 };
+        let memory =
+            MemoryObservation { limit: 1_000 * MIB, need: need(data_mib), need_after_compaction: need(compacted_mib) };
+        let problems = run.observe(5, &Observation { memory, ..healthy() });
+        Vec::from_iter(problems.into_iter().map(|problem| problem.text)).concat()
+    };
+    assert_eq!(problems_with(195, 195), "");
+    let text = problems_with(210, 100);
+    assert!(text.contains("a may need 920 MiB of its") && text.contains("would lower the need to 700 MiB"), "{text}");
+    let text = problems_with(170, 160);
+    assert!(text.contains("a limit of 1152 MiB would suffice; a compaction alone would not help"), "{text}");
+    assert_eq!(problems_with(145, 145), "");
 }

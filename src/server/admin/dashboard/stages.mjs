@@ -39,7 +39,8 @@ export function showSlowLog() {
   setTable($("slow-log"), columns, requests.map(request => [
     el("b", {}, seconds(request.seconds)), clock(request.time_ms / 1000), request.member, request.owner,
     [request.method, request.key != null && [" ", el("span", { class: "mono" }, request.key)]],
-    `${bytes(request.request_bytes)}, ${bytes(request.response_bytes)}`, request.outcome, stageBar(request),
+    request.request_bytes || request.response_bytes ? `${bytes(request.request_bytes)}, ${bytes(request.response_bytes)}` : "",
+    request.outcome, stageBar(request),
   ]));
   setContent($("slow-log-note"), log && !requests.length && "No request has taken more than 25 ms. ",
     missing_members.map(({ name, reason }) => `Cannot ask ${name}: ${reason}. `));

@@ -106,15 +106,15 @@ fn calls_that_wait_count_but_not_those_that_share_an_fsync() {
 }
 
 #[test]
-fn calls_in_service_count_while_nearly_all_fail_in_replication_but_not_on_a_slow_disk() {
-    let rejections = |is_replication_behind| {
+fn calls_in_service_count_while_nearly_all_fail_unless_the_disk_is_slow() {
+    let rejections = |sync_millis| {
         let mut scene = Scene::new();
-        scene.reading.is_replication_behind = is_replication_behind;
+        scene.reading.sync_time = Duration::from_millis(sync_millis);
         scene.run(3_200, 1_000);
         scene.reading = Reading { in_progress: 90, in_service: 90, ..scene.reading };
         scene.run(100, 0)
     };
-    assert_eq!([rejections(true), rejections(false)], [10, 0]);
+    assert_eq!([rejections(300), rejections(400)], [10, 0]);
 }
 
 #[test]
@@ -153,4 +153,22 @@ fn calls_that_always_miss_a_tiny_timeout_do_not_prolong_the_shedding_of_others()
         rejections.push(scene.run(100, 500));
     }
     assert_eq!((rejections[0], rejections[26..].iter().sum::<usize>()), (10, 0));
+}
+
+#[test]
+fn the_first_small_call_beside_large_ones_that_fail_is_not_shed() {
+    let mut scene = Scene::new();
+    scene.run(1_000, 0);
+    scene.shedder.observe(scene.reading, TIMEOUT);
+    scene.run(400, 0);
+    let call = |prefix, cost, wait| {
+        let source = Source { owner: 1, prefix, ..Source::MEMBER };
+        Call { source, cost, sent_at: scene.reading.now - wait, timeout: TIMEOUT }
+    };
+    scene.shedder.moving_since -= 2 * TIMEOUT;
+    for _ in 0..MISSES_MIN {
+        scene.shedder.on_slow_call(scene.reading, call(1, 1 << 20, TIMEOUT), true);
+    }
+    assert!(!scene.shedder.must_reject(scene.reading, call(2, REQUEST_COST, TIMEOUT / 2)));
+    assert!(scene.shedder.must_reject(scene.reading, call(1, 1 << 20, TIMEOUT / 2)));
 }

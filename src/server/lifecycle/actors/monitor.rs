@@ -16,7 +16,9 @@ use actd_control::{
         counters::{EarlierCounters, Work},
         files::{HistoryFile, IncidentsFile, WatchedFiles},
         incidents,
-        problems::{MemberObservation, Observation, failing_owners, leaks::Holdings, overload::Overload},
+        problems::{
+            MemberObservation, MemoryObservation, Observation, failing_owners, leaks::Holdings, overload::Overload,
+        },
         rates::Sample,
     },
 };
@@ -34,6 +36,7 @@ use actd_kit::{
 use actd_replica::peer::MemberReport;
 use actd_store::{
     cluster::ids::hex,
+    memory_need::MemoryNeed,
     mvcc::growth,
     storage::{Backlog, Storage, layout::has_store},
 };
@@ -322,6 +325,11 @@ fn observe(node: &Node) -> Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
         store_overflow_bytes: (store.backlog() == Backlog::Overflow).then(|| store.checkpoint_bytes()),
+        memory: MemoryObservation {
+            limit: actd_kit::memory::limit(),
+            need: local.memory_need(),
+            need_after_compaction: MemoryNeed::after_compaction(&view, local.has_backup()),
+        },
         needs_write_to_compact: deletions::needs_write_to_compact(local),
         deletable_keys: deletions::deletable_keys(local),
         counters: node.bottleneck_counters(now),

@@ -75,7 +75,7 @@ impl Pipeline {
                 "the disk is very small, so a burst of large writes can fill its reserve; use one of at least 1 GB"
             );
         }
-        let wal_writer = wiring::wal_writer(config, log, handles.metrics.clone(), log_bytes.clone());
+        let wal_writer = wiring::wal_writer(config, log, handles, log_bytes.clone());
         // After a whole election timeout, raft would take the disk for stalled.
         let wait_max = std::time::Duration::from_millis(config.election_timeout_ms) / 5;
         let wal = wal::start(actor_threads, &handles.raft, wal_writer, wait_max, raft::notifier(&handles.raft));

@@ -99,6 +99,7 @@ pub(crate) fn handles(
         storage: opened.storage.clone(),
         raft,
         raft_status: Arc::default(),
+        last_sync_micros: Arc::default(),
         leases,
         snapshotter,
         store_writer,
@@ -195,7 +196,9 @@ pub(crate) fn raft_clock(config: &Config) -> raft::ClockSettings {
     }
 }
 
-pub(crate) fn wal_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes: Arc<AtomicU64>) -> wal::WalWriter {
+pub(crate) fn wal_writer(config: &Config, log: Wal, handles: &Handles, log_bytes: Arc<AtomicU64>) -> wal::WalWriter {
+    let metrics = handles.metrics.clone();
+    let last_sync_micros = handles.last_sync_micros.clone();
     let sync_times = metrics.wal_sync_times.with(&[]);
     let sync_excess = metrics.wal_sync_excess.with(&[]);
     let on_write: wal::WriteCallback = Arc::new(move |appended| {
@@ -206,6 +209,7 @@ pub(crate) fn wal_writer(config: &Config, log: Wal, metrics: Metrics, log_bytes:
         }
         if let Some(duration) = appended.sync_time {
             sync_times.record(duration);
+            last_sync_micros.store(duration.as_micros() as u64, Ordering::Relaxed);
             if duration > LONG_WAIT {
                 let now = Instant::now();
                 if let Some(excess) = duration.checked_sub(LONG_WAIT + freezes::between(now - duration, now)) {

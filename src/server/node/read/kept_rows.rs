@@ -99,7 +99,7 @@ impl Shared {
         let pinned = self.wait_until_passed(next).await;
         let end = Instant::now() + KEEP_TIME;
         // Compactions can follow each other much faster than the checks below.
-        if !local.limits.free_memory.is_short() {
+        if !is_memory_full(&local) {
             self.set(Rows::Kept(pinned.clone()));
             // If the reader is overloaded, the list keeps all rows, which is as correct.
             if let Ok(narrowed) = narrow(&local, source, cursor, pinned).await {
@@ -128,12 +128,16 @@ impl Shared {
     /// One check. Returns whether somebody needs the memory or the disk space of the rows.
     fn must_give_way(&self, local: &LocalMember, earlier_defragmentations: u64) -> bool {
         let guard = local.guard.state();
-        if guard.is_disk_full || local.limits.free_memory.is_short() {
+        if guard.is_disk_full || is_memory_full(local) {
             return true;
         }
         let is_space_wanted = guard.is_space_short() || local.defragmentations.load(Relaxed) > earlier_defragmentations;
         is_space_wanted && self.checks_since_chunk.fetch_add(1, Relaxed) >= STALLED_CHECKS
     }
+}
+
+fn is_memory_full(local: &LocalMember) -> bool {
+    local.limits.free_memory.check_free(1).is_err()
 }
 
 async fn narrow(

@@ -21,6 +21,11 @@ use node::{CompactionSlice, KeyBytes, KeySpan, ObsoleteKeySearch, RowChange, Sub
 use super::{KeyRange, Revision, view::Sizes};
 use crate::mvcc::key_revisions::{History, ObsoleteRow, Row};
 
+/// The memory for a key without its bytes: its entries in a leaf, and its share of the nodes.
+const KEY_BYTES: usize = keys::SLOT_BYTES + size_of::<History>() + 12;
+/// The memory for a history that is a list, without its rows.
+const LIST_BYTES: usize = 64;
+
 /// The state of a key at one revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyMeta {
@@ -36,7 +41,7 @@ pub struct KeyMeta {
     pub lease_bytes: u8,
     /// The key's lease. 0 if the key has no lease, or if the index does not know it. [`Self::known_lease`] tells the
     /// two cases apart.
-    lease: i64,
+    pub(super) lease: i64,
 }
 
 impl KeyMeta {
@@ -85,23 +90,26 @@ impl Index {
 
     /// Estimates how much memory the index uses.
     pub fn memory_bytes(&self) -> usize {
-        let sum = &self.root.sum;
-        // If each key has only one row, the histories store all rows inline. Otherwise this estimate assumes that all
-        // rows are in lists.
-        let listed_rows = if sum.rows > sum.keys { sum.rows } else { 0 };
+        self.memory_bytes_of(&self.root.sum)
+    }
 
+    /// Estimates the memory of an index with these totals, and with keys like those of this index.
+    pub(crate) fn memory_bytes_of(&self, sum: &Summary) -> usize {
         // The totals count the keys at their full length, but a leaf stores the common prefix of its keys only once.
         // Sample some leaves to estimate how much memory that saves.
         const SAMPLES: usize = 64;
         let mut sampled = KeyBytes::default();
         for n in 0..SAMPLES {
-            let leaf = self.root.sample_key_bytes(sum.keys * n / SAMPLES);
+            let leaf = self.root.sample_key_bytes(self.len() * n / SAMPLES);
             sampled.stored += leaf.stored;
             sampled.full += leaf.full;
         }
         let key_bytes = (sum.key_bytes as f64 * sampled.stored as f64 / sampled.full.max(1) as f64) as usize;
-        let overhead_per_key = keys::SLOT_BYTES + size_of::<History>();
-        key_bytes + sum.keys * overhead_per_key + listed_rows * size_of::<Row>()
+        let listed_rows = sum.rows - (sum.keys - sum.listed_keys);
+        let exact_bytes =
+            key_bytes + sum.keys * KEY_BYTES + sum.listed_keys * LIST_BYTES + listed_rows * size_of::<Row>();
+        // Buffers have spare capacity, and the allocator rounds their sizes up.
+        exact_bytes + exact_bytes / 4
     }
 
     /// Returns the state of `key` at main revision `revision`, or `None` if the key did not exist at this revision.
@@ -281,11 +289,11 @@ impl Index {
 
     /// Adds a row from storage when the index is built at startup. The rows of a key must be added in ascending order,
     /// but keys can be added in any order.
-    pub fn load_row(&mut self, key: &[u8], row: Row) {
-        self.add_row(key, 0, |_| row);
+    pub fn load_row(&mut self, key: &[u8], row: Row, lease: i64) {
+        self.add_row(key, lease, |_| row);
     }
 
-    /// Sets the lease of the newest row of `key`, after all rows are loaded.
+    /// Sets the lease of the newest row of `key`. The saved index has the leases after all rows.
     pub(super) fn load_lease(&mut self, key: &[u8], lease: i64) {
         self.root.set_lease(key, lease);
     }

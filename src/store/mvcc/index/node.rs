@@ -48,6 +48,8 @@ pub struct Summary {
     pub keys: usize,
     /// Number of keys that are not deleted. The newest row of such a key is a put.
     pub live_keys: usize,
+    /// Number of keys whose history is a list of rows. The others have one put, which is stored inline.
+    pub listed_keys: usize,
     pub rows: usize,
     /// Total size of the rows.
     pub row_bytes: u64,
@@ -65,6 +67,7 @@ impl Summary {
         Self {
             keys: 1,
             live_keys: usize::from(history.is_alive()),
+            listed_keys: usize::from(history.is_list()),
             rows: history.row_count(),
             row_bytes: history.row_bytes(),
             live_row_bytes: newest.live_bytes(),
@@ -83,9 +86,23 @@ impl Summary {
         self.stored_bytes() - self.live_row_bytes - self.live_keys as u64 * Sizes::ROW_OVERHEAD
     }
 
+    /// Returns the totals after a compaction of all revisions. The length of the remaining keys is an estimate.
+    pub(crate) fn after_compaction(self) -> Self {
+        let live_share = self.live_keys as f64 / self.keys.max(1) as f64;
+        Self {
+            keys: self.live_keys,
+            listed_keys: 0,
+            rows: self.live_keys,
+            row_bytes: self.live_row_bytes,
+            key_bytes: (self.key_bytes as f64 * live_share) as usize,
+            ..self
+        }
+    }
+
     fn add(&mut self, other: &Summary) {
         self.keys += other.keys;
         self.live_keys += other.live_keys;
+        self.listed_keys += other.listed_keys;
         self.rows += other.rows;
         self.row_bytes += other.row_bytes;
         self.live_row_bytes += other.live_row_bytes;
@@ -95,8 +112,9 @@ impl Summary {
 
     /// Updates the totals for a new row of a key with `key_bytes` bytes.
     #[inline]
-    fn add_row(&mut self, key_bytes: usize, RowChange { before, after }: &RowChange) {
+    fn add_row(&mut self, key_bytes: usize, RowChange { before, after, has_begun_list }: &RowChange) {
         self.rows += 1;
+        self.listed_keys += usize::from(*has_begun_list);
         self.row_bytes += u64::from(after.bytes);
         self.newest_revision = self.newest_revision.max(after.revision.main);
         if !after.tombstone {
@@ -170,6 +188,8 @@ pub(super) struct Split {
 pub(super) struct RowChange {
     pub before: Option<Row>,
     pub after: Row,
+    /// Whether the history of the key is a list now, and was none before.
+    has_begun_list: bool,
 }
 
 /// The result of a search for obsolete rows.
@@ -599,18 +619,21 @@ impl Leaf {
             Ok(i) => {
                 let before = Some(self.histories[i].newest());
                 let after = new_row(before);
+                let has_begun_list = !self.histories[i].is_list();
                 self.histories[i].push(after);
                 self.leases.set(i, lease);
-                (RowChange { before, after }, None)
+                (RowChange { before, after, has_begun_list }, None)
             }
             Err(i) => {
                 let after = new_row(None);
                 self.keys.insert(i, key);
                 self.leases.insert(i, lease);
-                super::insert_with_small_growth(&mut self.histories, i, History::new(after));
+                let history = History::new(after);
+                let has_begun_list = history.is_list();
+                super::insert_with_small_growth(&mut self.histories, i, history);
                 debug_assert_eq!(self.histories.len(), self.keys.len(), "each key must have a history");
                 let split = self.split_if_full(i);
-                (RowChange { before: None, after }, split)
+                (RowChange { before: None, after, has_begun_list }, split)
             }
         }
     }

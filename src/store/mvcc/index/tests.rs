@@ -99,6 +99,7 @@ impl Index {
                 let rows: Vec<Row> = history.rows_up_to(i64::MAX).collect();
                 sum.keys += 1;
                 sum.live_keys += usize::from(!rows[0].tombstone);
+                sum.listed_keys += usize::from(history.is_list());
                 sum.rows += rows.len();
                 sum.row_bytes += rows.iter().map(|row| u64::from(row.bytes)).sum::<u64>();
                 sum.live_row_bytes += if rows[0].tombstone { 0 } else { u64::from(rows[0].bytes) };
@@ -361,7 +362,7 @@ impl IndexTest {
             rows.sort_by(|(a, _), (b, _)| a.cmp(b));
         }
         for (key, row) in rows {
-            index.load_row(&key, row);
+            index.load_row(&key, row, 0);
         }
         index.check_invariants();
         assert_eq!(index.len(), self.model.keys.len());
@@ -571,8 +572,8 @@ fn hash_skips_deleted_keys_and_does_not_depend_on_clean_up() {
 #[test]
 fn put_after_restart_continues_the_version_of_the_loaded_row() {
     let mut index = Index::default();
-    index.load_row(b"dead", Row::tombstone(rev(8, 0), 18));
-    index.load_row(b"k", Row::put(rev(9, 2), 4, 1 << 33, 50));
+    index.load_row(b"dead", Row::tombstone(rev(8, 0), 18), 0);
+    index.load_row(b"k", Row::put(rev(9, 2), 4, 1 << 33, 50), 0);
     let meta = KeyMeta { modified: rev(9, 2), created: 4, version: 1 << 33, row_bytes: 50, lease_bytes: 0, lease: 0 };
     assert_eq!(index.get(b"k", 9), Some(meta));
     assert_eq!(index.get(b"k", 8), None);

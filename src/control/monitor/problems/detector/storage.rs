@@ -1,9 +1,9 @@
-//! Finds disks that are slow or full, and a store that approaches its quota.
+//! Finds disks that are slow or full, and a store that approaches its quota or outgrows the memory limit.
 
 use std::time::Duration;
 
 use actd_client::admin::{
-    limits::format_bytes,
+    limits::{format_bytes, format_size_limit},
     problems as kinds,
     problems::{About, Details},
 };
@@ -14,7 +14,7 @@ use crate::{
         DiskFault,
         disks::{DiskObservation, LOG_WRITE_TIME_MAX, STORE_SYNC_TIME_MAX},
     },
-    monitor::problems::{Found, Observation, old_revisions::Explanation},
+    monitor::problems::{Found, MemoryObservation, Observation, old_revisions::Explanation},
 };
 
 /// Replaces [`STORE_SYNC_TIME_MAX`] under a CPU limit, which delays checkpoints even on a healthy disk.
@@ -108,6 +108,28 @@ impl Detector {
             return;
         };
         found.add(kind, self.describe_store(now, quota, old_revisions));
+    }
+
+    pub(super) fn find_memory_shortage(&mut self, now: &Observation, found: &mut Found) {
+        let MemoryObservation { limit, need, need_after_compaction } = now.memory;
+        // The warning ends only well below its threshold, so that it does not come and go with each compaction.
+        self.is_memory_short = need.is_short(limit) || self.is_memory_short && !need.has_room(limit);
+        if !self.is_memory_short {
+            return;
+        }
+        let compaction = if need_after_compaction.has_room(limit) {
+            format!("a compaction would lower the need to {}", format_bytes(need_after_compaction.bytes(limit)))
+        } else {
+            "a compaction alone would not help enough".to_owned()
+        };
+        let text = format!(
+            "{} may need {} of its {}; a limit of {} would suffice; {compaction}",
+            now.own_name(),
+            format_bytes(need.bytes(limit)),
+            format_bytes(limit),
+            format_size_limit(Some(need.sufficient_limit())),
+        );
+        found.add(&kinds::MEMORY_SHORT, text);
     }
 
     fn sample_store_size(&mut self, now: &Observation) {
