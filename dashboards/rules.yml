@@ -402,6 +402,14 @@ groups:
           runbook_url: config/manual/runbook.md#etcddatabasequotalowspace
           summary: "{{ $labels.instance }}: The store is almost full"
           description: "Clients notice nothing yet. When the quota is reached, puts fail. See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes."
+      - alert: actdMemoryShort
+        expr: actd_problem{problem="memory_short"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: config/manual/runbook.md#actdmemoryshort
+          summary: "{{ $labels.instance }}: The memory limit is too low for the data"
+          description: "Clients notice little yet. But a large deletion, a lease expiry or a snapshot could get this member killed, and again at each restart. Raise the memory limit of all members, one after the other. If a compaction would help, run `actdctl compaction now`. Otherwise you can delete keys in small ranges, and then compact."
       - alert: actdDiskFills
         expr: actd_problem{problem="disk_fills"} == 1
         for: 5m

@@ -69,7 +69,8 @@ pub(crate) fn import(
         import::discard(stores, imported.index)?;
         bail!(
             "cannot import {shown_path}: it has applied entry {}, but the write-ahead log ends at entry {last_index}. \
-             This can happen when etcd crashes. Start etcd once on this data directory, stop it cleanly, and try again",
+             This can happen when etcd crashes. Start etcd once on this data directory, together with the other members \
+             of its cluster. When `etcdctl endpoint health` succeeds, stop it cleanly, and try again",
             imported.index
         );
     }
