@@ -74,9 +74,15 @@ fn count_keys() -> RangeRequest {
     RangeRequest { count_only: true, ..get_range("/keys/", "/keys0") }
 }
 
-/// The number comes early in each key, so that the index cannot share the rest between neighbours.
+/// Neighbouring keys come in groups of eight that differ only in their last byte. For very long keys, this is the worst
+/// case: each needs a leaf of its own in the index, and the inner nodes repeat nearly all of it.
+fn key(number: usize, bytes: usize) -> String {
+    let start = format!("/keys/{:08}", number / 8);
+    format!("{start:k<width$}{}", number % 8, width = bytes - 1)
+}
+
 async fn put_keys(client: &mut Client, numbers: Range<usize>, key_bytes: usize, lease: i64) {
-    let puts = numbers.map(|n| PutRequest { lease, ..put(format!("{:k<key_bytes$}", format!("/keys/{n:08}")), "v") });
+    let puts = numbers.map(|n| PutRequest { lease, ..put(key(n, key_bytes), "v") });
     client.txn(unconditional_txn(Vec::from_iter(puts.map(Op::op)))).await.expect("the puts succeed");
 }
 
@@ -174,8 +180,8 @@ async fn survive_all(has_lease: bool) {
     let is_full = env::var_os("MEMORY_FULL").is_some();
     let limits: &[u64] = if is_full { &[128, 512] } else { &[128] };
     // The length of the keys, and whether there is a backup.
-    let shapes: &[(usize, bool)] =
-        if is_full { &[(30, false), (30, true), (2_000, false), (2_000, true)] } else { &[(30, false)] };
+    let all_shapes = [(30, false), (8_000, false), (30, true), (2_000, true)];
+    let shapes = if is_full { &all_shapes[..] } else { &all_shapes[..1] };
     for &limit_mib in limits {
         for &(key_bytes, has_backup) in shapes {
             let has_space_alarm = !has_backup;

@@ -14,12 +14,15 @@ fn keys_per_leaf() -> usize {
     leaf_keys_max() - leaf_keys_max() / 8
 }
 
+/// A node with its lower bound, which separates it from the previous node. The first node has an empty bound.
+type BoundedNode = (Vec<u8>, SubTree);
+
 #[derive(Default)]
 pub struct IndexBuilder {
-    /// The finished leaves, each with its lower bound, which separates it from the previous leaf. The first leaf has an
-    /// empty bound.
-    leaves: Vec<(Vec<u8>, SubTree)>,
-    /// The lower bound of the leaf that is being filled. It becomes part of `leaves` when this leaf is finished.
+    /// For each level, the finished nodes that have no parent yet. The leaves come first. Parents are created as early
+    /// as possible, because long bounds need much less memory there.
+    levels: Vec<Vec<BoundedNode>>,
+    /// The lower bound of the leaf that is being filled.
     bound: Vec<u8>,
     /// The keys of the leaf that is being filled, as ranges of `key_bytes`.
     keys: Vec<Range<usize>>,
@@ -52,37 +55,40 @@ impl IndexBuilder {
         #[expect(clippy::drain_collect, reason = "the leaf gets a vector without spare capacity")]
         let histories = self.histories.drain(..).collect();
         let leaf = Leaf { keys, histories, leases: Default::default() };
-        self.leaves.push((take(&mut self.bound), SubTree::new(Node::Leaf(leaf))));
+        let bound = take(&mut self.bound);
+        self.add_node(0, (bound, SubTree::new(Node::Leaf(leaf))));
         self.keys.clear();
         self.key_bytes.clear();
     }
 
-    pub fn finish(mut self) -> Index {
-        self.finish_leaf();
-        let mut nodes = self.leaves;
-        while nodes.len() > 1 {
-            nodes = add_parents(nodes);
+    fn add_node(&mut self, level: usize, node: BoundedNode) {
+        if level == self.levels.len() {
+            self.levels.push(Vec::new());
         }
-        let (_, root) = nodes.pop().expect("even an index without keys has a leaf");
-        Index { root }
+        if self.levels[level].len() == inner_children_max() {
+            self.finish_parent(level);
+        }
+        self.levels[level].push(node);
     }
-}
 
-/// Creates one level of inner nodes above `nodes`. As in [`IndexBuilder::leaves`], each node comes with its lower
-/// bound, which separates it from the previous node.
-fn add_parents(nodes: Vec<(Vec<u8>, SubTree)>) -> Vec<(Vec<u8>, SubTree)> {
-    let mut parents = Vec::new();
-    let mut nodes = nodes.into_iter();
-    loop {
-        let siblings = nodes.by_ref().take(inner_children_max());
-        let (mut bounds, children): (Vec<_>, Vec<_>) = siblings.unzip();
-        if children.is_empty() {
-            return parents;
-        }
+    /// Moves the nodes of `level` into a new parent.
+    fn finish_parent(&mut self, level: usize) {
+        let (mut bounds, children): (Vec<_>, Vec<_>) = self.levels[level].drain(..).unzip();
         // A parent stores only the bounds between its children. The lower bound of its first child becomes the lower
         // bound of the parent itself.
         let first_bound = take(&mut bounds[0]);
         let bounds = KeyBuffer::new(bounds[1..].iter().map(|bound| whole_key(bound)));
-        parents.push((first_bound, SubTree::new(Node::Inner(Inner { bounds, children }))));
+        self.add_node(level + 1, (first_bound, SubTree::new(Node::Inner(Inner { bounds, children }))));
+    }
+
+    pub fn finish(mut self) -> Index {
+        self.finish_leaf();
+        let mut level = 0;
+        while level + 1 < self.levels.len() || self.levels[level].len() > 1 {
+            self.finish_parent(level);
+            level += 1;
+        }
+        let (_, root) = self.levels[level].pop().expect("even an index without keys has a leaf");
+        Index { root }
     }
 }

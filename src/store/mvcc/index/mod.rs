@@ -16,7 +16,7 @@ use std::cell::Cell;
 
 pub use builder::IndexBuilder;
 pub use node::Summary;
-use node::{CompactionSlice, KeyBytes, KeySpan, ObsoleteKeySearch, RowChange, SubTree};
+use node::{CompactionSlice, KeySpan, ObsoleteKeySearch, RowChange, SubTree};
 
 use super::{KeyRange, Revision, view::Sizes};
 use crate::mvcc::key_revisions::{History, ObsoleteRow, Row};
@@ -95,16 +95,8 @@ impl Index {
 
     /// Estimates the memory of an index with these totals, and with keys like those of this index.
     pub(crate) fn memory_bytes_of(&self, sum: &Summary) -> usize {
-        // The totals count the keys at their full length, but a leaf stores the common prefix of its keys only once.
-        // Sample some leaves to estimate how much memory that saves.
-        const SAMPLES: usize = 64;
-        let mut sampled = KeyBytes::default();
-        for n in 0..SAMPLES {
-            let leaf = self.root.sample_key_bytes(self.len() * n / SAMPLES);
-            sampled.stored += leaf.stored;
-            sampled.full += leaf.full;
-        }
-        let key_bytes = (sum.key_bytes as f64 * sampled.stored as f64 / sampled.full.max(1) as f64) as usize;
+        let share_of_keys = sum.key_bytes as f64 / self.root.sum.key_bytes.max(1) as f64;
+        let key_bytes = (self.root.buffer_bytes as f64 * share_of_keys) as usize;
         let listed_rows = sum.rows - (sum.keys - sum.listed_keys);
         let exact_bytes =
             key_bytes + sum.keys * KEY_BYTES + sum.listed_keys * LIST_BYTES + listed_rows * size_of::<Row>();

@@ -145,6 +145,9 @@ impl Summary {
 pub(super) struct SubTree {
     pub node: Arc<Node>,
     pub sum: Summary,
+    /// The size of all key buffers in this sub-tree. It differs from the length of the keys, because a node stores a
+    /// common prefix only once, and inner nodes repeat parts of keys.
+    pub buffer_bytes: usize,
 }
 
 #[derive(Clone)]
@@ -210,15 +213,6 @@ pub(super) struct CompactionSlice<'a> {
     pub removed: &'a mut Vec<ObsoleteRow>,
 }
 
-/// The total size of the keys in one or more leaves, for estimates of the index's memory.
-#[derive(Default)]
-pub(super) struct KeyBytes {
-    /// With prefix compression.
-    pub stored: usize,
-    /// Without prefix compression.
-    pub full: usize,
-}
-
 impl Default for SubTree {
     fn default() -> Self {
         Self::new(Node::Leaf(Leaf::default()))
@@ -227,24 +221,7 @@ impl Default for SubTree {
 
 impl SubTree {
     pub(crate) fn new(node: Node) -> Self {
-        let sum = node.summary();
-        Self { node: Arc::new(node), sum }
-    }
-
-    /// Finds the leaf that has the `position`-th key of this sub-tree, and returns the size of all keys in that leaf.
-    pub(crate) fn sample_key_bytes(&self, mut position: usize) -> KeyBytes {
-        match &*self.node {
-            Node::Leaf(leaf) => KeyBytes { stored: leaf.keys.stored_bytes(), full: leaf.keys.byte_len() },
-            Node::Inner(inner) => {
-                for child in &inner.children {
-                    if position < child.sum.keys {
-                        return child.sample_key_bytes(position);
-                    }
-                    position -= child.sum.keys;
-                }
-                KeyBytes::default()
-            }
-        }
+        Self { sum: node.summary(), buffer_bytes: node.buffer_bytes(), node: Arc::new(node) }
     }
 
     pub(crate) fn find(&self, key: &[u8]) -> Option<&History> {
@@ -455,6 +432,9 @@ impl SubTree {
         } else {
             self.sum.add_row(key.len(), &row_change);
         }
+        if row_change.before.is_none() {
+            self.buffer_bytes = node.buffer_bytes();
+        }
         (row_change, split)
     }
 
@@ -553,6 +533,7 @@ impl SubTree {
             }
         };
         self.sum = node.summary();
+        self.buffer_bytes = node.buffer_bytes();
         next
     }
 }
@@ -573,6 +554,16 @@ impl Node {
             }
         }
         sum
+    }
+
+    pub(crate) fn buffer_bytes(&self) -> usize {
+        match self {
+            Node::Leaf(leaf) => leaf.keys.stored_bytes(),
+            Node::Inner(inner) => {
+                let children_bytes: usize = inner.children.iter().map(|child| child.buffer_bytes).sum();
+                inner.bounds.stored_bytes() + children_bytes
+            }
+        }
     }
 }
 
@@ -831,6 +822,7 @@ impl Inner {
             _ => unreachable!("all leaves have the same depth"),
         }
         left.sum.add(&right.sum);
+        left.buffer_bytes = left.node.buffer_bytes();
     }
 }
 

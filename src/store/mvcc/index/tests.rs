@@ -54,6 +54,7 @@ impl Index {
     fn check_invariants(&self) {
         fn walk(child: &SubTree, low: Option<&[u8]>, high: Option<&[u8]>, root: bool) -> usize {
             assert_eq!(child.sum, child.node.summary());
+            assert_eq!(child.buffer_bytes, child.node.buffer_bytes());
             match &*child.node {
                 Node::Leaf(leaf) => {
                     assert_eq!(leaf.keys.len(), leaf.histories.len());
@@ -627,6 +628,21 @@ fn index_builder_creates_the_same_index_as_puts() {
             assert_eq!(built.get(key.as_bytes(), main), expected.get(key.as_bytes(), main));
         }
     }
+}
+
+#[test]
+fn the_memory_includes_a_few_long_keys_and_the_bounds_between_them() {
+    const LONG: usize = 100_000;
+    let mut index = Index::default();
+    for n in 1..=5_000 {
+        index.put(format!("{n:05}").as_bytes(), rev(n, 0), 10);
+    }
+    let short_keys_bytes = index.memory_bytes();
+    for (first, last) in ["a", "b", "c"].into_iter().flat_map(|first| [(first, "1"), (first, "2")]) {
+        index.put(format!("{first}{}{last}", "x".repeat(LONG)).as_bytes(), rev(6_000, 0), 10);
+    }
+    // The bound between the two keys of a pair is as long as they are.
+    assert!(index.memory_bytes() >= short_keys_bytes + (6 + 3) * LONG);
 }
 
 #[test]
