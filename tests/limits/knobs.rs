@@ -96,7 +96,7 @@ fn the_work_in_progress_is_shown_as_the_limit_that_writes_wait_for() {
     run_successfully(&server, "limit actor wal syncs_per_second=50");
     block_on(async {
         let client = Client::connect(&server).await;
-        join_all((0..40).map(|_| async { client.clone().set("key", vec![0; 200_000]).await })).await;
+        join_all((0..80).map(|_| async { client.clone().set("key", vec![0; 200_000]).await })).await;
     });
     eventually("the wait is counted", || waited(&server, "proposals") > 0.0);
     assert_eq!(waited(&server, "queue_delay"), 0.0);

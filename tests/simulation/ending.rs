@@ -198,7 +198,8 @@ impl World {
             assert!(now() < end, "disk or memory do not return after a compaction: {kept}");
             self.run_for(ms(700));
         }
-        // A member holds a permit for its own read once a second, and that of a lost proposal until 3 s after its timeout.
+        // A member holds a permit for its own read once a second, and that of a lost proposal until 3 s after its
+        // timeout.
         for machine in self.find(|machine| machine.node().is_some()) {
             let timeout = self.machines[machine].node().map_or(secs(0), |node| node.local.settings().request_timeout);
             self.run_until(timeout + secs(4), |world| busy_gate(&world.machines[machine]).is_none());

@@ -1,8 +1,8 @@
 //! The queue of a [`super::Gate`]: decides whose request is admitted next.
 //!
-//! Each request has an owner, a prefix and a connection. The owners take [turns](super::fair_turns) by the cost of their
-//! requests, so they get equal shares of the work, or shares in proportion to their weights. The prefixes of an owner
-//! divide its share in the same way, and so do the connections of a prefix. Requests with the same prefix and
+//! Each request has an owner, a prefix and a connection. The owners take [turns](super::fair_turns) by the cost of
+//! their requests, so they get equal shares of the work, or shares in proportion to their weights. The prefixes of an
+//! owner divide its share in the same way, and so do the connections of a prefix. Requests with the same prefix and
 //! connection keep their order. Prefixes matter for Kubernetes, all of whose requests have one owner: its lease
 //! renewals must not wait behind its large ConfigMaps. The member's own requests get up to every second admission, so
 //! that it can, for example, revoke leases.

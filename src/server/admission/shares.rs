@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use actd_kit::actor::{Source, gate::REQUEST_COST};
 
-/// Counts the cost of recent calls in a tree. The root has all calls, and its parts are the owners. The parts of an owner are its
-/// prefixes, and the parts of a prefix are its connections.
+/// Counts the cost of recent calls in a tree. The root has all calls, and its parts are the owners. The parts of an
+/// owner are its prefixes, and the parts of a prefix are its connections.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
     cost: u64,

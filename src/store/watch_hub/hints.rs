@@ -13,10 +13,10 @@
 //! member's applier sees this transaction, and offers the hints only to its own hubs. So conflicts cause no messages
 //! between members.
 //!
-//! **How the hint of a get reaches the hub.** The watch may be in any hub of any member. Each hub and each connected actd member
-//! has a [`HintQueue`] with the prefixes that are watched there. The get offers its hint to all queues. A queue keeps
-//! only the newest revision for each of its prefixes. So many gets of a watched prefix cause one message, and gets of
-//! other keys cause none. `replica::peer::hints` carries prefixes and hints between members.
+//! **How the hint of a get reaches the hub.** The watch may be in any hub of any member. Each hub and each connected
+//! actd member has a [`HintQueue`] with the prefixes that are watched there. The get offers its hint to all queues. A
+//! queue keeps only the newest revision for each of its prefixes. So many gets of a watched prefix cause one message,
+//! and gets of other keys cause none. `replica::peer::hints` carries prefixes and hints between members.
 //!
 //! **Failures.** A hint only chooses the time of a notification. The hub alone decides whether one is correct, as for
 //! periodic notifications. So a lost, late or wrong hint is harmless: the API server asks after 100 ms.
