@@ -103,12 +103,13 @@ fn a_second_process_at_the_url_of_a_member_exits_while_the_stream_of_the_first_i
         write_to_all().await;
         let slow = Link { pause_per_byte: Duration::from_millis(200), ..Link::default() };
         cluster.network.set_link(cluster.members[follower].id, cluster.members[leader].id, slow);
-        // The acknowledgements of these writes keep the stream open for minutes after the follower is killed.
+        // The acknowledgements of these writes keep the stream open for minutes after the follower has stopped. A
+        // crash would reset it.
         for _ in 0..20 {
             write_to_all().await;
         }
         let follower = &mut cluster.members[follower];
-        follower.kill();
+        follower.terminate().await;
         cluster.network.heal();
 
         // To the leader, this restart looks like a copy that has taken over the URL. So the process must exit.
