@@ -83,8 +83,9 @@ impl<Q: Default> Turns<Q> {
         let busy = self.busy.get_mut(&id).expect("only a queue with requests has a turn");
         let share = cost * u64::from(DEFAULT_WEIGHT) / u64::from(busy.weight.max(1));
         self.level = self.level.max(busy.used_share);
-        // Clients may open a connection for each request. These would all start at the same level, ahead of each queue
-        // that has ever been charged, and starve it. So newcomers raise the level as if they had shared their turn.
+        // A client may open a new connection for each request. If all new queues started at the same level, they would
+        // always go before the queues that have already had a turn, and starve them. So the first turn of a new queue
+        // raises the level at which the next one starts.
         if std::mem::take(&mut busy.is_newcomer) {
             self.level += share / (queue_count + 1);
         }

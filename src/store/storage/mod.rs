@@ -193,8 +193,8 @@ impl Options {
     /// [`Self::piece_bytes_for`], so it has many more rows only if the writer is behind. Each piece costs seven fsyncs,
     /// so large pieces let the writer catch up.
     fn split_bytes_for(&self, stored: &state::Stored, free_disk_bytes: u64) -> u64 {
-        // A piece must fit into the disk's reserve, or its dead rows could never be freed once the disk is full. Only
-        // a disk with this much room is sure to have such a reserve.
+        // Freeing the dead rows of a piece rewrites the piece. On a full disk, the copy must fit into the reserve. So
+        // large pieces are written only if the free space shows that the disk has a large enough reserve.
         let has_room = free_disk_bytes >= 16 * self.large_piece_bytes();
         if has_room { self.large_piece_bytes() } else { self.piece_bytes_for(stored) }
     }
