@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 use tonic::Code;
 
 use super::load::Load;
-use crate::support::{get_json, knob, run, run_successfully, start};
+use crate::support::{get_json, knob, run, run_successfully, start, wait_for_proposals};
 
 /// Returns the seconds for which work has waited for the knob, in all actors that have it.
 fn waited(server: &Server, key: &str) -> f64 {
@@ -93,10 +93,18 @@ fn doctor_names_the_limit_that_writes_wait_for() {
 #[test]
 fn the_work_in_progress_is_shown_as_the_limit_that_writes_wait_for() {
     let server = start(&[]);
-    run_successfully(&server, "limit actor wal syncs_per_second=50");
+    // While the applier is paused, no write leaves the gate, however slowly the next ones arrive.
+    for limit in ["gate proposals bytes=16KiB", "actor apply state=paused"] {
+        run_successfully(&server, &format!("limit {limit}"));
+    }
     block_on(async {
         let client = Client::connect(&server).await;
-        join_all((0..80).map(|_| async { client.clone().set("key", vec![0; 200_000]).await })).await;
+        let puts = join_all((0..4).map(|_| async { client.clone().set("key", vec![0; 10_000]).await }));
+        let resume = async {
+            wait_for_proposals(&server, "waiting", 1).await;
+            run_successfully(&server, "limit actor apply state=running");
+        };
+        tokio::join!(puts, resume);
     });
     eventually("the wait is counted", || waited(&server, "proposals") > 0.0);
     assert_eq!(waited(&server, "queue_delay"), 0.0);
