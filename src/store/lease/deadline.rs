@@ -32,11 +32,10 @@ impl Deadline {
         self.at_ms.store(DISABLED, SeqCst);
     }
 
-    /// If the deadline has passed, disables direct renewals and returns true. Otherwise changes nothing and returns
-    /// false.
-    pub(crate) fn disable_renewals_if_expired(&self, now: u64) -> bool {
+    /// If the deadline has passed, disables direct renewals and returns that deadline. Otherwise changes nothing.
+    pub(crate) fn disable_renewals_if_expired(&self, now: u64) -> Option<u64> {
         let disable_if_expired = |deadline: u64| if deadline <= now { Some(DISABLED) } else { None };
-        self.at_ms.try_update(SeqCst, SeqCst, disable_if_expired).is_ok()
+        self.at_ms.try_update(SeqCst, SeqCst, disable_if_expired).ok()
     }
 
     /// Renews the lease, so that its deadline is at least `now + ttl_ms`. Returns false if direct renewals are disabled

@@ -87,11 +87,12 @@ impl Timer {
         if self.deadline > now {
             return false;
         }
-        match &self.shared_deadline {
-            // This is one atomic step, so a handler cannot renew the lease between the check and the revocation.
-            Some(shared_deadline) => shared_deadline.disable_renewals_if_expired(now),
-            None => true,
-        }
+        let Some(shared_deadline) = &self.shared_deadline else { return true };
+        // This is one atomic step, so a handler cannot renew the lease between the check and the revocation.
+        let Some(renewed_deadline) = shared_deadline.disable_renewals_if_expired(now) else { return false };
+        // The shared deadline is gone now, but the delay of the revocation is measured from it.
+        self.deadline = self.deadline.max(renewed_deadline);
+        true
     }
 }
 

@@ -366,6 +366,7 @@ fn handlers_renew_without_the_expirer_until_the_deadline() {
     assert_eq!(expirer.tick(18_999), NO_LEASES);
     assert_eq!(set.renew(1, 19_000), None, "the lease has expired");
     assert_eq!(expirer.tick(19_000), [1]);
+    assert_eq!(expirer.remaining_ms(1, 19_005), Some(-5), "its delay counts from the renewed deadline");
     assert_eq!(set.renew(1, 10_000), None, "a late request does not renew an expired lease");
     assert_eq!(expirer.on_renew(1, 19_000), Renewal::Expired);
 
