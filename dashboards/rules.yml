@@ -84,8 +84,9 @@ groups:
 
   - name: actd
     rules:
+      # It does not repeat the alert of a member that reports slow work itself.
       - alert: actdMailboxFull
-        expr: instance_actor:actd_actor_mailbox:usage > 0.8
+        expr: instance_actor:actd_actor_mailbox:usage > 0.8 unless on (job, instance) actd_problem{problem=~"slow_requests|disk_slow", severity="warning"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -108,22 +109,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdleasesexpirelate
           summary: "Leases on {{ $labels.instance }} end {{ $value | humanizeDuration }} after they have expired"
           description: Locks of dead clients are held so much longer. Run `actdctl doctor`.
-      - alert: actdStorageBlocksWrites
-        expr: rate(actd_store_blocked_seconds_total[5m]) > 0.1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdstorageblockswrites
-          summary: "Commits on {{ $labels.instance }} wait for the store {{ $value | humanizePercentage }} of the time"
-          description: The disk is too slow for the checkpoints of the store while so much is written. Use a faster disk, or write less.
-      - alert: actdThreadStalls
-        expr: histogram_quantile(0.99, sum by (le, job, instance, thread) (rate(actd_thread_stall_seconds_bucket{thread=~"rpc.*|raft"}[5m]))) > 0.1
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdthreadstalls
-          summary: "Requests on the thread {{ $labels.thread }} of {{ $labels.instance }} wait up to {{ $value | humanizeDuration }} for others"
-          description: The machine has too little CPU, or clients send very large requests. Compare with process_cpu_seconds_total.
 
   # The problems that members find themselves, with the texts of `actdctl doctor`.
   # The rest is generated: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current
@@ -280,8 +265,8 @@ groups:
         labels: {severity: critical}
         annotations:
           runbook_url: config/manual/runbook.md#actdoverloaded
-          summary: "{{ $labels.instance }}: The member is overloaded"
-          description: "Load shedding rejects the excess calls of the busiest clients with the error too many requests. The other calls are served in time. Find these clients with `actdctl top`, and make them send less, or give the member more CPU time or a faster disk."
+          summary: "{{ $labels.instance }}: Load shedding rejects calls"
+          description: "The member cannot answer all calls in time, so it rejects some with the error too many requests. The other calls are served. `actdctl doctor` says what the calls wait for. The client whose calls are rejected need not be the cause."
       - alert: actdRequestsFail
         expr: count_over_time(max without (cause) (actd_problem{problem="requests_fail"})[5m:15s]) >= 4
         for: 15s
@@ -323,7 +308,7 @@ groups:
           summary: "{{ $labels.instance }}: A member crashes again and again"
           description: "Each time, its clients must reconnect, and the cluster has one member less. Read the last lines of its log before each start. If they show no error, it was killed: check its memory limit, its liveness probe and the kernel's log."
       - alert: etcdHighFsyncDurations
-        expr: count_over_time(max by (job, instance) (actd_problem{problem="disk_slow"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5
+        expr: count_over_time(max by (job, instance) (actd_problem{problem="disk_slow", severity="warning"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -331,21 +316,13 @@ groups:
           summary: "{{ $labels.instance }}: The disk is slow"
           description: "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow. Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another one."
       - alert: actdSlowRequests
-        expr: count_over_time(max without (cause) (actd_problem{problem="slow_requests", severity="warning"})[15m:15s]) >= 16
+        expr: count_over_time(max without (cause) (actd_problem{problem="slow_requests", severity="warning"})[15m:15s]) >= 12
         for: 1m
         labels: {severity: warning}
         annotations:
           runbook_url: config/manual/runbook.md#actdslowrequests
           summary: "{{ $labels.instance }}: Requests are slow"
-          description: "Requests wait more than 25 ms in one stage. From 100 ms on, this is a warning. `actdctl doctor` names the stage, and its cause if the evidence is clear. `actdctl slowlog` shows the slowest requests."
-      - alert: actdMemberTrouble
-        expr: count_over_time(max without (cause) (actd_problem{problem="member_trouble"})[15m:15s]) >= 16
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdmembertrouble
-          summary: "{{ $labels.instance }}: Another member has a problem"
-          description: "If that member leads the cluster, clients of all members may notice it. Look at the dashboard of that member, or run `actdctl doctor`."
+          description: "Requests wait more than 25 ms in one stage. From 100 ms on, this is a warning. `actdctl doctor` says where they wait, what that part did meanwhile, and for whom."
       - alert: etcdMembersDown
         expr: count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0
         for: 10m
@@ -378,14 +355,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdmemberbehind
           summary: "{{ $labels.instance }}: A member is behind the others"
           description: "Serializable reads and watches on this member are late. If another member fails, writes may wait for it. Compare its disk, CPU and network with those of the other members."
-      - alert: actdApplierBehind
-        expr: count_over_time(max without (cause) (actd_problem{problem="applier_behind"})[15m:15s]) >= 16
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdapplierbehind
-          summary: "{{ $labels.instance }}: A member applies writes late"
-          description: "Its requests wait, and its serializable reads and watches are late. `actdctl top` shows whose writes keep the applier busy. If there are none, check the CPU and the disk of this member."
       - alert: actdMemberDiskFull
         expr: actd_problem{problem="member_disk_full"} == 1
         for: 5m
@@ -474,14 +443,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdlimittoolow
           summary: "{{ $labels.instance }}: Work has waited for a limit for over a minute"
           description: "This work is late. If it arrives faster than the limit allows, it gets later and later. If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors --all` shows its use."
-      - alert: actdSlowDiskReads
-        expr: count_over_time(max without (cause) (actd_problem{problem="reads_slow"})[15m:15s]) >= 16
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdslowdiskreads
-          summary: "{{ $labels.instance }}: Reads from the disk are slow"
-          description: "Requests and watchers that need values outside the cache are slow. If a write needs such a value, all writes of this member wait. Check the device and its limits. `actdctl limit actor store_writer cache_bytes=SIZE` keeps more values in memory."
       - alert: actdWatchLag
         expr: count_over_time(max without (cause) (actd_problem{problem="watchers_behind"})[15m:15s]) >= 16
         for: 1m
@@ -538,14 +499,6 @@ groups:
           runbook_url: config/manual/runbook.md#actdsettingsstaydifferent
           summary: "{{ $labels.instance }}: Members have had different settings for over ten minutes"
           description: "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections. Start all members with the same values."
-      - alert: actdBottleneck
-        expr: rate(actd_bottleneck_seconds_total{intended="false"}[5m]) > 0.5
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          runbook_url: config/manual/runbook.md#actdbottleneck
-          summary: "{{ $labels.instance }}: There is a bottleneck"
-          description: "For most of the time, work waits more than 25 ms for this part, or is shed by it. `actdctl doctor` says why, and which limit helps."
       - alert: actdPrefixFull
         expr: actd_problem{problem="prefix_full"} == 1
         for: 5m

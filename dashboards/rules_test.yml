@@ -61,17 +61,6 @@ tests:
               runbook_url: config/manual/runbook.md#actdmailboxfull
               summary: The mailbox of wal on a is 100% full
               description: This actor cannot keep up. The Grafana dashboard actors shows whether it works or waits.
-  - name: a bottleneck raises an alert unless it is intended
-    interval: 30s
-    input_series:
-      - {series: 'actd_bottleneck_seconds_total{job="actd", instance="a", name="wal", by="disk", intended="false"}', values: "0+24x60"}
-      - {series: 'actd_bottleneck_seconds_total{job="actd", instance="b", name="wal", by="disk", intended="false"}', values: "0+12x60"}
-      - {series: 'actd_bottleneck_seconds_total{job="actd", instance="a", name="budget", by="quota", intended="true"}', values: "0+30x60"}
-    promql_expr_test:
-      - expr: count by (instance, alertname, name) (ALERTS{alertstate="firing"})
-        eval_time: 20m
-        exp_samples:
-          - {labels: '{instance="a", alertname="actdBottleneck", name="wal"}', value: 1}
   - name: a problem that a member has found
     interval: 30s
     input_series:
@@ -152,3 +141,24 @@ tests:
           - {labels: '{instance="a", alertname="actdSlowRequests"}', value: 1}
           - {labels: '{instance="a", alertname="actdRequestsFail"}', value: 1}
       - {expr: "count(ALERTS) or vector(0)", eval_time: 30m, exp_samples: [{labels: "{}", value: 0}]}
+  - name: one slow follower raises at most two alerts
+    interval: 1m
+    input_series:
+      # The disk of b is slow. The leader a sees this, too.
+      - {series: 'actd_problem{job="actd-disk", instance="b", problem="disk_slow", severity="warning", cause="log"}', values: "1x60"}
+      - {series: 'actd_problem{job="actd-disk", instance="a", problem="member_behind", severity="warning"}', values: "1x60"}
+      - {series: 'actd_problem{job="actd-disk", instance="a", problem="member_trouble", severity="warning"}', values: "1x60"}
+      - {series: 'actd_problem{job="actd-disk", instance="a", problem="slow_requests", severity="note", cause="member"}', values: "1x60"}
+      - {series: 'actd_bottleneck_seconds_total{job="actd-disk", instance="b", name="wal", by="disk", intended="false"}', values: "0+60x60"}
+      # The applier of d is slow.
+      - {series: 'actd_problem{job="actd-apply", instance="d", problem="slow_requests", severity="warning", cause="store"}', values: "1x60"}
+      - {series: 'actd_problem{job="actd-apply", instance="c", problem="member_trouble", severity="warning"}', values: "1x60"}
+      - {series: 'actd_actor_mailbox_messages{job="actd-apply", instance="d", actor="apply"}', values: "1024x60"}
+      - {series: 'actd_actor_mailbox_capacity_messages{job="actd-apply", instance="d", actor="apply"}', values: "1024x60"}
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{job="actd-disk", alertname="etcdHighFsyncDurations"}', value: 1}
+          - {labels: '{job="actd-disk", alertname="actdMemberBehind"}', value: 1}
+          - {labels: '{job="actd-apply", alertname="actdSlowRequests"}', value: 1}

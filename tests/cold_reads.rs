@@ -73,7 +73,7 @@ async fn a_hanging_read_stops_no_other_request_of_its_connection() {
         client.set(key(103), "new").await;
         assert_eq!(stream.next().await.watch_id, 1);
         stream.request_progress();
-        eventually("doctor names the reads", || doctor(&server, "").contains("Reads from the disk are slow"));
+        eventually("doctor names the reads", || doctor(&server, "").contains("The reader was blocked"));
         assert!(server.metric("actd_disk_read_oldest_seconds").unwrap() > 1.0);
         client.grant(60).await;
         assert_eq!(client.record(key(103)).await.unwrap().value, "new");

@@ -28,10 +28,11 @@ fn get(member: &Member, path: &str) -> String {
     common::http_get(member.client_port, path).unwrap_or_default()
 }
 
-/// Returns the problems that a member reports on its dashboard.
+/// Returns the current problems that a member reports on its dashboard.
 fn problems(member: &Member) -> Vec<Problem> {
     let report: Value = serde_json::from_str(&get(member, "/actors")).unwrap_or_default();
-    serde_json::from_value(report["problems"].clone()).unwrap_or_default()
+    let all: Vec<Problem> = serde_json::from_value(report["problems"].clone()).unwrap_or_default();
+    all.into_iter().filter(|problem| problem.ended.is_none()).collect()
 }
 
 fn ids(problems: &[Problem]) -> BTreeSet<&str> {
@@ -199,7 +200,8 @@ fn a_member_with_a_full_disk_hands_over_and_continues_by_itself() {
         }
         // The member has dropped these entries. Before them, it may or may not be behind: the entry that it proposes at
         // its start races with the first measurement of its disk.
-        let text = expect_problems(&cluster.members[other], &["member_disk_full", "member_behind", "bottleneck"]).await;
+        let text =
+            expect_problems(&cluster.members[other], &["member_disk_full", "member_behind", "slow_requests"]).await;
         assert!(text.contains(&cluster.members[full].name), "{text}");
 
         // It votes: with only one other member, the cluster elects a leader that has all entries.
@@ -243,7 +245,7 @@ fn mixed_load_causes_no_false_alarm() {
                 let found = problems(member);
                 // On a busy machine, requests and the disk can really be slow.
                 let is_wrong = |problem: &&Problem| {
-                    !["slow_requests", "bottleneck", "disk_slow", "member_trouble"].contains(&problem.id.as_str())
+                    !["slow_requests", "disk_slow", "member_trouble"].contains(&problem.id.as_str())
                 };
                 assert_eq!(found.iter().find(is_wrong), None);
                 found.iter().for_each(|problem| println!("{}", problem.text));

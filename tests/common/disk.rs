@@ -80,7 +80,12 @@ impl SlowSyncs {
 
     /// Lets each read of the store's files hang instead.
     pub fn hanging_reads(strace: &Path, server: &Server) -> Self {
-        let hang = Self::of_calls(strace, server, "pread64", None, 120_000_000);
+        Self::of_reads(strace, server, 120_000_000)
+    }
+
+    /// Delays each read of the store's files instead.
+    pub fn of_reads(strace: &Path, server: &Server, micros: u64) -> Self {
+        let hang = Self::of_calls(strace, server, "pread64", None, micros);
         crate::eventually("strace has reached all threads", || {
             let threads = std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("the server runs");
             let mut states = threads.flatten().flat_map(|thread| std::fs::read_to_string(thread.path().join("status")));

@@ -10,6 +10,8 @@ pub mod disk;
 mod environment;
 pub mod frames;
 mod memory_limit;
+#[cfg(target_os = "linux")]
+pub mod paging;
 pub mod raw;
 pub mod tls;
 mod wait;

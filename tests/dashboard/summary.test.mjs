@@ -19,21 +19,14 @@ const tile = (name, change) => {
   return [value, note, severity];
 };
 
-test("requests are fast only if nothing speaks against it", () => {
+test("the banner repeats what the members report, and has no rule of its own", () => {
+  const slow = { severity: "note", cause: "log", text: "Writes on b are slow" };
   const cases = {
-    "No problems. Requests are fast.": () => {},
-    "No problems. There are no requests at the moment.": (a, b, c) => [a, b, c].forEach(one => { one.requests_per_second = 0; }),
-    "This member knows no leader.": a => { a.role = "follower"; },
-    "No answer from b, c.": (_, b, c) => { b.connected = c.answers = false; },
-    "The actor wal is paused.": (_a, _b, _c, own) => { own.actors[0].is_paused = true; },
+    "No problems.": (_, b) => Object.assign(b, { write_p99_seconds: 2, failed_per_second: 30, problems: [{ ...slow, ended: "12:00" }] }),
+    "No answer from c.": (_a, _b, c) => { c.answers = false; },
     "c: The disk does not respond": (_a, _b, c) => c.problems.push({ severity: "critical", text: "The disk does not respond" }),
-    "10 % of the requests fail.": (_, b) => { b.failed_per_second = 30; },
-    "The bottleneck is wal on b.": (_, b) => { b.parts = [{ name: "wal", bottleneck: {} }]; },
-    "No problems. As intended, snapshots wait.": (_a, _b, _c, own) => { own.parts = [{ bottleneck: { intended: true, text: "snapshots wait" } }]; },
-    "No problems. As intended, some requests wait.": (_, b) => {
-      Object.assign(b, { write_p99_seconds: 2, parts: [{ name: "budget", bottleneck: { intended: true, text: "some requests wait" } }] });
-    },
-    "Some writes through b are slow: their p99 is 2 s.": (_, b) => { b.write_p99_seconds = 2; },
+    "Writes on b are slow": (_, b) => b.problems.push({ ...slow, severity: "warning" }),
+    "Writes on b are slow.": (_, b) => b.problems.push(slow),
   };
   for (const [expected, change] of Object.entries(cases)) {
     const { text, severity } = headline(...cluster(change));
@@ -53,13 +46,13 @@ test("the tile of the members counts only voters for the quorum", () => {
   assert.deepEqual(tile("members", (_, b, c) => { b.answers = false; c.role = "learner"; }), ["2 of 3", "no quorum", "critical"]);
 });
 
-test("tiles show the worst member, and react", () => {
+test("tiles show the worst member, and have the color of the problem that it reports", () => {
   assert.deepEqual(tile("errors"), ["0", "", ""]);
-  assert.deepEqual(tile("errors", (_, b) => { b.failed_per_second = 600; }), ["600", "100 % of the requests", "critical"]);
-  assert.deepEqual(tile("write", (_, b) => { b.write_p99_seconds = .2; }), ["200 ms", "slowest: b", "warning"]);
+  assert.deepEqual(tile("errors", (_, b) => Object.assign(b, { failed_per_second: 600, problems: [{ id: "requests_fail", severity: "critical" }] })), ["600", "100 % of the requests", "critical"]);
+  assert.deepEqual(tile("write", (_, b) => { b.write_p99_seconds = .2; }), ["200 ms", "slowest: b", ""]);
   assert.deepEqual(tile("read"), ["–", "no reads answered", ""]);
   assert.deepEqual(tile("quota"), ["50 %", "512 B of 1 KiB", ""]);
-  assert.deepEqual(tile("quota", (_, b) => { b.quota_bytes = 600; }), ["85 %", "512 B of 600 B", "warning"]);
+  assert.deepEqual(tile("quota", (_, b) => Object.assign(b, { quota_bytes: 600, problems: [{ id: "store_fills", severity: "warning" }] })), ["85 %", "512 B of 600 B", "warning"]);
 });
 
 test("rates are added up over the members, and sizes are not", () => {

@@ -50,7 +50,7 @@ fn a_member_that_waits_for_others_says_so_and_keeps_its_clients_waiting() {
     for flags in [&plain[..], &tls] {
         let output = tool(flags, "doctor").wait_with_output().expect("the tool ends");
         let text = String::from_utf8_lossy(&output.stdout);
-        assert!(text.starts_with("critical: A member runs, but waits") && text.contains(REASON), "{text}");
+        assert!(text.starts_with("critical A member runs, but waits") && text.contains(REASON), "{text}");
         assert!(!text.contains("network"), "{text}");
     }
     servers[1].restart();
@@ -143,7 +143,7 @@ fn the_doctor_notices_endpoints_of_different_clusters() {
     let [a, b] = [(); 2].map(|()| Server::start(common::actd(), &[]));
     let text = doctor(&a, &format!("--endpoints={} ", b.endpoint()));
     let expected =
-        format!("critical: The endpoints belong to different clusters: another one answers at {}", b.endpoint());
+        format!("critical The endpoints belong to different clusters: another one answers at {}", b.endpoint());
     assert!(text.starts_with(&expected), "{text}");
     assert!(doctor(&a, &format!("--endpoints=localhost:{} ", a.client_port)).contains("No problems"));
 }

@@ -118,11 +118,11 @@ fn a_flood_is_found_while_the_first_endpoint_is_frozen() {
 
     kill_process(Pid::from_raw(members[0].pid() as i32).expect("a process id"), Signal::STOP)
         .expect("the process runs");
-    let notes = ["One client causes most of the load: 127.0.0.12 causes ", "One prefix gets most of the load: /flood/"];
-    eventually("the notes of doctor", || {
+    eventually("the flood beside the frozen member", || {
         send(&[1]);
-        output_with(&members, "doctor", &notes)
+        output_with(&members, "top", &["127.0.0.12", "/flood/"])
     });
+    assert!(output_with(&members, "doctor", &["most of the load"]).is_err());
     let missing = "Cannot ask member n0: ";
     std::thread::scope(|scope| {
         for (args, parts) in [

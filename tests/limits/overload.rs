@@ -185,9 +185,9 @@ fn doctor_and_the_metrics_name_the_owner_until_shedding_is_turned_off() {
         let operator = spawn_blocking(move || {
             let text = eventually("doctor sees the overload", || {
                 let text = doctor(&server, "");
-                if text.contains("The member is overloaded") { Ok(text) } else { Err(text) }
+                if text.contains("Load shedding rejects calls: 127.0.0.1 sends") { Ok(text) } else { Err(text) }
             });
-            assert!(text.contains("actdctl limit owner 127.0.0.1 requests_per_second="), "{text}");
+            assert!(!text.contains("actdctl limit owner"), "a rate limit would help nobody else: {text}");
             assert!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.1"}"#) > Some(0.0));
             run_successfully(&server, "limit actor raft gate_timeout=unlimited");
         });

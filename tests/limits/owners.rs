@@ -211,7 +211,7 @@ fn a_new_busy_owner_gets_series_in_place_of_one_that_was_busier() {
     });
     assert_eq!(requests(31), Some(5.0));
     let page = common::http_get(server.client_port, "/metrics").expect("the metrics");
-    assert_eq!(page.matches("\nactd_owner_request_seconds_total{").count(), 31, "30 owners, and the rest");
+    assert_eq!(page.matches("\nactd_owner_request_seconds_count{").count(), 31, "30 owners, and the rest");
 }
 
 #[test]

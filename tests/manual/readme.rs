@@ -38,12 +38,18 @@ fn the_tour_works_as_it_is_written() {
         "An operator has paused an actor",
         "m3 was killed",
         "m3 runs again",
-        "because the writes of batch-job take",
+        "to the client batch-job",
         "Try: `actdctl limit owner batch-job requests_per_second=",
-        "Intended: on m1, some requests wait for budget",
+        "slow to apply",
     ];
     for text in promised {
         assert!(output.contains(text), "{text:?} is missing:\n{output}");
+    }
+    let end =
+        output.rsplit("--for=10m\n").next().and_then(|end| end.split("--- the demo ---").next()).expect("the end");
+    assert!(end.contains("quota (intended)"), "{output}");
+    for wrong in ["Try:", "SSD", "warning ", "critical "] {
+        assert!(!end.contains(wrong), "the tour ends with {wrong:?}:\n{output}");
     }
     let slow_log_entries = ["  batch-job  Txn /jobs/", "  web-app  Put /demo/"];
     assert!(slow_log_entries.iter().any(|entry| output.contains(entry)), "the slow log is empty:\n{output}");

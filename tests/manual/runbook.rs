@@ -10,16 +10,15 @@ use super::{cell, check_generated, check_generated_file, read, read_page, reposi
 /// The condition and the waiting time of the alerts that differ from the default. Most of them must also fire for
 /// members that run etcd, or that are down.
 #[rustfmt::skip]
-const CONDITIONS: [(&str, &str, &str); 11] = [
+const CONDITIONS: [(&str, &str, &str); 10] = [
     ("etcdMembersDown", r#"count by (job) (up{job=~".*(actd|etcd).*"} == 0) > 0"#, "10m"),
     ("etcdInsufficientMembers", r#"sum by (job) (up{job=~".*(actd|etcd).*"}) < floor(count by (job) (up{job=~".*(actd|etcd).*"}) / 2) + 1"#, "3m"),
     ("etcdNoLeader", "etcd_server_has_leader == 0", "1m"),
     ("etcdHighNumberOfLeaderChanges", r#"max by (job) (actd_problem{problem="leader_unstable"}) == 1 or max by (job) (increase(etcd_server_leader_changes_seen_total[15m])) >= 4"#, "5m"),
-    ("etcdHighFsyncDurations", r#"count_over_time(max by (job, instance) (actd_problem{problem="disk_slow"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5"#, "10m"),
+    ("etcdHighFsyncDurations", r#"count_over_time(max by (job, instance) (actd_problem{problem="disk_slow", severity="warning"})[5m:15s]) >= 4 or instance:etcd_disk_wal_fsync_duration_seconds:p99_5m > 0.5"#, "10m"),
     ("etcdDatabaseQuotaLowSpace", r#"actd_problem{problem="store_fills"} == 1 or etcd_mvcc_db_total_size_in_bytes / (etcd_server_quota_backend_bytes > 0) > 0.95"#, "10m"),
     ("actdActorStuck", r#"actd_actor_doing_seconds{actor!="reader"} > 10"#, "30s"),
-    ("actdBottleneck", r#"rate(actd_bottleneck_seconds_total{intended="false"}[5m]) > 0.5"#, "10m"),
-    ("actdSlowRequests", r#"count_over_time(max without (cause) (actd_problem{problem="slow_requests", severity="warning"})[15m:15s]) >= 16"#, "1m"),
+    ("actdSlowRequests", r#"count_over_time(max without (cause) (actd_problem{problem="slow_requests", severity="warning"})[15m:15s]) >= 12"#, "1m"),
     ("actdWritesPaused", r#"actd_problem{problem="writes_paused", severity="critical"} == 1"#, "1m"),
     ("actdActorPaused", r#"actd_problem{problem=~"actor_paused|writes_paused", severity="warning"} == 1"#, "15m"),
 ];
@@ -103,7 +102,7 @@ fn runbook_reference_is_current() {
         }
         runbook += "\n";
     }
-    runbook += "## Notes without an alert\n\n| note | effect | what to do |\n|---|---|---|\n";
+    runbook += "## Problems without an alert\n\n| problem | effect | what to do |\n|---|---|---|\n";
     for kind in PROBLEM_KINDS.iter().filter(|kind| kind.alert.is_empty()) {
         runbook += &format!("| {} | {} | {} |\n", cell(kind.title), cell(kind.effect), cell(kind.advice));
     }

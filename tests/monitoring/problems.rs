@@ -5,14 +5,17 @@ use std::process::Command;
 
 use actd_client::{
     admin::problems::Problem,
-    pb::etcdserverpb::{AlarmRequest, AlarmType, MemberAddRequest, WatchCreateRequest, alarm_request::AlarmAction},
+    pb::etcdserverpb::{
+        AlarmRequest, AlarmType, MemberAddRequest, RangeRequest, WatchCreateRequest, alarm_request::AlarmAction,
+    },
 };
 use common::{
     Client, Server,
-    calls::{WatchStream, block_on, delete, put},
+    calls::{WatchStream, block_on, delete, get_range, put},
     disk::SlowSyncs,
     tls::Authority,
 };
+use futures_util::future::join_all;
 use serde_json::Value;
 use time::OffsetDateTime;
 
@@ -39,7 +42,7 @@ fn expect_problem(server: &Server, id: &str) -> String {
 }
 
 fn expect_no_problems(server: &Server) {
-    wait_for_problems(server, "no problems", <[Problem]>::is_empty);
+    wait_for_problems(server, "no problems", |found| found.iter().all(|problem| problem.ended.is_some()));
 }
 
 #[test]
@@ -68,10 +71,9 @@ fn a_disk_that_becomes_slow_or_does_not_respond() {
         let _stop = Stop(&stop);
         expect_no_problems(&server);
         let slow = SlowSyncs::start(&strace, &server, 150_000);
-        let text = expect_problem(&server, "disk_slow");
-        assert!(text.contains("a sync of the log takes "), "{text}");
-        let is_one_finding = |found: &[Problem]| matches!(found, [one] if one.text.contains(" of writes were slow "));
-        wait_for_problems(&server, "the consequence", is_one_finding);
+        expect_problem(&server, "disk_slow");
+        let has_evidence = |text: String| text.contains("Writes on ") && text.contains("A WAL fsync took ");
+        wait_for_problems(&server, "one finding", |found| matches!(found, [one] if has_evidence(one.with_evidence())));
         drop(slow);
         expect_no_problems(&server);
         let hanging = SlowSyncs::start(&strace, &server, 8_000_000);
@@ -211,8 +213,29 @@ fn clients_that_repeat_a_mistake_are_named_with_their_error() {
     });
     let problem = expect_subjects(&server, "calls_fail", &["too_large", "compacted", "deadline"]);
     assert_eq!(problem.about_subject("compacted").unwrap().owner.as_deref(), Some("127.0.0.3"));
-    assert!(problem.text.contains(r#"most calls of 127.0.0.2 fail with "request is too large""#), "{problem:?}");
+    assert!(problem.text.contains(r#"calls of 127.0.0.2 failed with "request is too large""#), "{problem:?}");
     assert_eq!(server.metric(r#"actd_owner_errors_total{grpc_code="OutOfRange",owner="127.0.0.3"}"#), Some(12.0));
+}
+
+#[test]
+fn paged_lists_that_are_compacted_and_a_connection_at_its_stream_limit_are_named() {
+    let server = start(&["--max-concurrent-streams=2"]);
+    block_on(async {
+        let connect = async |n| Client::connect_from(&server, [127, 0, 0, n].into()).await;
+        let [mut lister, watcher] = [connect(2).await, connect(3).await];
+        for _ in 0..12 {
+            let revision = lister.set("/secret/a", "").await;
+            lister.range(RangeRequest { limit: 1, ..get_range("/secret/", "/secret0") }).await.unwrap();
+            let newest = lister.set("/secret/b", "").await;
+            lister.compact(newest, false).await.unwrap();
+            lister.range(RangeRequest { revision, ..get_range("/secret/a", "/secret0") }).await.unwrap_err();
+        }
+        let create = WatchCreateRequest { key: "key".into(), ..Default::default() };
+        let _streams = join_all([(); 2].map(|()| WatchStream::with_watcher(&watcher, create.clone()))).await;
+        let problem = expect_subjects(&server, "calls_fail", &["compacted", "stream_limit"]);
+        assert_eq!(problem.about_subject("stream_limit").unwrap().owner.as_deref(), Some("127.0.0.3"));
+        assert!(problem.text.contains("12 of the last 60 calls of 127.0.0.2") && !problem.text.contains("secret"));
+    });
 }
 
 #[test]

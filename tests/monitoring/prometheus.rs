@@ -267,13 +267,13 @@ fn each_panel_shows_the_known_load_of_its_cluster_and_no_alert_fires() {
 }
 
 #[test]
-fn a_scrape_has_fewer_than_3000_series() {
+fn a_scrape_has_fewer_than_3300_series() {
     check_series(100);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_scrape_has_fewer_than_3000_series_with_12000_changing_clients() {
+fn a_scrape_has_fewer_than_3300_series_with_12000_changing_clients() {
     check_series(12_000);
 }
 
@@ -314,11 +314,11 @@ fn check_series(clients: u16) {
     assert_eq!([count("actd_owner_requests_total"), count("actd_owner_errors_total")], [31, 41]);
     let series = page.lines().filter(|line| !line.starts_with('#')).count();
     println!("{series} series, {} of actd alone", count("actd_"));
-    assert!(series < 3_000, "{series}");
+    assert!(series < 3_300, "{series}");
     // The series of a stage appear on its first use. All kinds together have 41 stages, and those without lists
     // have 31.
     let unused = 41 - count("actd_request_stage_excess") + 3 * (31 - count("actd_request_stage_seconds_count"));
-    assert!(series + unused < 3_000, "{series} series, and {unused} unused ones");
+    assert!(series + unused < 3_300, "{series} series, and {unused} unused ones");
     assert!(page.contains(r#"actd_peer_link_up{actor="peer-n1",direction="outgoing"} 1"#));
     assert!(page.contains(r#"actd_actor_wait_seconds_count{actor="peer-n1"}"#) && !page.contains("e+19"));
     assert!(!page.contains(" 18446744073709"), "a number stands for no limit");

@@ -83,7 +83,7 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     let browser = Browser::start(1280);
     let server = start(&[]);
     browser.open(&format!("{}/dashboard", server.endpoint()));
-    browser.wait_for_text("#status", "No problems. There are no requests at the moment.");
+    browser.wait_for_text("#status", "No problems.");
     block_on(async { Client::connect(&server).await.set("a", "1").await });
     browser.wait_for_text("#store", "1 key ");
 
@@ -191,7 +191,8 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     run_successfully(&members[0], "limit actor wal syncs_per_second=50");
     run_successfully(&members[0], "limit gate proposals slots=1");
     let _load = Load::of_puts(&members[1]);
-    browser.wait_for_text("#bottleneck", "n1, writes wait for proposals, because somebody has changed the limit slots");
+    browser.wait_for_text("#bottleneck", "Writes on n1 are slow");
+    browser.wait_for_text("#bottleneck", "They wait for proposals, whose slots limit somebody has changed");
     browser.wait_for_text("#diagram-title", "of n1");
     browser.wait_for_text("#flow [data-part=proposals]", "▲ bottleneck");
     browser.wait_for_text("#parts .part:first-child", "proposals by slots");
@@ -216,6 +217,10 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     browser.wait_for_text("#stage-legend", "gate");
     browser.wait_for_text("#slow-log", "Put");
     browser.screenshot("actors");
+    // A page that is opened later has the stages of the trouble, too.
+    browser.open("about:blank");
+    browser.open(&format!("{}/dashboard#/actors?member=n1", members[0].endpoint()));
+    browser.wait_for_text("#stage-legend", "gate");
 
     browser.click("#flow [data-part=wal]");
     browser.click("#parts [aria-label='Reset… wal syncs_per_second']");

@@ -1,9 +1,11 @@
 //! The response of `/actors`: the load of a member.
 
+use std::{collections::BTreeMap, time::Duration};
+
 use serde::{Deserialize, Serialize};
 
 use super::{
-    limits::{Kind, KnobLoad, Suggestion},
+    limits::{Kind, KnobLoad},
     problems::Problem,
 };
 
@@ -88,7 +90,7 @@ pub struct ActorLoad {
     /// The type of the message that the actor is handling.
     pub doing: Option<String>,
     pub doing_seconds: f64,
-    /// The share of the time in which the actor worked, or was held by its limit.
+    /// The share of the time in which the actor worked or was paused.
     pub busy: f64,
     pub per_second: f64,
     pub wait_p99_seconds: Option<f64>,
@@ -135,13 +137,9 @@ pub struct Part {
 pub struct Bottleneck {
     /// The key of a limit, or `disk`, `link`, `member`, `work` or `quota`.
     pub by: String,
-    /// Whether a budget or the limit of background work causes the wait.
+    /// Whether the wait is the purpose of a limit: a budget, the limit of background work, or a changed limit of a gate
+    /// that holds back only one client or prefix. `problems` explains the other waits.
     pub intended: bool,
-    /// What waits, on which member, and why.
-    pub text: String,
-    pub advice: String,
-    /// The limit that should help.
-    pub trial: Option<Suggestion>,
 }
 
 impl Part {
@@ -166,6 +164,38 @@ pub struct Latency {
 impl Latency {
     pub fn largest_stage(&self) -> Option<&StageTime> {
         self.stages.iter().max_by(|a, b| a.seconds.total_cmp(&b.seconds))
+    }
+}
+
+/// The average stages of requests at some recent moments, the oldest first.
+#[derive(Clone, Debug, Default)]
+pub struct StageHistory(pub Vec<StagePoint>);
+
+/// The average stages of requests at one moment.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StagePoint {
+    /// Seconds since 1970.
+    pub time: u64,
+    /// The microseconds in each stage, for `write` and for `read`.
+    pub micros: BTreeMap<String, BTreeMap<String, u64>>,
+}
+
+impl StageHistory {
+    const INTERVAL_SECONDS: u64 = 10;
+    const POINTS_MAX: usize = 30;
+
+    /// Adds a point if one is due.
+    pub fn add(&mut self, latencies: &[Latency], unix_time: Duration) {
+        let time = unix_time.as_secs();
+        if self.0.last().is_some_and(|last| last.time.abs_diff(time) < Self::INTERVAL_SECONDS) {
+            return;
+        }
+        let in_micros = |stage: &StageTime| (stage.stage.clone(), (stage.seconds * 1e6) as u64);
+        let shown = latencies.iter().filter(|latency| ["write", "read"].contains(&latency.kind.as_str()));
+        let micros = shown.map(|latency| (latency.kind.clone(), latency.stages.iter().map(in_micros).collect()));
+        self.0.push(StagePoint { time, micros: micros.collect() });
+        self.0.drain(..self.0.len().saturating_sub(Self::POINTS_MAX));
     }
 }
 

@@ -73,6 +73,8 @@ pub struct MemberStatus {
     pub parts: Vec<load_report::Part>,
     /// As in `/actors`.
     pub latencies: Vec<load_report::Latency>,
+    /// The stages of writes and reads in the last five minutes.
+    pub stage_history: Vec<load_report::StagePoint>,
     /// The last log entry that this member has synced. It may have applied later ones.
     pub last_index: u64,
     /// The term of the entry at `last_index`.

@@ -10,6 +10,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::limits::Suggestion;
+
+/// The first line of a finding is at most this long. Longer details follow below it.
+pub const HEADLINE_CHARS_MAX: usize = 100;
+
 /// How urgent a problem is. The most urgent problems come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -36,14 +41,14 @@ impl Severity {
 pub struct ProblemKind {
     /// The value of the label `problem` in `/metrics`.
     pub id: &'static str,
-    /// The highest severity. A mild case of `slow_requests` or `writes_paused` has the next lower one.
+    /// The highest severity. A mild case of `slow_requests`, `disk_slow` or `writes_paused` has the next lower one.
     pub severity: Severity,
     /// Name of the alert in `dashboards/rules.yml`. Where etcd has such an alert, it is etcd's name. Empty if there is
     /// no alert.
     pub alert: &'static str,
     /// What is wrong.
     pub title: &'static str,
-    /// What it does to clients.
+    /// What it does to clients, for the alert and the runbook.
     pub effect: &'static str,
     /// What to do now. A command in it can have placeholders, see [`Problem::fill_in_names`].
     pub advice: &'static str,
@@ -202,9 +207,13 @@ pub enum Cause {
     Reader,
     Logins,
     Expiry,
+    Compaction,
+    Snapshot,
     Limit,
     Handshakes,
     Throttling,
+    /// The member has waited for major page faults.
+    Memory,
     /// The process did not run.
     Frozen,
     Log,
@@ -225,11 +234,22 @@ pub struct Problem {
     pub severity: Severity,
     /// Time at which the problem began, in RFC 3339 format.
     pub since: String,
-    /// What is wrong: the title of the kind, and details such as names and numbers.
+    /// Set if slow work has ended in the last minute: the time, in the same format. The problem is then a note.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<String>,
+    /// What is wrong: the title of the kind, and details such as names and numbers. For slow work, it is a headline.
     pub text: String,
+    /// Sentences with what was measured.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evidence: Vec<String>,
+    /// What this kind of problem usually does to clients.
     pub effect: String,
+    /// Empty if there is nothing to do.
     pub advice: String,
-    /// Only `slow_requests`, `bottleneck` and `disk_slow` have one.
+    /// The limit that the advice suggests to try.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Suggestion>,
+    /// Only `slow_requests` and `disk_slow` have one.
     pub cause: Option<Cause>,
     #[serde(flatten)]
     pub about: About,
@@ -249,9 +269,12 @@ impl Problem {
             id: kind.id.to_owned(),
             severity: kind.severity,
             since,
+            ended: None,
             text,
+            evidence: Vec::new(),
             effect,
             advice,
+            trial: None,
             cause: None,
             about: About::default(),
             also_about: Vec::new(),
@@ -301,6 +324,11 @@ impl Problem {
     pub fn hide_prefixes(&mut self, is_public: impl Fn(&str) -> bool) {
         if !self.prefixes().all(is_public) {
             self.text = self.kind().map_or(self.id.as_str(), |kind| kind.title).to_owned();
+            if self.cause.is_some() {
+                self.evidence.clear();
+                self.advice = self.kind().map_or("", |kind| kind.advice).to_owned();
+                self.trial = None;
+            }
             self.has_more_for_root = Some(true);
             self.also_about.iter_mut().chain([&mut self.about]).for_each(|about| about.prefix = None);
         }
@@ -320,11 +348,17 @@ impl Problem {
         self.text.split_once(": ").map_or("", |(_, details)| details)
     }
 
+    /// Returns the text and the evidence in one line.
+    pub fn with_evidence(&self) -> String {
+        if self.evidence.is_empty() { self.text.clone() } else { format!("{}. {}", self.text, self.evidence.join(" ")) }
+    }
+
     /// Sorts the worst problems first, and causes before their effects.
     pub fn rank(&self) -> impl Ord + use<> {
         let position = PROBLEM_KINDS.iter().position(|kind| kind.id == self.id).unwrap_or(usize::MAX);
         let is_cause = self.cause.is_some_and(|cause| cause < Cause::Member);
-        (self.severity, !is_cause, self.cause >= Some(Cause::Cores), self.cause, position)
+        let is_vague = self.cause >= Some(Cause::Cores);
+        (self.severity, self.ended.is_some(), !is_cause, is_vague, self.cause, self.trial.is_none(), position)
     }
 }
 
@@ -450,9 +484,9 @@ problems! {
         "If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory.";
     OVERLOADED, Critical, "overloaded", "actdOverloaded",
         scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(2), below: [],
-        "The member is overloaded",
-        "Load shedding rejects the excess calls of the busiest clients with the error too many requests. The other calls are served in time.",
-        "Find these clients with `actdctl top`, and make them send less, or give the member more CPU time or a faster disk.";
+        "Load shedding rejects calls",
+        "The member cannot answer all calls in time, so it rejects some with the error too many requests. The other calls are served.",
+        "`actdctl doctor` says what the calls wait for. The client whose calls are rejected need not be the cause.";
     REQUESTS_FAIL, Critical, "requests_fail", "actdRequestsFail",
         scope: ToldToOthers, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Requests fail",
@@ -479,16 +513,16 @@ problems! {
         "Each time, its clients must reconnect, and the cluster has one member less.",
         "Read the last lines of its log before each start. If they show no error, it was killed: check its memory limit, its liveness probe and the kernel's log.";
     DISK_SLOW, Warning, "disk_slow", "etcdHighFsyncDurations",
-        scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
+        scope: ToldToOthers, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [],
         "The disk is slow",
         "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow.",
         "Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another one.";
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
-        scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
+        scope: ToldToOthers, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [],
         "Requests are slow",
         "Requests wait more than 25 ms in one stage. From 100 ms on, this is a warning.",
-        "`actdctl doctor` names the stage, and its cause if the evidence is clear. `actdctl slowlog` shows the slowest requests.";
-    MEMBER_TROUBLE, Warning, "member_trouble", "actdMemberTrouble",
+        "`actdctl doctor` says where they wait, what that part did meanwhile, and for whom.";
+    MEMBER_TROUBLE, Warning, "member_trouble", "",
         scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Another member has a problem",
         "If that member leads the cluster, clients of all members may notice it.",
@@ -513,11 +547,6 @@ problems! {
         "A member is behind the others",
         "Serializable reads and watches on this member are late. If another member fails, writes may wait for it.",
         "Compare its disk, CPU and network with those of the other members.";
-    APPLIER_BEHIND, Warning, "applier_behind", "actdApplierBehind",
-        scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [Delays, Itself],
-        "A member applies writes late",
-        "Its requests wait, and its serializable reads and watches are late.",
-        "`actdctl top` shows whose writes keep the applier busy. If there are none, check the CPU and the disk of this member.";
     MEMBER_DISK_FULL, Warning, "member_disk_full", "actdMemberDiskFull",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The disk of another member is almost full",
@@ -573,13 +602,8 @@ problems! {
         "Work has waited for a limit for over a minute",
         "This work is late. If it arrives faster than the limit allows, it gets later and later.",
         "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors --all` shows its use.";
-    READS_SLOW, Warning, "reads_slow", "actdSlowDiskReads",
-        scope: Member, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
-        "Reads from the disk are slow",
-        "Requests and watchers that need values outside the cache are slow. If a write needs such a value, all writes of this member wait.",
-        "Check the device and its limits. `actdctl limit actor store_writer cache_bytes=SIZE` keeps more values in memory.";
     WATCHERS_BEHIND, Warning, "watchers_behind", "actdWatchLag",
-        scope: Member, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [],
+        scope: Member, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [Slowness],
         "Watchers are behind",
         "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing.",
         "If a client reads too slowly, check this client and its network. Otherwise its watcher is catching up, and `actdctl actors` shows whether a limit slows this down.";
@@ -613,11 +637,6 @@ problems! {
         "Members have had different settings for over ten minutes",
         "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections.",
         "Start all members with the same values.";
-    BOTTLENECK, Note, "bottleneck", "actdBottleneck",
-        scope: Member, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
-        "There is a bottleneck",
-        "For most of the time, work waits more than 25 ms for this part, or is shed by it.",
-        "`actdctl doctor` says why, and which limit helps.";
     PREFIX_FULL, Note, "prefix_full", "actdPrefixFull",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A prefix has reached its budget",
@@ -634,10 +653,10 @@ problems! {
         "These clients get errors. Other clients notice nothing.",
         "Check their passwords, roles and certificates. If only some members refuse their tokens, give all members the same key in --auth-token.";
     CALLS_FAIL, Note, "calls_fail", "",
-        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness, Itself],
-        "A client keeps getting the same error",
-        "This client does not work. Other clients notice nothing.",
-        "Correct the client: its endpoints, the size of its requests, the revision that it asks for, or its timeout.";
+        scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(2), below: [Slowness, Itself],
+        "Calls of a client fail",
+        "This client does not work well. Other clients notice nothing.",
+        "Check the client: its endpoints, the size of its requests, the revision that it asks for, its timeout, and how many watches it keeps open.";
     SETTINGS_DIFFER, Note, "settings_differ", "",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself, Kind(&SETTINGS_STAY_DIFFERENT)],
         "Members have different settings",
@@ -678,13 +697,8 @@ problems! {
         "A learner was added, but has not started yet",
         "Clients notice nothing.",
         "Start it. If it is not needed, remove it with `actdctl member remove`.";
-    STORE_SLOW, Note, "store_slow", "",
-        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
-        "The disk of the store is slow",
-        "Clients notice nothing while the member has memory for new writes.",
-        "If this lasts, use a faster disk for the data directory.";
     MASS_EXPIRY, Note, "mass_expiry", "",
-        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
+        scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [Slowness],
         "Many leases expire at once",
         "Their keys are deleted.",
         "Nothing, if this is intended. Otherwise find out why their clients have stopped renewing them.";

@@ -33,6 +33,9 @@ pub struct SlowRequest {
     /// The name of its gRPC status code, such as `OK`.
     pub outcome: String,
     pub stages: Vec<StageTime>,
-    /// The member that it has waited for in the stage `replicate`.
+    /// The member that it has waited for in the `replicate` stage.
     pub waited_for: Option<String>,
+    /// Whether this is only the applier's work on a request, for which all later writes have waited. The outcome is
+    /// then `slow to apply`, and the owner of the member's own work, such as lease expiry, is `(member)`.
+    pub is_execution: bool,
 }

@@ -5,6 +5,7 @@
 //! counts.
 
 use std::{
+    array,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering::Relaxed},
@@ -12,39 +13,27 @@ use std::{
 };
 
 use actd_client::admin::{
-    limits::{Kind, Suggestion, format_bytes},
     load_report::OwnerLoad,
     problems::{Details, WATCHERS},
 };
 use actd_kit::{
-    actor::{CallError, Failures, LastFailure, Owner, ReachedLimit, tuning::OwnerBudget},
+    actor::{CALL_TIME_BUCKETS, CallError, Failures, LastFailure, Owner, ReachedLimit, tuning::OwnerBudget},
     web::clients::source_address,
 };
 use arc_swap::{ArcSwap, ArcSwapOption};
 
 use super::budgets::OwnerBudgets;
-use crate::monitor::bottlenecks::Greedy;
+use crate::monitor::diagnosis::{Amounts, Measure};
 
 /// The owner of clients with a Unix socket.
 const LOCAL: &str = "local";
 /// If there are more owners, those without connections are forgotten.
 const OWNERS_MAX: usize = 10_000;
-/// From these values on, the load of one owner counts as heavy: rows read in a second, watchers, the part of the
-/// applier's time, and bytes sent in a second.
+/// From these values on, the load of one owner counts as heavy: rows read in a second, and watchers.
 const HEAVY_ROWS_PER_SECOND: f64 = 100_000.0;
 const HEAVY_WATCHERS: f64 = 10_000.0;
-const HEAVY_APPLY_SHARE: f64 = 0.4;
-const HEAVY_BYTES_PER_SECOND: f64 = 1e5;
-/// From this rate on, writes can slow down the disks, the links and the CPUs.
-const HEAVY_WRITTEN_BYTES_PER_SECOND: f64 = (5 << 20) as f64;
-/// A write is large if the applier needs so many seconds for it. Such writes count from this part of the applier's time
-/// on.
-const LARGE_WRITE_SECONDS: f64 = 500e-6;
-const LARGE_WRITES_APPLY_SHARE: f64 = 0.01;
 /// An owner with more than this share of a load is its main cause.
 const MAIN_SHARE: f64 = 0.6;
-/// An owner whose responses have this size on average sends mostly lists.
-const LIST_BYTES_MIN: f64 = 32e3;
 /// The cost of reading one row, in bytes. A sorted or counting list reads many rows but sends little.
 const ROW_BYTES: f64 = 128.0;
 /// The rough CPU time of a request, of a byte and of a row, in seconds. A written byte costs most, because each member
@@ -57,6 +46,8 @@ pub(super) const ROW_COST: f64 = 200e-9;
 const ERROR_PERIOD: Duration = Duration::from_secs(14);
 /// Number of owners that are shown for each kind of load.
 const OWNERS_PER_RANK: usize = 10;
+/// The length of [`Totals::calls_by_time`].
+pub const CALL_TIME_COUNTS: usize = CALL_TIME_BUCKETS.len() + 1;
 
 #[derive(Default)]
 pub struct Owners {
@@ -112,6 +103,13 @@ pub struct Totals {
     pub shed: f64,
     pub errors: f64,
     pub call_seconds: f64,
+    /// The number of calls in each of [`CALL_TIME_BUCKETS`], and above them.
+    pub calls_by_time: [f64; CALL_TIME_COUNTS],
+    /// See [`actd_kit::actor::Usage::timed_calls`].
+    pub timed_calls: f64,
+    pub slow_calls: f64,
+    pub held_calls: f64,
+    pub handshakes: f64,
     pub checked_passwords: f64,
     /// Time in which the applier has executed the owner's writes, in seconds.
     pub apply_seconds: f64,
@@ -143,6 +141,23 @@ impl Totals {
             + self.apply_seconds
     }
 
+    /// Returns the numbers by which the diagnosis compares owners.
+    pub fn amounts(&self) -> Amounts {
+        Amounts::from_fn(|measure| match measure {
+            Measure::ApplyTime => self.apply_seconds,
+            Measure::ServeTime => self.cost() - self.apply_seconds,
+            Measure::WrittenBytes => self.written_bytes,
+            Measure::ReadBytes => self.sent_bytes + ROW_BYTES * self.rows_read,
+            Measure::Traffic => self.written_bytes + self.sent_bytes,
+            Measure::Passwords => self.checked_passwords,
+            Measure::Handshakes => self.handshakes,
+            Measure::Writes => self.applied_writes,
+            Measure::Calls => self.timed_calls,
+            Measure::SlowCalls => self.slow_calls,
+            Measure::HeldCalls => self.held_calls,
+        })
+    }
+
     fn of(owner: &Owner, failures: &Failures) -> Self {
         let usage = &owner.usage;
         Self {
@@ -155,7 +170,12 @@ impl Totals {
                 .map(|(_, count)| *count as f64)
                 .sum(),
             errors: failures.counts.values().sum::<u64>() as f64,
-            call_seconds: usage.call_nanos.load(Relaxed) as f64 / 1e9,
+            call_seconds: usage.call_times.0.sum().as_secs_f64(),
+            calls_by_time: array::from_fn(|bucket| usage.call_times.0.count_in(bucket) as f64),
+            timed_calls: usage.timed_calls.load(Relaxed) as f64,
+            slow_calls: usage.slow_calls.load(Relaxed) as f64,
+            held_calls: usage.held_calls.load(Relaxed) as f64,
+            handshakes: usage.handshakes.load(Relaxed) as f64,
             checked_passwords: usage.checked_passwords.load(Relaxed) as f64,
             apply_seconds: usage.apply_time().as_secs_f64(),
             applied_writes: usage.applied_writes.load(Relaxed) as f64,
@@ -180,6 +200,11 @@ impl Totals {
         Self {
             errors: operation(self.errors, other.errors),
             call_seconds: operation(self.call_seconds, other.call_seconds),
+            calls_by_time: array::from_fn(|bucket| operation(self.calls_by_time[bucket], other.calls_by_time[bucket])),
+            timed_calls: operation(self.timed_calls, other.timed_calls),
+            slow_calls: operation(self.slow_calls, other.slow_calls),
+            held_calls: operation(self.held_calls, other.held_calls),
+            handshakes: operation(self.handshakes, other.handshakes),
             requests: operation(self.requests, other.requests),
             refused: operation(self.refused, other.refused),
             shed: operation(self.shed, other.shed),
@@ -201,6 +226,7 @@ pub struct Report {
     pub totals: Totals,
     pub per_second: Totals,
     pub connections: u64,
+    pub connections_at_stream_limit: u64,
     /// Grants minus revocations through this member.
     pub unrevoked_leases: i64,
     /// The prefix of most of the owner's recent lists, and of most of its recent watchers.
@@ -352,6 +378,7 @@ impl Owners {
                 totals,
                 per_second: totals.per_second_since(&before, period),
                 connections: owner.usage.connections.load(Relaxed),
+                connections_at_stream_limit: owner.usage.connections_at_stream_limit.load(Relaxed),
                 unrevoked_leases: owner.usage.unrevoked_leases.load(Relaxed),
                 listed_prefix: owner.usage.listed_prefix.get(),
                 watched_prefix: owner.usage.watched_prefix.get(),
@@ -417,86 +444,6 @@ pub fn reached_limits(reports: &[Report]) -> impl Iterator<Item = Details> {
     reports.iter().filter_map(|Report { name, reached_limit, .. }| {
         Some(Details::new(describe_limit(name, (*reached_limit)?)).owner(Some(name)))
     })
-}
-
-/// Returns the owner whose writes take most of the applier's time. This member knows only the owners of its own
-/// requests, and a client may spread its writes over all `voters`.
-pub fn greedy_writer(reports: &[Report], voters: usize) -> Option<Greedy> {
-    let share_min = HEAVY_APPLY_SHARE.min(MAIN_SHARE / voters.max(1) as f64);
-    let owner = main_cause(reports, |report| report.per_second.apply_seconds, share_min)?;
-    Some(busy_applier(reports, owner))
-}
-
-/// Returns the owner whose writes take most of the applier's time, if they are large.
-pub fn large_writer(reports: &[Report]) -> Option<Greedy> {
-    let owner = main_cause(reports, |report| report.per_second.apply_seconds, LARGE_WRITES_APPLY_SHARE)?;
-    let Totals { apply_seconds, applied_writes, .. } = owner.per_second;
-    (apply_seconds >= LARGE_WRITE_SECONDS * applied_writes).then(|| busy_applier(reports, owner))
-}
-
-/// Returns the owner that writes most of the data, if that is much.
-pub fn bulk_writer(reports: &[Report]) -> Option<Greedy> {
-    let owner = main_cause(reports, |report| report.per_second.written_bytes, HEAVY_WRITTEN_BYTES_PER_SECOND)?;
-    let bytes = owner.per_second.written_bytes;
-    let text = format!("{} writes {} a second", owner.name, format_bytes(bytes as u64));
-    Some(greedy(reports, owner, text, quarter_of_bytes(bytes)))
-}
-
-fn busy_applier(reports: &[Report], owner: &Report) -> Greedy {
-    let percent = 100.0 * owner.per_second.apply_seconds.min(1.0);
-    let text = format!("the writes of {} take {percent:.0} % of the applier's time", owner.name);
-    // A client whose requests time out sends many more than are applied.
-    let applied_writes = owner.per_second.applied_writes;
-    let found = greedy(reports, owner, text, quarter_of_requests(applied_writes));
-    // The lowest budget is one request a second. It is no advice if it does not even halve the load.
-    if applied_writes < 2.0 { Greedy { budget: None, ..found } } else { found }
-}
-
-/// Returns the owner for which this member reads and sends most of the data.
-pub fn greedy_reader(reports: &[Report]) -> Option<Greedy> {
-    let bytes = |report: &Report| report.per_second.sent_bytes + ROW_BYTES * report.per_second.rows_read;
-    let owner = main_cause(reports, bytes, HEAVY_BYTES_PER_SECOND)?;
-    let Totals { sent_bytes, rows_read, requests, .. } = owner.per_second;
-    let text = format!("{} reads {rows_read:.0} keys and {} a second", owner.name, format_bytes(sent_bytes as u64));
-    // A budget for bytes admits many lists at once, and then none for some time. One for requests spreads them out, but
-    // would hit the owner's small requests, too.
-    let limit = if bytes(owner) > requests * LIST_BYTES_MIN {
-        quarter_of_requests(requests)
-    } else {
-        quarter_of_bytes(sent_bytes)
-    };
-    Some(greedy(reports, owner, text, limit))
-}
-
-fn quarter_of_bytes(per_second: f64) -> (&'static str, String) {
-    ("bytes_per_second", format!("{:.0}KiB", per_second / 4.0 / 1024.0))
-}
-
-fn quarter_of_requests(per_second: f64) -> (&'static str, String) {
-    ("requests_per_second", format!("{:.0}", (per_second / 4.0).max(1.0)))
-}
-
-/// Returns the owner that sends most of the passwords that must be checked.
-pub fn main_login(reports: &[Report]) -> Option<String> {
-    main_cause(reports, |report| report.per_second.checked_passwords, 1.0).map(|owner| owner.name.clone())
-}
-
-/// `setting` and `value` are the budget that would slow `owner` down.
-fn greedy(reports: &[Report], owner: &Report, text: String, (setting, value): (&str, String)) -> Greedy {
-    let has_others = reports.iter().any(|other| other.name != owner.name && other.per_second.requests > 0.0);
-    let name = owner.name.clone();
-    let budget = Suggestion { kind: Kind::Owner, name: name.clone(), setting: setting.to_owned(), value, member: None };
-    Greedy { budget: is_safe_in_shell(&name).then_some(budget), name, text, is_only_owner: !has_others }
-}
-
-/// Returns the arguments of `actdctl limit` for this budget, unless the name is not safe in a shell.
-pub(crate) fn budget_arguments(owner: &str, limit: &str) -> Option<String> {
-    is_safe_in_shell(owner).then(|| format!("owner {owner} {limit}"))
-}
-
-/// Operators paste our commands, and clients choose the names in their certificates.
-fn is_safe_in_shell(owner: &str) -> bool {
-    owner.chars().all(|c| c.is_ascii_alphanumeric() || "._:@/-".contains(c)) && !owner.starts_with('-')
 }
 
 /// Names the owners behind a flood of lists and a crowd of watchers. Also names their prefixes if `shows_keys` is true.
@@ -647,17 +594,11 @@ mod tests {
         assert_eq!(names(|report| report.totals.requests, 2), ["a", "b"]);
         assert_eq!(names(|report| report.per_second.requests, 1), ["b"]);
         assert_eq!(names(|report| report.per_second.watchers, 9), ["b"]);
-        assert_eq!((heavy_reads(&reports, true).len(), greedy_writer(&reports, 1).is_some()), (0, false));
+        assert!(heavy_reads(&reports, true).is_empty());
         a.usage.rows_read.store(5_000_000, Relaxed);
         (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
         b.usage.watchers.store(30_000, Relaxed);
-        b.usage.add_write(100, Duration::from_secs(5));
         let reports_under_load = owners.reports(start + Duration::from_secs(10));
-        let Greedy { text, budget, .. } = greedy_writer(&reports_under_load, 1).unwrap();
-        assert_eq!(text, "the writes of b take 50 % of the applier's time");
-        assert_eq!(budget, None, "no budget is as low as one write in ten seconds");
-        // Owner `a` reads many rows but receives no bytes. It is still named.
-        assert!(greedy_reader(&reports_under_load).unwrap().text.starts_with("a reads 500000 keys"));
         let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
         assert_eq!(
             Vec::from_iter(heavy_reads(&reports_under_load, true).into_iter().map(|found| found.text)),
@@ -666,21 +607,6 @@ mod tests {
         assert_eq!(heavy_reads(&reports_under_load, false)[0].text, "a lists 500000 keys a second");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
-    }
-
-    #[test]
-    fn a_writer_that_retries_and_uses_all_members_gets_a_budget_below_its_applied_writes() {
-        let (owners, start) = (Owners::default(), Instant::now());
-        let writer = owners.by_name("writer");
-        owners.sample(start);
-        writer.usage.requests.store(200, Relaxed);
-        (0..16).for_each(|_| writer.usage.add_write(100, Duration::from_millis(20)));
-        let reports = owners.reports(start + Duration::from_secs(1));
-        assert!(greedy_writer(&reports, 1).is_none());
-        assert_eq!(
-            greedy_writer(&reports, 3).unwrap().budget.unwrap().to_string(),
-            "owner writer requests_per_second=4"
-        );
     }
 
     #[test]

@@ -34,7 +34,8 @@ use actd_store::mvcc::{index::Index, prefix_sizes::prefix_summary};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::owners::{REQUEST_COST, ROW_COST, SENT_BYTE_COST, WRITTEN_BYTE_COST};
+use super::owners::{self, REQUEST_COST, ROW_COST, SENT_BYTE_COST, WRITTEN_BYTE_COST};
+use crate::monitor::diagnosis::Amounts;
 
 /// Enough for the resources of Kubernetes with many extensions.
 const GROUPS_MAX: usize = 128;
@@ -69,10 +70,17 @@ pub enum Count {
     SentBytes,
     /// Rows that are visited for sorted or filtered lists. They can be many more than the response has.
     ScannedRows,
+    /// These count each call once, for its first key. See [`actd_kit::actor::Usage::timed_calls`].
+    TimedCalls,
+    SlowCalls,
+    HeldCalls,
+    ApplyNanos,
 }
 
+const COUNTS: usize = Count::ApplyNanos as usize + 1;
+
 /// A value for each [`Count`].
-type Totals = [u64; 9];
+type Totals = [u64; COUNTS];
 
 pub struct Prefixes {
     groups: ArcSwap<Groups>,
@@ -99,7 +107,7 @@ pub struct Prefix {
 /// Has cache lines of its own.
 #[derive(Default)]
 #[repr(align(64))]
-struct Shard([AtomicU64; 9]);
+struct Shard([AtomicU64; COUNTS]);
 
 #[derive(Clone, Copy)]
 struct Sample {
@@ -318,6 +326,13 @@ impl Prefixes {
         reports
     }
 
+    /// Returns the sums since the start for each group, and for the other keys.
+    pub fn amounts(&self) -> BTreeMap<String, Amounts> {
+        let groups = self.groups.load();
+        let all = groups.all.iter().map(Arc::as_ref).chain([&self.other]);
+        all.map(|prefix| (prefix.name.clone(), prefix.amounts())).collect()
+    }
+
     /// Returns what was counted for the groups that no longer have counters.
     pub fn total_of_replaced(&self, count: Count) -> u64 {
         self.groups.load().replaced[count as usize]
@@ -326,6 +341,10 @@ impl Prefixes {
     /// Returns whether everybody may see this prefix while authentication is enabled.
     pub fn is_public(&self, name: &str) -> bool {
         self.listed.load().iter().any(|listed| listed.is_public && listed.prefix.name == name)
+    }
+
+    pub fn public_names(&self) -> Vec<String> {
+        self.listed.load().iter().filter(|listed| listed.is_public).map(|listed| listed.prefix.name.clone()).collect()
     }
 
     /// Returns the longest listed prefix of a key, or else its group. Unless `shows_keys` is true, returns only a
@@ -441,6 +460,24 @@ impl Prefix {
 
     fn totals(&self) -> Totals {
         array::from_fn(|count| self.shards.iter().map(|shard| shard.0[count].load(Relaxed)).sum())
+    }
+
+    fn amounts(&self) -> Amounts {
+        let totals = self.totals();
+        let count = |count: Count| totals[count as usize] as f64;
+        let like_an_owner = owners::Totals {
+            requests: count(Count::TimedCalls),
+            timed_calls: count(Count::TimedCalls),
+            slow_calls: count(Count::SlowCalls),
+            held_calls: count(Count::HeldCalls),
+            apply_seconds: count(Count::ApplyNanos) / 1e9,
+            applied_writes: count(Count::Writes) + count(Count::Deletes),
+            written_bytes: count(Count::WrittenBytes),
+            rows_read: count(Count::ScannedRows),
+            sent_bytes: count(Count::SentBytes),
+            ..owners::Totals::default()
+        };
+        like_an_owner.amounts()
     }
 
     fn sample(&self, now: Instant) {

@@ -220,6 +220,7 @@ impl Monitor {
             health.links.clear();
             health.parts = Arc::default();
             health.latencies.clear();
+            health.busiest_writer = None;
         });
     }
 
@@ -252,17 +253,18 @@ impl Monitor {
         let mut now = self.complete(observed, turn);
         self.silences.measure(&mut now);
         let problems = self.detector.update(&now);
-        let is_slow = self.detector.is_slow(&now);
-        let parts = Arc::new(self.detector.bottlenecks.ranked().to_vec());
-        self.detector.bottlenecks.add_last_period(Arc::make_mut(&mut self.health.bottleneck_times), turn.now);
-        let (latencies, quorum_time) =
-            (self.detector.slow_requests.latencies(), self.detector.bottlenecks.links.quorum_time(&now));
+        let diagnosis = &self.detector.diagnosis;
+        let health = &mut self.health;
+        diagnosis.add_last_period(Arc::make_mut(&mut health.bottleneck_times), turn.now);
+        health.parts = diagnosis.ranked_parts().into();
+        health.latencies = diagnosis.latencies();
+        Arc::make_mut(&mut health.stage_history).add(&health.latencies, now.unix_time);
+        health.quorum_time = diagnosis.quorum_time(&now);
+        health.needs_kernel_counters = diagnosis.needs_kernel_counters();
+        health.busiest_writer = diagnosis.busiest_writer();
+        health.evidence_for_root = diagnosis.current().filter_map(|(finding, _)| finding.for_root.clone()).collect();
         let before = self.update(|health| {
             Arc::make_mut(&mut health.slow_log).add(std::mem::take(&mut now.slow_calls), now.unix_time);
-            health.latencies = latencies;
-            health.quorum_time = quorum_time;
-            health.parts = parts;
-            health.is_slow = is_slow;
             health.links = now.members.iter().filter_map(|member| member.shown_link()).collect();
             std::mem::replace(&mut health.problems, problems)
         });
@@ -272,9 +274,7 @@ impl Monitor {
 
     fn record_incidents(&mut self, now: &Observation, turn: &mut Turn<Self>) {
         self.incidents.on_time(now.uptime, unix_ms(turn));
-        let with_age = |problem| Some((problem, self.detector.age_and_strength(problem, now.uptime)?));
-        let problems: Vec<_> = self.health.problems.iter().filter_map(with_age).collect();
-        self.incidents.on_problems(&problems, now);
+        self.incidents.on_problems(&self.detector.current_problems(now), now);
         self.record_changes(now.has_joined, turn);
         self.save_incidents(turn);
     }
@@ -332,7 +332,6 @@ impl Monitor {
             last_index: raft.last_index,
             commit: raft.commit,
             lost_by_cluster: raft.lost_by_cluster,
-            applied: view.applied_index,
             is_auth_enabled: view.auth.is_enabled(),
             has_corrupt_alarm: view.alarms.is_active(AlarmType::Corrupt),
             has_space_alarm: view.alarms.is_active(AlarmType::Nospace),

@@ -1,6 +1,6 @@
-//! The actor `monitor`: measures the load, finds [`bottlenecks`] and problems, keeps the history of load and key sizes
-//! and the [`slow_log`], and remembers [`incidents`]. It only reads, and the member serves without it. Acting on faults
-//! is the job of the [guard](crate::guard).
+//! The actor `monitor`: measures the load, finds problems, explains slow work ([`diagnosis`]), keeps the history of
+//! load and key sizes and the [`slow_log`], and remembers [`incidents`]. It only reads, and the member serves without
+//! it. Acting on faults is the job of the [guard](crate::guard).
 //!
 //! It publishes all of this as one immutable [`Health`], which others read through the [`Handle`]. Nobody asks the
 //! actor. Requests and `accounts` send it events for the incidents, and `membership` sends the problems that it has
@@ -22,9 +22,9 @@
 //! - **The thread hangs.** `Health` stays as it is. The watchdog logs this from the main thread.
 //! - **After a panic**, a new core continues the published history and incidents, and searches for problems anew.
 
-pub mod bottlenecks;
 mod core;
 pub mod counters;
+pub mod diagnosis;
 pub mod files;
 pub mod history;
 pub mod incidents;
@@ -41,22 +41,23 @@ use std::{sync::Arc, time::Duration};
 
 use actd_client::admin::{
     links::Link,
-    load_report::Latency,
+    load_report::{Latency, StageHistory},
     problems::{Problem, REQUESTS_FAIL, Scope, Severity},
 };
 use actd_kit::actor::{Mailbox, Sender};
+use actd_replica::peer::BusiestWriter;
 use actd_store::mvcc::growth::GrowthHistory;
 use arc_swap::{ArcSwap, Guard};
 
-use self::{
-    bottlenecks::{RankedPart, Totals},
-    rates::Load,
-    slow_log::{SlowCall, SlowLog},
-};
 pub use self::{
     core::{Monitor, Wiring},
     messages::{Control, Effect, Message, Timer},
     problems::Found,
+};
+use self::{
+    diagnosis::{RankedPart, Totals},
+    rates::Load,
+    slow_log::{SlowCall, SlowLog},
 };
 use crate::monitor::history::History;
 pub use crate::monitor::periods::Period;
@@ -72,6 +73,7 @@ pub struct Health {
     pub bottleneck_times: Arc<Totals>,
     /// The average stages of requests in the last seconds.
     pub latencies: Vec<Latency>,
+    pub stage_history: Arc<StageHistory>,
     pub slow_log: Arc<SlowLog>,
     /// The usual time that a write spends on the links between members.
     pub quorum_time: Duration,
@@ -79,8 +81,12 @@ pub struct Health {
     pub links: Vec<Link>,
     /// The files with certificates, and when they expire: time since 1970.
     pub certificates: Vec<(String, Duration)>,
-    /// Whether requests or syncs were slow in the last second, or work has waited long.
-    pub is_slow: bool,
+    /// Whether the next observation needs [`diagnosis::Kernel`].
+    pub needs_kernel_counters: bool,
+    /// For the report to the other members.
+    pub busiest_writer: Option<BusiestWriter>,
+    /// The prefixes that the findings leave out while authentication is enabled.
+    pub evidence_for_root: Vec<String>,
     /// The load in the last hour and the last day.
     pub history: Arc<History>,
     pub incidents: Arc<incidents::Log>,
@@ -96,7 +102,10 @@ impl Health {
 
     /// Whether this member acknowledges entries late because of its own log or CPU.
     pub fn is_log_late(&self) -> bool {
-        self.parts.iter().any(|part| ["cpu", "wal", "raft"].contains(&part.name.as_str()) && part.finding.is_some())
+        self.parts.iter().any(|part| {
+            ["cpu", "wal", "raft"].contains(&part.name.as_str())
+                && part.bottleneck.as_ref().is_some_and(|it| !it.intended)
+        })
     }
 
     /// Returns the ids of the problems that this member tells the others.

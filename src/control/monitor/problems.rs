@@ -21,7 +21,6 @@ mod old_revisions;
 pub mod overload;
 pub mod settings;
 pub(crate) mod silence;
-mod slow_requests;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -60,16 +59,8 @@ impl Found {
         }
     }
 
-    fn contains(&self, kind: &ProblemKind) -> bool {
-        self.iter().any(|(known, _)| known.id == kind.id)
-    }
-
     fn details_mut(&mut self, kind: &ProblemKind) -> Option<&mut Details> {
         self.0.iter_mut().find(|(known, _)| known.id == kind.id).map(|(_, details)| details)
-    }
-
-    fn remove(&mut self, kind: &ProblemKind) {
-        self.0.retain(|(known, _)| known.id != kind.id);
     }
 }
 
@@ -87,18 +78,23 @@ impl<D: Into<Details>> FromIterator<(&'static ProblemKind, D)> for Found {
     }
 }
 
-/// Logs the problems that have begun or ended.
+/// Logs the problems that have begun, have got another cause, or have ended.
 pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {
-    let is_in = |list: &[Problem], problem: &Problem| list.iter().any(|other| other.id == problem.id);
-    for problem in now.iter().filter(|problem| !is_in(before, problem)) {
-        let Problem { id, text, effect, advice, .. } = problem;
+    let is_in = |list: &[Problem], problem: &Problem| {
+        list.iter().any(|other| other.id == problem.id && other.cause == problem.cause && other.ended.is_none())
+    };
+    let is_new = |problem: &&Problem| problem.ended.is_none() && !is_in(before, problem);
+    for problem in now.iter().filter(is_new) {
+        let Problem { id, text, evidence, advice, .. } = problem;
+        let evidence = (!evidence.is_empty()).then(|| evidence.join(" "));
         match problem.severity {
-            Severity::Critical => tracing::error!(problem = id, effect, advice, "{text}"),
-            Severity::Warning => tracing::warn!(problem = id, effect, advice, "{text}"),
-            Severity::Note => tracing::info!(problem = id, effect, advice, "{text}"),
+            Severity::Critical => tracing::error!(problem = id, evidence, advice, "{text}"),
+            Severity::Warning => tracing::warn!(problem = id, evidence, advice, "{text}"),
+            Severity::Note => tracing::info!(problem = id, evidence, advice, "{text}"),
         }
     }
-    for problem in before.iter().filter(|problem| !is_in(now, problem)) {
+    let goes_on = |problem: &Problem| now.iter().any(|other| other.id == problem.id && other.ended.is_none());
+    for problem in before.iter().filter(|problem| problem.ended.is_none() && !goes_on(problem)) {
         tracing::info!(problem = problem.id, since = problem.since, "this problem has ended: {}", problem.text);
     }
 }

@@ -6,9 +6,9 @@ use actd_cli::{Command, Exit, Task, exit::write, names::json_line};
 use actd_client::admin::{
     limits::{Kind, KnobLoad},
     load_report::{ActorLoad, LoadReport, Part, StageTime},
-    problems::{DISK_SLOW, Problem, SLOW_REQUESTS},
+    problems::Problem,
 };
-use actd_kit::actor::placement::kind_of;
+use actd_kit::actor::{knobs, placement::kind_of};
 use actd_kit::go::GoDuration;
 use clap::Args;
 use serde_json::Value;
@@ -27,7 +27,7 @@ const SHOWN_SHARE: f64 = 0.05;
 pub(crate) static ACTORS: Command = Command::new(
     "actors [NAME]",
     "Shows the bottlenecks: the actors and gates that work waits for, the worst first.\n\n\
-     `actors NAME` says what the limits of an actor or a gate do, and `limit` changes them.",
+     `doctor` says why work waits. `actors NAME` lists the limits that protect an actor or a gate, and `limit` changes them.",
 )
 .remote(|| Task::with_flags(show));
 
@@ -74,43 +74,23 @@ fn has_row(part: &Part) -> bool {
     part.waited >= SHOWN_SHARE || part.is_paused
 }
 
-/// Returns a sentence for each member with slow requests and for each bottleneck, and a row for each part that work
-/// waits for.
+/// Returns the headline of the worst finding, and a row for each part that work waits for.
 fn ranking(members: &[(String, LoadReport)]) -> String {
     let parts = members.iter().flat_map(|(member, report)| report.parts.iter().map(move |part| (member, part)));
     let mut parts = Vec::from_iter(parts.filter(|(_, part)| has_row(part)));
     parts.sort_by_key(|(_, part)| part.rank());
-    let mut bottlenecks = Vec::from_iter(parts.iter().filter_map(|(_, part)| part.bottleneck.as_ref()));
-    let mut text = String::new();
     let has_leader = members.iter().flat_map(|(_, report)| &report.members).any(|member| member.role == "leader");
-    let mut slow = Vec::from_iter(
-        members.iter().flat_map(|(_, report)| &report.problems).filter(|problem| is_about_delays(problem)),
-    );
-    slow.sort_by_key(|problem| problem.rank());
-    if !has_leader {
-        text += "Writes wait for a leader. `actdctl doctor` says why there is none.\n";
-    } else if slow.is_empty() && bottlenecks.iter().all(|bottleneck| bottleneck.intended) {
-        text += &format!("No bottleneck found.{}\n", describe_latencies(members));
-    }
-    for same in slow.chunk_by(|a, b| a.advice == b.advice) {
-        text.extend(same.iter().map(|problem| format!("{}.\n", problem.text)));
-        text += &format!("  {}\n", same[0].advice);
-    }
-    bottlenecks.retain(|bottleneck| !slow.iter().any(|problem| problem.text.contains(&bottleneck.text)));
-    for same in bottlenecks.chunk_by(|a, b| a.advice == b.advice) {
-        for bottleneck in same {
-            text += &format!("{}: {}.\n", if bottleneck.intended { "Intended" } else { "Bottleneck" }, bottleneck.text);
-        }
-        if !same[0].advice.is_empty() {
-            text += &format!("  {}\n", same[0].advice);
-        }
-    }
+    let has_bottleneck = parts.iter().any(|(_, part)| part.bottleneck.as_ref().is_some_and(|it| !it.intended));
+    let is_slow_now = |problem: &&Problem| problem.cause.is_some() && problem.ended.is_none();
+    let findings = members.iter().flat_map(|(_, report)| &report.problems).filter(is_slow_now);
+    let headline = match findings.min_by_key(|problem| problem.rank()) {
+        _ if !has_leader => "Writes wait for a leader. `actdctl doctor` says why there is none.\n".to_owned(),
+        Some(worst) => format!("{}. `actdctl doctor` has the evidence.\n", worst.text),
+        None if has_bottleneck => String::new(),
+        None => format!("No bottleneck found.{}\n", describe_latencies(members)),
+    };
     let rows = Vec::from_iter(parts.iter().map(|(member, part)| part_row(member, part)));
-    text + &table_unless_empty(&["part", "member", "waited for", "by", "queued", "per second"], &rows)
-}
-
-fn is_about_delays(problem: &Problem) -> bool {
-    problem.is(&SLOW_REQUESTS) || problem.is(&DISK_SLOW)
+    headline + &table_unless_empty(&["part", "member", "waited for", "by", "queued", "per second"], &rows)
 }
 
 /// Returns a sentence each for the writes and the reads of the member on which they take longest.
@@ -122,7 +102,7 @@ fn describe_latencies(members: &[(String, LoadReport)]) -> String {
             all.filter(|(_, latency)| latency.kind == kind).max_by(|a, b| a.1.seconds.total_cmp(&b.1.seconds))?;
         let StageTime { stage, seconds } = latency.largest_stage()?;
         let (total, in_stage) = (format_seconds(Some(latency.seconds)), format_seconds(Some(*seconds)));
-        Some(format!(" {words} through {member} take {total} on average, {in_stage} of it in the stage {stage}."))
+        Some(format!(" {words} through {member} take {total} on average, {in_stage} of it in {stage}."))
     };
     [("write", "Writes"), ("read", "Reads")].into_iter().filter_map(describe).collect()
 }
@@ -130,11 +110,12 @@ fn describe_latencies(members: &[(String, LoadReport)]) -> String {
 fn part_row(member: &str, part: &Part) -> Vec<String> {
     let by = part.bottleneck.as_ref().map_or("", |bottleneck| &bottleneck.by);
     let limit = part.limits.iter().find(|limit| limit.setting == by);
+    let intended = if part.bottleneck.as_ref().is_some_and(|it| it.intended) { " (intended)" } else { "" };
     vec![
         part.name.clone(),
         member.to_owned(),
         if part.is_paused { "paused".to_owned() } else { format!("{:.0}%", 100.0 * part.waited) },
-        limit.map_or_else(|| by.to_owned(), |limit| format!("{by}={}", limit.value)),
+        limit.map_or_else(|| by.to_owned(), |limit| format!("{by}={}", limit.value)) + intended,
         match (part.kind, part.capacity) {
             (None, _) => String::new(),
             (Some(Kind::Actor), Some(capacity)) => format!("{} of {capacity}", part.queued),
@@ -161,7 +142,7 @@ fn table_unless_empty(headings: &[&str], rows: &[Vec<String>]) -> String {
 
 /// Each actor and limit has a row for each member, so that members are easy to compare.
 fn tables(answers: &Answers<LoadReport>, name: Option<&str>) -> Result<String, Exit> {
-    let (mut actors, mut knobs, mut help) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let (mut actors, mut limits, mut help) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (member, report) in &answers.members {
         // The name of a kind, such as `peer`, stands for all its actors. Names like `peer-ID` and `rpc-0` are accepted,
         // too.
@@ -174,13 +155,12 @@ fn tables(answers: &Answers<LoadReport>, name: Option<&str>) -> Result<String, E
             actors.push(actor_row(member, actor));
             help.extend(name.map(|_| format!("This actor {}.\n", actor.about)));
         }
-        // The limits of raft take effect at the gate `proposals`.
-        let is_at_gate = |knob: &KnobLoad| knob.name == "raft" && is_meant("proposals");
-        for knob in report.knobs.iter().filter(|knob| is_meant(&knob.name) || is_at_gate(knob)) {
+        let protects = |knob: &KnobLoad| name.is_some_and(|name| knobs::protects(&knob.name, &knob.setting, name));
+        for knob in report.knobs.iter().filter(|knob| is_meant(&knob.name) || protects(knob)) {
             let limit = format!("{} {} {}", knob.kind, knob.name, knob.setting);
             let waited = if knob.waited < 0.005 { String::new() } else { format!("{:.2} s/s", knob.waited) };
-            knobs.push(vec![limit, member.clone(), knob.value.clone(), knob.used.clone(), waited]);
-            help.extend(name.map(|_| format!("{}: {}\n", knob.setting, knob.help)));
+            limits.push(vec![limit.clone(), member.clone(), knob.value.clone(), knob.used.clone(), waited]);
+            help.extend(name.map(|_| format!("{limit}: {}\n", knob.help)));
         }
     }
     if let Some(name) = name.filter(|_| help.is_empty()) {
@@ -189,7 +169,7 @@ fn tables(answers: &Answers<LoadReport>, name: Option<&str>) -> Result<String, E
     let table = |headings: &[&str], rows| table_unless_empty(headings, &group_by_name(rows));
     Ok(String::from_iter(help)
         + &table(&["actor", "member", "mailbox", "messages/s", "busy", "wait p99", "work p99"], actors)
-        + &table(&["limit", "member", "value", "used", "waited for it"], knobs))
+        + &table(&["limit", "member", "value", "used", "waited for it"], limits))
 }
 
 fn actor_row(member: &str, actor: &ActorLoad) -> Vec<String> {
@@ -222,12 +202,16 @@ mod tests {
 
     #[test]
     fn bottlenecks_come_first_and_the_rest_has_one_line() {
-        let budget = json!({ "by": "quota", "intended": true, "text": "on a, some requests wait for budget" });
-        let wal = json!({ "by": "syncs_per_second", "text": "on b, writes wait for wal", "advice": "Reset it." });
+        let budget = json!({ "by": "quota", "intended": true });
+        let wal = json!({ "by": "syncs_per_second" });
+        let finding = json!({
+            "id": "slow_requests", "severity": "note", "since": "", "effect": "", "advice": "Reset it.", "cause": "limit",
+            "text": "Writes on b are slow: 90 ms on average in wal",
+        });
         let limits = json!([{ "setting": "syncs_per_second", "value": "10" }]);
         let members = json!([
             ["a", { "parts": [{ "name": "budget", "waited": 1.0, "bottleneck": budget }, { "name": "wal" }] }],
-            ["b", { "parts": [
+            ["b", { "problems": [finding], "parts": [
                 { "name": "wal", "kind": "actor", "waited": 0.75, "queued": 3, "capacity": 64, "limits": limits, "bottleneck": wal },
                 { "name": "lists", "kind": "gate", "waited": 0.2, "queued": 1, "capacity": 4 },
                 { "name": "apply", "waited": 0.01 },
@@ -236,14 +220,12 @@ mod tests {
         ]);
         let members: Vec<_> = serde_json::from_value(members).unwrap();
         let expected = "\
-Bottleneck: on b, writes wait for wal.
-  Reset it.
-Intended: on a, some requests wait for budget.
+Writes on b are slow: 90 ms on average in wal. `actdctl doctor` has the evidence.
 ┌────────┬────────┬────────────┬─────────────────────┬─────────┬────────────┐
 │  PART  │ MEMBER │ WAITED FOR │         BY          │ QUEUED  │ PER SECOND │
 ├────────┼────────┼────────────┼─────────────────────┼─────────┼────────────┤
 │    wal │      b │        75% │ syncs_per_second=10 │ 3 of 64 │            │
-│ budget │      a │       100% │               quota │         │            │
+│ budget │      a │       100% │    quota (intended) │         │            │
 │  lists │      b │        20% │                     │       1 │            │
 └────────┴────────┴────────────┴─────────────────────┴─────────┴────────────┘
 ";

@@ -1,14 +1,9 @@
-//! Adds up the load of owners and prefixes over all members, and formats it for `top` and `doctor`. Each member counts
-//! only the requests of its own clients.
+//! Adds up the load of owners and prefixes over all members, and formats it for `top`. Each member counts only
+//! the requests of its own clients.
 
 use actd_client::admin::limits::format_bytes;
 use actd_client::admin::load_report::{OTHER_KEYS, OwnerLoad, PrefixLoad};
 use serde::Serialize;
-
-/// An owner or a prefix dominates if it causes more than this share of the cost.
-const DOMINANT_SHARE: f64 = 2.0 / 3.0;
-/// Below this cost, in cores, nothing dominates. It equals about 400 small requests or 1 MB of writes a second.
-const DOMINANT_COST_MIN: f64 = 0.01;
 
 pub(super) const OWNER_HEADINGS: [&str; 10] =
     ["owner", "share", "requests/s", "written/s", "sent/s", "refused/s", "rows/s", "applier", "watchers", "through"];
@@ -71,20 +66,6 @@ impl ClusterLoad {
         rank(&mut load.owners, |owner| owner.cost, cost);
         rank(&mut load.prefixes, |prefix| prefix.cost, prefix_cost);
         load
-    }
-
-    /// Describes the owner that causes most of the load, unless no other owner has any load.
-    pub(super) fn dominant_owner(&self) -> Option<String> {
-        let Sum { load, share, members } = dominant(&self.owners, |owner| owner.cost)?;
-        let traffic = traffic(load.requests_per_second, load.written_bytes_per_second, load.bytes_per_second);
-        Some(format!("{} causes {} with {traffic}, through {}", load.name, percent(*share), members.join(", ")))
-    }
-
-    /// Describes the prefix that gets most of the load, unless no other prefix has any load.
-    pub(super) fn dominant_prefix(&self) -> Option<String> {
-        let Sum { load, share, .. } = dominant(&self.prefixes, |prefix| prefix.cost)?;
-        let traffic = traffic(load.requests_per_second(), load.written_bytes_per_second, load.sent_bytes_per_second);
-        (load.prefix != OTHER_KEYS).then(|| format!("{} gets {} with {traffic}", load.prefix, percent(*share)))
     }
 
     pub(super) fn owner_rows(&self) -> Vec<Vec<String>> {
@@ -155,17 +136,6 @@ fn rank<T>(sums: &mut [Sum<T>], cost: fn(&T) -> f64, total: f64) {
     }
 }
 
-fn dominant<T>(sums: &[Sum<T>], cost: fn(&T) -> f64) -> Option<&Sum<T>> {
-    let [first, second, ..] = sums else { return None };
-    (first.share > DOMINANT_SHARE && cost(&first.load) >= DOMINANT_COST_MIN && cost(&second.load) > 0.0)
-        .then_some(first)
-}
-
-fn traffic(requests: f64, written: f64, sent: f64) -> String {
-    let [written, sent] = [written, sent].map(|bytes| format_bytes(bytes as u64));
-    format!("{} requests, {written} written and {sent} sent a second", rate(requests))
-}
-
 pub(super) fn rate(rate: f64) -> String {
     if rate > 0.0 && rate < 10.0 { format!("{rate:.1}") } else { format!("{rate:.0}") }
 }
@@ -196,15 +166,6 @@ mod tests {
         let load = load_of(&[(0.5, &[("x", 0.3), ("y", 0.2)]), (0.25, &[("y", 0.25)]), (0.25, &[("y", 0.25)])]);
         let rows: Vec<_> = load.owner_rows().into_iter().map(|row| [0, 1, 9].map(|i| row[i].clone())).collect();
         assert_eq!(rows, [["y", "70 %", "a b c"], ["x", "30 %", "a"]]);
-        let expected = "y causes 70 % with 0 requests, 0 B written and 0 B sent a second, through a, b, c";
-        assert_eq!(load.dominant_owner().unwrap(), expected);
-    }
-
-    #[test]
-    fn an_owner_does_not_dominate_an_idle_cluster_or_itself_or_a_crowd() {
-        assert_eq!(load_of(&[(0.001, &[("x", 0.0009), ("y", 0.0001)])]).dominant_owner(), None);
-        assert_eq!(load_of(&[(0.5, &[("x", 0.5)]), (0.5, &[("x", 0.5)])]).dominant_owner(), None);
-        assert_eq!(load_of(&[(1.0, &[("x", 0.1), ("y", 0.001)])]).dominant_owner(), None);
     }
 
     #[test]

@@ -22,7 +22,7 @@ const SHOWN_SHARE: f64 = 0.01;
 pub(crate) static SLOWLOG: Command = Command::new(
     "slowlog",
     "Lists the slowest requests of the last ten minutes, and where their time went\n\nEach member remembers up to 128 requests that took \
-     more than 25 ms. Owners share the list, so a flood of one does not hide the others. While authentication is enabled, you see only \
+     more than 25 ms. Those marked as \"slow to apply\" have made all later writes wait. Owners share the list, so a flood of one does not hide the others. While authentication is enabled, you see only \
      the keys that you may read.",
 )
 .remote(|| Task::with_flags(slow_log));

@@ -153,7 +153,7 @@ impl ScreenData {
         }
         let mut lines = Vec::new();
         for (i, (problem, members)) in self.problems().into_iter().enumerate() {
-            let Problem { severity, since, text, effect, advice, .. } = problem;
+            let Problem { severity, since, text, evidence, advice, .. } = problem;
             let place =
                 if members.len() < self.reports.len() { format!("on {}, ", members.join(", ")) } else { String::new() };
             lines.extend(wrap(&format!("{}: {text} ({place}since {since})", severity.name())).map(
@@ -164,7 +164,7 @@ impl ScreenData {
                 },
             ));
             if i == 0 {
-                lines.extend(wrap(&format!("{effect} {advice}")));
+                lines.extend(wrap(format!("{} {advice}", evidence.join(" ")).trim()));
             }
         }
         lines.extend(missing_text(&self.missing).lines().flat_map(wrap).map(Stylize::yellow));

@@ -150,6 +150,32 @@ const fn gate(name: &'static str, key: &'static str, range: (u64, u64), help: &'
     KnobInfo { name, key, range, default: None, help }
 }
 
+/// For each actor or gate, the knobs of other parts that limit its work, by their name and key.
+const PROTECTIONS: [(&str, &[(&str, &str)]); 8] = [
+    ("proposals", &[("raft", "queue_delay"), ("raft", "gate_timeout")]),
+    ("rpc", &[("raft", "gate_timeout"), ("watch_hub", "catch_up_percent"), ("lists", "slots"), ("passwords", "slots")]),
+    ("raft", &[("proposals", "slots"), ("proposals", "bytes")]),
+    ("wal", &[("proposals", "slots"), ("proposals", "bytes")]),
+    ("peer", &[("proposals", "bytes"), ("snapshotter", "bytes_per_second")]),
+    (
+        "apply",
+        &[
+            ("raft", "queue_delay"),
+            ("proposals", "slots"),
+            ("proposals", "bytes"),
+            ("long_writes", "bytes"),
+            ("lease_expirer", "revocations_per_second"),
+        ],
+    ),
+    ("reader", &[("lists", "slots"), ("answers_whole", "bytes"), ("store_writer", "cache_bytes")]),
+    ("store_writer", &[("proposals", "bytes"), ("apply", "compaction_percent")]),
+];
+
+/// Returns whether the knob `key` of `name` limits the work of another actor or gate, `part`.
+pub fn protects(name: &str, key: &str, part: &str) -> bool {
+    PROTECTIONS.iter().any(|(protected, knobs)| *protected == kind_of(part) && knobs.contains(&(kind_of(name), key)))
+}
+
 /// Returns the knobs of an actor, such as `watch_hub-0`, or of a gate.
 pub fn of(kind: Kind, name: &str) -> impl Iterator<Item = &'static KnobInfo> {
     let name = if kind == Kind::Actor { kind_of(name) } else { name };
@@ -196,17 +222,11 @@ struct State {
     /// The time at which the rate has covered all work so far.
     paid_at: AtomicU64,
     waited: Stopwatch,
-    actor_busy: Arc<Stopwatch>,
 }
 
 impl Knob {
     /// Creates the knobs of an actor, with their defaults.
     pub fn all_of(actor: &str) -> Vec<Self> {
-        Self::with_stopwatch(actor, &Arc::default())
-    }
-
-    /// Like [`Self::all_of`]. Waits for a rate also count in `actor_busy`.
-    pub(super) fn with_stopwatch(actor: &str, actor_busy: &Arc<Stopwatch>) -> Vec<Self> {
         let knob = |info: &'static KnobInfo| {
             Self(Arc::new(State {
                 info,
@@ -215,7 +235,6 @@ impl Knob {
                 used: 0.into(),
                 paid_at: 0.into(),
                 waited: Stopwatch::default(),
-                actor_busy: actor_busy.clone(),
             }))
         };
         of(Kind::Actor, actor).map(knob).collect()
@@ -273,7 +292,6 @@ impl Knob {
         let until = self.0.start + Duration::from_nanos(self.0.paid_at.load(Relaxed));
         (until > now && self.value() != UNLIMITED).then(|| {
             self.add_wait(now, until);
-            self.0.actor_busy.add(now, until);
             until
         })
     }
@@ -302,11 +320,6 @@ impl Knob {
     /// Notes whether work waits for a knob that is no rate.
     pub fn set_waiting(&self, is_waiting: bool, now: Instant) {
         self.0.waited.set(Reason::Limit, is_waiting, || now);
-    }
-
-    /// Notes whether such a knob holds its actor back.
-    pub fn set_actor_held(&self, is_held: bool, now: Instant) {
-        self.0.actor_busy.set(Reason::Limit, is_held, || now);
     }
 
     pub fn read(&self, actor: &str, now: Instant) -> Reading {
@@ -352,6 +365,13 @@ mod tests {
         assert!(run("wal", UNLIMITED, |knob, began, _| knob.spend(1.0, began)).waited.is_zero());
         assert!(run("watch_hub-0", 100, |knob, began, now| knob.spend_time(began, now, 1.0)).waited.is_zero());
         assert!(run("apply", 1, |knob, began, now| knob.spend_time(began, now, 0.0)).waited.is_zero());
+    }
+
+    #[test]
+    fn each_protection_is_a_knob() {
+        for (name, key) in PROTECTIONS.iter().flat_map(|(_, knobs)| *knobs) {
+            assert!(KNOBS.iter().any(|info| (info.name, info.key) == (name, key)), "{name} {key}");
+        }
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub use gate::{Gate, Permit, QueueFull};
 pub use jobs::Worker;
 pub use knobs::Knob;
 pub use mailbox::{Mailbox, Sender};
-pub use owner::{Failures, LastFailure, Owner};
+pub use owner::{CALL_TIME_BUCKETS, Failures, LastFailure, Owner, Usage};
 pub use rate_limits::{BUDGET_WAIT_MAX, LARGE_BYTES, RateLimits, ReachedLimit};
 pub use reader::{AdmittedRead, QueuedRead, ReadKind, Reader};
 pub use registry::Registry;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use super::{CallError, RateLimits, fair_queue::Source, fair_turns::DEFAULT_WEIGHT};
-use crate::actor::tuning::OwnerBudget;
+use crate::{actor::tuning::OwnerBudget, metrics::AtomicHistogram};
 
 #[derive(Clone, Debug)]
 pub struct Owner(Arc<State>);
@@ -33,8 +33,12 @@ pub struct State {
 pub struct Usage {
     /// Calls, and the further watchers of a stream.
     pub requests: AtomicU64,
-    /// The duration of the calls, without streams and waits for locks.
-    pub call_nanos: AtomicU64,
+    pub call_times: CallTimes,
+    /// The reads and writes that have ended, those that the member has made slow, and those that a gate has.
+    pub timed_calls: AtomicU64,
+    pub slow_calls: AtomicU64,
+    pub held_calls: AtomicU64,
+    pub handshakes: AtomicU64,
     failures: Mutex<Failures>,
     pub refused: AtomicU64,
     pub checked_passwords: AtomicU64,
@@ -47,12 +51,27 @@ pub struct Usage {
     pub watchers: AtomicU64,
     /// Number of connections now.
     pub connections: AtomicU64,
+    /// Number of connections that may open no further stream now.
+    pub connections_at_stream_limit: AtomicU64,
     /// Grants minus revocations through this member. Leases that have expired still count, because a lease has no
     /// owner.
     pub unrevoked_leases: AtomicI64,
     slowest: SlowestCalls,
     pub listed_prefix: MainPrefix,
     pub watched_prefix: MainPrefix,
+}
+
+/// There are few buckets, because each of them is a series for each owner in `/metrics`.
+pub const CALL_TIME_BUCKETS: &[f64] = &[0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0];
+
+/// The durations of an owner's calls, without streams and waits for locks.
+#[derive(Debug)]
+pub struct CallTimes(pub AtomicHistogram);
+
+impl Default for CallTimes {
+    fn default() -> Self {
+        Self(AtomicHistogram::new(CALL_TIME_BUCKETS))
+    }
 }
 
 /// In each second, so many slow calls of an owner pass [`Usage::is_among_slowest`] in any case.

@@ -31,13 +31,6 @@ const LISTS_PER_THREAD: usize = 2;
 /// Number of short reads that use the disk at the same time, for each such thread. A watch hub starts at most four.
 const DISK_READS_PER_THREAD: usize = 6;
 
-const SLOW_READ: Duration = Duration::from_millis(80);
-/// Reads are reported as slow if one has not ended after this time, or if a series of slow ones has taken so long.
-const REPORTED_TIME_MIN: Duration = Duration::from_secs(2);
-const REPORTED_READS_MIN: u32 = 5;
-/// A series ends after this time without a slow read.
-const SERIES_GAP_MAX: Duration = Duration::from_secs(3);
-
 /// Only their threads for blocking work are used. These start when they are needed, and end when they are idle.
 static POOL: LazyLock<Runtime> = LazyLock::new(|| start_pool(|| ()));
 static LOW_PRIORITY_POOL: LazyLock<Runtime> = LazyLock::new(|| start_pool(threads::lower_priority));
@@ -78,14 +71,7 @@ struct Reads {
     count: u64,
     queued: BTreeMap<u64, Instant>,
     running: BTreeMap<u64, (ReadKind, Instant)>,
-    slow: Option<SlowSeries>,
-}
-
-#[derive(Clone, Copy)]
-struct SlowSeries {
-    count: u32,
-    total_time: Duration,
-    last_end: Instant,
+    ended_time: Duration,
 }
 
 /// A read in the mailbox.
@@ -160,9 +146,11 @@ impl Reader {
         self.reads().oldest_disk_read(now)
     }
 
-    /// Says how slow the reads are, if that is worth a warning.
-    pub fn describe_slowness(&self, now: Instant) -> Option<String> {
-        self.reads().describe_slowness(now)
+    /// Returns the sum of the times of all reads, including those in progress.
+    pub fn total_read_time(&self, now: Instant) -> Duration {
+        let reads = self.reads();
+        reads.ended_time
+            + reads.running.values().map(|(_, began)| now.saturating_duration_since(*began)).sum::<Duration>()
     }
 
     fn reads(&self) -> MutexGuard<'_, Reads> {
@@ -238,15 +226,9 @@ impl Reads {
 
     /// Returns how long the read has taken.
     fn end(&mut self, number: u64, now: Instant) -> Duration {
-        let (kind, began) = self.running.remove(&number).expect("a read ends once");
+        let (_, began) = self.running.remove(&number).expect("a read ends once");
         let took = now - began;
-        // Reads that overlap count once, because a short pause of the process delays all of them.
-        if kind == ReadKind::Short && took >= SLOW_READ && self.slow.is_none_or(|series| series.last_end <= began) {
-            let earlier = self.slow.filter(|series| began - series.last_end < SERIES_GAP_MAX);
-            let count = earlier.map_or(0, |series| series.count) + 1;
-            let total_time = earlier.map_or(Duration::ZERO, |series| series.total_time) + took;
-            self.slow = Some(SlowSeries { count, total_time, last_end: now });
-        }
+        self.ended_time += took;
         took
     }
 
@@ -255,17 +237,6 @@ impl Reads {
     fn oldest_disk_read(&self, now: Instant) -> Duration {
         let oldest = self.running.values().find(|(kind, _)| *kind == ReadKind::Short);
         oldest.map_or(Duration::ZERO, |(_, began)| now - *began)
-    }
-
-    fn describe_slowness(&self, now: Instant) -> Option<String> {
-        let age = self.oldest_disk_read(now);
-        if age >= REPORTED_TIME_MIN {
-            return Some(format!("a read has not ended for {} s", age.as_secs()));
-        }
-        let SlowSeries { count, total_time, last_end } = self.slow?;
-        let is_reported =
-            count >= REPORTED_READS_MIN && total_time >= REPORTED_TIME_MIN && now - last_end < SERIES_GAP_MAX;
-        is_reported.then(|| format!("some reads take about {} ms", (total_time / count).as_millis()))
     }
 }
 
@@ -311,26 +282,9 @@ mod tests {
         let (kind, time) = reader.stats.current_turn(later).unwrap();
         assert_eq!((kind, time.as_secs(), reader.stats.depth(), gate.slot_usage().used), ("list", 9, 0, 1));
         assert!(reader.stats.busy_time(later) >= Duration::from_secs(9));
-        assert_eq!(reader.describe_slowness(later), None, "a list says nothing about the disk");
+        assert_eq!(reader.total_read_time(later).as_secs(), 9);
+        assert!(reader.oldest_disk_read(later).is_zero(), "a list says nothing about the disk");
         drop(unblock);
         tokio::time::timeout(Duration::from_secs(30), gate.enter(10)).await.expect("the permit is released");
-    }
-
-    #[test]
-    fn a_hanging_read_and_a_series_of_slow_ones_are_reported_but_not_one_pause() {
-        let start = Instant::now();
-        let at = |millis| start + Duration::from_millis(millis);
-        let mut reads = Reads::default();
-        let paused: Vec<_> = (0..8).map(|_| reads.begin(ReadKind::Short, at(0))).collect();
-        assert_eq!(reads.describe_slowness(at(1_000)), None);
-        assert_eq!(reads.describe_slowness(at(2_500)).unwrap(), "a read has not ended for 2 s");
-        paused.into_iter().for_each(|number| _ = reads.end(number, at(2_500)));
-        assert_eq!(reads.describe_slowness(at(2_500)), None);
-        for began in (10_000..12_000).step_by(100) {
-            let number = reads.begin(ReadKind::Short, at(began));
-            reads.end(number, at(began + 100));
-        }
-        assert_eq!(reads.describe_slowness(at(12_000)).unwrap(), "some reads take about 100 ms");
-        assert_eq!(reads.describe_slowness(at(15_000)), None);
     }
 }

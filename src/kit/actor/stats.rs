@@ -120,8 +120,7 @@ pub struct Stats {
     /// For each kind of message: how long the actor worked on the messages.
     service_times: Vec<Arc<AtomicHistogram>>,
     turns: DurationSum,
-    /// The knobs share it.
-    busy: Arc<Stopwatch>,
+    busy: Stopwatch,
     /// See [`Self::run_job`].
     jobs: AtomicUsize,
     batches: AtomicU64,
@@ -138,7 +137,6 @@ pub struct Stats {
 impl Stats {
     pub fn new(name: &'static str, kinds: &'static [&'static str], capacity: usize, capacity_bytes: usize) -> Self {
         let times = || kinds.iter().map(|_| Arc::new(AtomicHistogram::new(SHORT_TIME_BUCKETS))).collect();
-        let busy = Arc::default();
         Self {
             name,
             kinds,
@@ -149,7 +147,7 @@ impl Stats {
                 turn_micros_max: 1000.into(),
                 is_paused: false.into(),
             },
-            knobs: Knob::with_stopwatch(name, &busy),
+            knobs: Knob::all_of(name),
             start: Instant::now(),
             depth: 0.into(),
             bytes: 0.into(),
@@ -161,7 +159,7 @@ impl Stats {
             wait_times: times(),
             service_times: times(),
             turns: DurationSum::default(),
-            busy,
+            busy: Stopwatch::default(),
             jobs: 0.into(),
             batches: 0.into(),
             messages: 0.into(),
@@ -340,7 +338,7 @@ impl Stats {
         self.set_busy(Reason::Turn, true, || now);
     }
 
-    /// Total time for which the actor has worked, or was held by a limit or a pause. For `rpc`, see
+    /// Total time for which the actor has worked or was paused. Waits for a limit do not count. For `rpc`, see
     /// [`super::Registry::busy_time`].
     pub fn busy_time(&self, now: Instant) -> Duration {
         self.busy.total(now)

@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    str::SplitWhitespace,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -147,68 +148,96 @@ impl ThreadStats {
     }
 }
 
-/// For how many seconds this process could not run.
+/// What the kernel has counted for one thread since its start. Times are in seconds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct CpuWaits {
-    /// Its cgroup had used up its CPU limit.
-    pub throttled: f64,
-    /// The length of the cgroup's periods in which that has happened. Unlike `throttled`, this does not grow with the
-    /// cores.
-    pub throttled_periods: f64,
-    /// All cores were busy. This is the longest wait of one of the threads that handle requests.
+pub struct KernelCounts {
+    pub running: f64,
+    /// The time in which the thread could have run, but had no core.
     pub for_core: f64,
+    pub major_faults: f64,
+    /// The system calls that have read from files.
+    pub reads: f64,
+    pub read_bytes: f64,
 }
 
-impl CpuWaits {
-    /// Returns the sums since the start. They are 0 if the system does not tell them.
-    pub fn read() -> Self {
-        let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
-        let for_core = fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(|task| {
-            let name = read(task.path().join("comm"));
-            ["raft", "wal", "apply", "rpc-"].iter().find(|known| name.starts_with(*known))?;
-            // The second field is the time that the thread has waited for a core, in nanoseconds.
-            read(task.path().join("schedstat")).split(' ').nth(1)?.parse::<f64>().ok()
-        });
-        let groups = read("/proc/self/cgroup".into());
-        // Each line has the form `id:controllers:group`.
-        let groups = groups.lines().filter_map(|line| {
-            let (_id, rest) = line.split_once(':')?;
-            rest.split_once(':')
-        });
-        let groups = groups.flat_map(|(controllers, group)| {
-            let has_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
-            let root = Path::new("/sys/fs/cgroup").join(controllers);
-            // A parent can have the limit. And in a container, the root is the group of the container.
-            let groups = Path::new(group.trim_start_matches('/')).ancestors().filter(move |_| has_cpu);
-            groups.map(move |group| root.join(group))
-        });
-        let mut waits = Self { for_core: for_core.fold(0.0, f64::max) / 1e9, ..Self::default() };
-        for group in groups {
-            let stat = read(group.join("cpu.stat"));
-            waits.throttled = waits.throttled.max(throttled_nanos(&stat).unwrap_or(0.0) / 1e9);
-            if let Some(periods) = stat_field(&stat, "nr_throttled ").filter(|periods| *periods > 0.0) {
-                // Only one of these files exists. Both end with the period, in microseconds.
-                let limit = read(group.join("cpu.cfs_period_us")) + &read(group.join("cpu.max"));
-                let micros = limit.split_whitespace().last().and_then(|period| period.parse::<f64>().ok());
-                waits.throttled_periods += periods * micros.unwrap_or(0.0) / 1e6;
-            }
-        }
-        waits
-    }
-
-    pub fn per_second_since(&self, earlier: &Self, time: Duration) -> Self {
-        let rate = |now: f64, before: f64| (now - before) / time.as_secs_f64().max(1.0);
+impl KernelCounts {
+    /// Applies `operation` to each pair of counts.
+    #[must_use]
+    pub fn combine(&self, other: &Self, operation: impl Fn(f64, f64) -> f64) -> Self {
         Self {
-            throttled: rate(self.throttled, earlier.throttled),
-            throttled_periods: rate(self.throttled_periods, earlier.throttled_periods),
-            for_core: rate(self.for_core, earlier.for_core),
+            running: operation(self.running, other.running),
+            for_core: operation(self.for_core, other.for_core),
+            major_faults: operation(self.major_faults, other.major_faults),
+            reads: operation(self.reads, other.reads),
+            read_bytes: operation(self.read_bytes, other.read_bytes),
         }
     }
 }
 
-/// Reads `cpu.stat` of cgroup v1 or v2.
-fn throttled_nanos(stat: &str) -> Option<f64> {
-    stat_field(stat, "throttled_time ").or_else(|| Some(stat_field(stat, "throttled_usec ")? * 1e3))
+#[derive(Clone, Debug)]
+pub struct ThreadReading {
+    pub id: u32,
+    pub name: String,
+    pub counts: KernelCounts,
+}
+
+/// Reads the counts of the threads whose names are wanted. This needs no privilege. The result is empty if the system
+/// does not tell the times of threads.
+pub fn read_threads(is_wanted: impl Fn(&str) -> bool) -> Vec<ThreadReading> {
+    let read_thread = |task: fs::DirEntry| {
+        let read = |file| fs::read_to_string(task.path().join(file)).ok();
+        let stat = read("stat")?;
+        let (name, mut fields) = split_stat(&stat).filter(|(name, _)| is_wanted(name))?;
+        let (schedule, io) = (read("schedstat")?, read("io").unwrap_or_default());
+        let mut seconds = schedule.split(' ').filter_map(|nanos| Some(nanos.parse::<f64>().ok()? / 1e9));
+        let io_field = |name| stat_field(&io, name).unwrap_or(0.0);
+        let counts = KernelCounts {
+            running: seconds.next()?,
+            for_core: seconds.next()?,
+            major_faults: fields.nth(MAJOR_FAULTS_FIELD)?.parse().ok()?,
+            reads: io_field("syscr: "),
+            // Some file systems do not count the first of these, and page faults do not count in the second.
+            read_bytes: io_field("read_bytes: ").max(io_field("rchar: ")),
+        };
+        Some(ThreadReading { id: task.file_name().to_str()?.parse().ok()?, name: name.to_owned(), counts })
+    };
+    fs::read_dir("/proc/self/task").into_iter().flatten().flatten().filter_map(read_thread).collect()
+}
+
+/// Positions in a `stat` file of `/proc`, after the name. The time in kernel mode follows that in user mode.
+const MAJOR_FAULTS_FIELD: usize = 9;
+const USER_TIME_FIELD: usize = 11;
+
+/// Returns the name of a thread, and the fields after it. The name is in parentheses, and may contain any character.
+fn split_stat(stat: &str) -> Option<(&str, SplitWhitespace<'_>)> {
+    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+    Some((name, fields.split_whitespace()))
+}
+
+/// Returns the total length of the periods in which the cgroup of this process has used up its CPU limit, in seconds.
+/// Unlike the throttled time that the kernel reports, this does not grow with the number of cores.
+pub fn throttled_periods() -> f64 {
+    let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
+    let groups = read("/proc/self/cgroup".into());
+    // Each line has the form `id:controllers:group`.
+    let groups = groups.lines().filter_map(|line| {
+        let (_id, rest) = line.split_once(':')?;
+        rest.split_once(':')
+    });
+    let groups = groups.flat_map(|(controllers, group)| {
+        let has_cpu = controllers.is_empty() || controllers.split(',').any(|name| name == "cpu");
+        let root = Path::new("/sys/fs/cgroup").join(controllers);
+        // A parent can have the limit. And in a container, the root is the group of the container.
+        let groups = Path::new(group.trim_start_matches('/')).ancestors().filter(move |_| has_cpu);
+        groups.map(move |group| root.join(group))
+    });
+    let of_group = |group: PathBuf| {
+        let periods = stat_field(&read(group.join("cpu.stat")), "nr_throttled ").filter(|periods| *periods > 0.0)?;
+        // Only one of these files exists. Both end with the period, in microseconds.
+        let limit = read(group.join("cpu.cfs_period_us")) + &read(group.join("cpu.max"));
+        Some(periods * limit.split_whitespace().last()?.parse::<f64>().ok()? / 1e6)
+    };
+    groups.filter_map(of_group).sum()
 }
 
 fn stat_field(stat: &str, name: &str) -> Option<f64> {
@@ -221,10 +250,8 @@ pub fn cpu_times() -> BTreeMap<String, Duration> {
     let mut times = BTreeMap::<_, Duration>::new();
     for task in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         let Ok(stat) = fs::read_to_string(task.path().join("stat")) else { continue };
-        // The name is in parentheses, and may contain any character. The times in user and kernel mode are fields 14
-        // and 15.
-        let Some((name, fields)) = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(')')) else { continue };
-        let ticks: u64 = fields.split_whitespace().skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+        let Some((name, fields)) = split_stat(&stat) else { continue };
+        let ticks: u64 = fields.skip(USER_TIME_FIELD).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
         *times.entry(name.to_owned()).or_default() += Duration::from_millis(ticks * MILLIS_PER_TICK);
     }
     times
@@ -289,9 +316,19 @@ mod tests {
     }
 
     #[test]
-    fn throttling_is_read_from_both_versions_of_cgroups() {
-        let stats = ["nr_throttled 3\nthrottled_time 7000\n", "nr_throttled 3\nthrottled_usec 7\n", "usage_usec 7\n"];
-        assert_eq!(stats.map(throttled_nanos), [Some(7e3), Some(7e3), None]);
+    #[cfg(target_os = "linux")]
+    fn the_kernel_tells_what_a_thread_has_done() {
+        let work = || {
+            let counts = || read_threads(|name| name == "a (test) name").remove(0).counts;
+            let (before, began) = (counts(), Instant::now());
+            let bytes = fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml")).unwrap().len();
+            while counts().running < before.running + 0.02 {
+                assert!(began.elapsed() < Duration::from_secs(60));
+            }
+            let after = counts();
+            assert!(after.reads > before.reads && after.read_bytes >= before.read_bytes + bytes as f64, "{after:?}");
+        };
+        thread::Builder::new().name("a (test) name".to_owned()).spawn(work).unwrap().join().unwrap();
     }
 
     #[test]

@@ -57,6 +57,17 @@ impl AtomicHistogram {
         self.sum.fetch_add(sum.as_nanos() as u64, Relaxed);
     }
 
+    /// Adds a number of values for each bucket, and their total `sum`.
+    pub fn add_counts(&self, counts: &[u64], sum: Duration) {
+        self.counts.iter().zip(counts).for_each(|(total, count)| _ = total.fetch_add(*count, Relaxed));
+        self.sum.fetch_add(sum.as_nanos() as u64, Relaxed);
+    }
+
+    /// Returns the number of values in one bucket. The last one has the values above all bounds.
+    pub fn count_in(&self, bucket: usize) -> u64 {
+        self.counts[bucket].load(Relaxed)
+    }
+
     fn add_to_bucket(&self, count: u64, value: f64) {
         self.counts[self.buckets.partition_point(|bound| *bound < value)].fetch_add(count, Relaxed);
     }

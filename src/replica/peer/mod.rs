@@ -227,6 +227,9 @@ pub struct MemberReport {
     /// The time that the member has lost to a frozen process or a slow disk. `None` if the member runs etcd or a
     /// release up to 0.4.0.
     pub stalls: Option<Stalls>,
+    /// Set only while one of its clients writes much.
+    #[serde(skip_serializing_if = "is_default")]
+    pub writer: Option<BusiestWriter>,
     /// When this member asked for the report. The report describes the other member at that time or later.
     #[serde(skip)]
     pub asked_at: Option<Instant>,
@@ -276,6 +279,19 @@ pub struct Stalls {
     pub frozen_ms: u64,
     /// The total time by which the member's syncs of the log have exceeded 25 ms each.
     pub disk_ms: u64,
+}
+
+/// The client that has written most through a member in the last seconds. All members apply its writes, but only this
+/// one knows whose they are. The names of the fields are short, because the report must stay small.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BusiestWriter {
+    pub name: String,
+    /// Its percentage of the applier's time, and of the bytes in the log.
+    pub apply: u8,
+    pub bytes: u8,
+    /// Its writes in each second.
+    pub rate: u32,
 }
 
 /// The delays that a member measures, so that a slow leader can find a faster one. `None` if a delay is unknown.

@@ -308,7 +308,7 @@ impl StatusReport<'_> {
             let Some(ranked) = self.health.parts.iter().find(|ranked| ranked.name == part.name) else {
                 return (part.is_paused || !part.limits.is_empty()).then_some(part);
             };
-            let bottleneck = ranked.finding.as_ref().map(|finding| finding.shown.clone());
+            let bottleneck = ranked.bottleneck.clone();
             Some(Part { waited: ranked.share, history: ranked.history.clone(), bottleneck, ..part })
         };
         let mut parts = Vec::from_iter(all.filter_map(complete));

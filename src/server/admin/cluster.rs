@@ -64,6 +64,7 @@ pub(crate) fn own_status(node: &Node) -> MemberStatus {
         prefixes: node.prefix_reports(false).into_iter().take(PREFIXES_MAX).map(|report| report.load).collect(),
         parts: super::actors::ranked_parts(node),
         latencies: health.latencies.clone(),
+        stage_history: health.stage_history.0.clone(),
         last_index: raft.durable_index,
         last_term: raft.durable_term,
         cluster_id: hex(settings.cluster_id),

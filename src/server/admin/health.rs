@@ -175,10 +175,10 @@ pub(crate) async fn run_checks(handler: &Handler, path: &str, query: &str) -> Re
 /// results of etcd's checks.
 fn problem_lines(problems: &[Problem]) -> String {
     let line = |problem: &Problem| {
-        let Problem { severity, since, text, effect, advice, .. } = problem;
-        format!("[!]{} since {since}: {text}. {effect} {advice}\n", severity.name())
+        let Problem { severity, since, advice, .. } = problem;
+        format!("[!]{} since {since}: {}. {advice}\n", severity.name(), problem.with_evidence().trim_end_matches('.'))
     };
-    problems.iter().map(line).collect()
+    problems.iter().filter(|problem| problem.ended.is_none()).map(line).collect()
 }
 
 /// Waits for a second, and then until this member has a critical problem. A caller that asks for the problems should

@@ -51,7 +51,7 @@ const PREFIX_COUNTS: [Count; 8] = [
 /// What one scrape must know about the one before.
 #[derive(Default)]
 pub(crate) struct LoadSeries {
-    owners: Selection<String, 7>,
+    owners: Selection<String, { 7 + owners::CALL_TIME_COUNTS }>,
     errors: Selection<(String, u8), 1>,
     prefixes: Selection<String, { PREFIX_COUNTS.len() }>,
 }
@@ -67,8 +67,9 @@ impl LoadSeries {
     fn update_owners(&mut self, readings: &Readings, owners: &[owners::Report], total: &Totals) {
         let counters = |of: &Totals| {
             let [apply_nanos, call_nanos] = [of.apply_seconds, of.call_seconds].map(|seconds| seconds * 1e9);
-            [of.requests, of.refused, of.rows_read, of.sent_bytes, of.written_bytes, apply_nanos, call_nanos]
-                .map(|n| n.round() as u64)
+            let sums =
+                [of.requests, of.refused, of.rows_read, of.sent_bytes, of.written_bytes, apply_nanos, call_nanos];
+            array::from_fn(|n| sums.get(n).unwrap_or_else(|| &of.calls_by_time[n - sums.len()]).round() as u64)
         };
         let has_called = |owner: &&owners::Report| owner.totals.cost() > 0.0 && owner.name != REST;
         let candidates = owners.iter().filter(has_called).map(|owner| Candidate {
@@ -77,7 +78,8 @@ impl LoadSeries {
             counters: counters(&owner.totals),
         });
         self.owners.update(candidates.collect(), counters(total), OWNERS_MAX);
-        for (name, [requests, refused, rows, sent, written, apply_nanos, call_nanos]) in self.owners.series() {
+        for (name, counters) in self.owners.series() {
+            let [requests, refused, rows, sent, written, apply_nanos, call_nanos, calls_by_time @ ..] = counters;
             let labels = [("owner", &*label(name))];
             readings.owner_requests.with(&labels).absolute(requests);
             readings.owner_refusals.with(&labels).absolute(refused);
@@ -85,12 +87,16 @@ impl LoadSeries {
             readings.owner_sent_bytes.with(&labels).absolute(sent);
             readings.owner_written_bytes.with(&labels).absolute(written);
             readings.owner_apply_time.with(&[("owner", name)]).add(0, Duration::from_nanos(apply_nanos));
-            readings.owner_call_time.with(&[("owner", name)]).add(0, Duration::from_nanos(call_nanos));
+            readings
+                .owner_call_times
+                .with(&[("owner", name)])
+                .add_counts(&calls_by_time, Duration::from_nanos(call_nanos));
         }
         for owner in owners {
             let labels = [("owner", &*label(self.owners.series_of(&owner.name)))];
             readings.owner_watchers.with(&labels).increment(owner.totals.watchers);
             readings.owner_connections.with(&labels).increment(owner.connections as f64);
+            readings.connections_at_stream_limit.increment(owner.connections_at_stream_limit as f64);
         }
     }
 

@@ -111,7 +111,7 @@ fn update_member_metrics(readings: &Readings, handler: &Handler) {
     readings.server_id.with(&[("server_id", &id)]).set(1);
     readings.server_version.with(&[("server_version", ETCD_VERSION)]).set(1);
     readings.release.with(&[("release", ACTD_VERSION), ("commit", ACTD_COMMIT), ("build", ACTD_BUILD)]).set(1);
-    for Problem { id, severity, cause, .. } in &node.health().problems {
+    for Problem { id, severity, cause, .. } in node.health().problems.iter().filter(|problem| problem.ended.is_none()) {
         let cause = cause.map(|cause| format!("{cause:?}").to_lowercase());
         let labels = [("problem", id.as_str()), ("severity", severity.name())].into_iter();
         readings.problems.with(&Vec::from_iter(labels.chain(cause.as_deref().map(|cause| ("cause", cause))))).set(1);

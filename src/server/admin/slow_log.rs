@@ -70,7 +70,7 @@ pub(crate) async fn respond(handler: &Handler, state: &State, request: &Request<
     let OtherLogs { mut entries, missing_members, .. } = other_logs(node, state).await;
     entries.extend(own_answer(node, true).entries);
     entries.sort_by(|a, b| b.request.seconds.total_cmp(&a.request.seconds));
-    truncate_fairly(&mut entries, limit, |entry| &entry.request.owner);
+    truncate_fairly(&mut entries, limit, |entry| (&entry.request.owner, entry.request.is_execution));
 
     // Before this member has caught up, it may not know that authentication is enabled.
     if is_client_port && node.has_joined.initialized() {
@@ -103,6 +103,7 @@ impl Entry {
             outcome: call.outcome.clone(),
             stages: passed.map(|(stage, time)| StageTime::new(stage.name(), time.as_secs_f64())).collect(),
             waited_for: has_waited.then(|| name_of(call.waited_for)),
+            is_execution: call.is_execution,
         };
         let key = if with_key { call.key.clone() } else { Vec::new() };
         Self { request, key, is_key_truncated: with_key && call.is_key_truncated }

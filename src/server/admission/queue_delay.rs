@@ -69,8 +69,6 @@ impl QueueDelay {
         self.knob.set_used(delay.as_micros() as f64);
         let window_wait = new.window_wait - old.window_wait;
         self.knob.add_wait(now - window_wait, now);
-        let holds_writes_back = gate.waiting() > 0 && !window_wait.is_zero();
-        self.knob.set_actor_held(holds_writes_back, now);
 
         // The use of `gate_timeout` is the average wait at the gate.
         let gate_waits = new.gate_waits - old.gate_waits;

@@ -153,13 +153,14 @@ impl Call {
                 // The size of a login would give away the length of its password.
                 shows_sizes: self.method().service != "etcdserverpb.Auth",
                 owner: &origin.owner,
+                thread: origin.runtime_number,
                 code,
             });
         }
         self.metrics.rpcs.record_completion(self.method_index, code, duration);
         self.span.end_call(code, error.map_or("", Status::message));
         if !self.method().may_wait {
-            origin.owner.usage.call_nanos.fetch_add(duration.as_nanos() as u64, Relaxed);
+            origin.owner.usage.call_times.0.record(duration);
         }
         match error {
             Some(status) => origin.count_error(self.method(), status, waited),
@@ -688,7 +689,10 @@ mod tests {
     fn origin() -> (Origin, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
         let (node, _mailbox) = crate::node::test_support::test_node(dir.path());
-        (Origin { local: node.local, owner: actd_kit::actor::Owner::new(1, "a"), address: None }, dir)
+        (
+            Origin { local: node.local, owner: actd_kit::actor::Owner::new(1, "a"), address: None, runtime_number: 1 },
+            dir,
+        )
     }
 
     fn start_call(path: &str) -> Call {

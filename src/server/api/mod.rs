@@ -76,7 +76,12 @@ impl Handler {
     }
 
     fn origin_of(&self, headers: &HeaderMap) -> outcome::Origin {
-        outcome::Origin { local: self.node.local.clone(), owner: self.owner_of(headers), address: self.caller.address }
+        outcome::Origin {
+            local: self.node.local.clone(),
+            owner: self.owner_of(headers),
+            address: self.caller.address,
+            runtime_number: self.caller.runtime_number(),
+        }
     }
 
     /// Describes the caller of an HTTP request that is not a gRPC call: its token and its owner.

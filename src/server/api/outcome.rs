@@ -35,6 +35,7 @@ pub(crate) struct Origin {
     pub local: Arc<LocalMember>,
     pub owner: Owner,
     pub address: Option<SocketAddr>,
+    pub runtime_number: usize,
 }
 
 impl Origin {

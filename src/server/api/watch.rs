@@ -87,6 +87,7 @@ impl Handler {
                     method: "Event",
                     shows_sizes: true,
                     owner: &origin.owner,
+                    thread: runtime_number,
                     code: Code::Ok,
                 });
             }

@@ -18,11 +18,10 @@ use std::{
 use actd_client::tls::{AcceptOptions, Acceptor, Rejected, Stream};
 use actd_kit::{
     actor::{
-        freezes,
+        Owner, freezes,
         shell::{exit_on_panic, exit_on_thread_panic},
         threads,
     },
-    metrics::{Gauge, InProgress},
     sim,
     web::{
         AnySocket, HEAD_BYTES_MAX, HEADERS_MAX,
@@ -113,8 +112,6 @@ impl Tls {
 #[derive(Clone, Debug)]
 pub(crate) struct Http2Limits {
     pub max_concurrent_streams: u32,
-    /// Counts the connections that have so many streams.
-    pub at_stream_limit: Gauge,
     /// Interval and timeout of the pings that the server sends. `None`: the server sends no pings.
     pub pings: Option<(Duration, Duration)>,
     /// Minimum interval between two pings that a client sends.
@@ -383,6 +380,7 @@ async fn serve_socket(
             shows_sizes: true,
             method: "Handshake",
             owner,
+            thread: 0,
             code,
         });
         accepted
@@ -436,6 +434,7 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let node = routes.handler().node.clone();
+    let owner = routes.handler().owner.owner_without_token().clone();
     let may_serve = async move {
         if endpoints.has_grpc() {
             wait_until_joined(&node).await;
@@ -464,18 +463,20 @@ where
         // Boxed, because the HTTP library moves this large future several times.
         Box::pin(task).right_future()
     };
-    serve_with_handler(socket, connection, endpoints, &limits, may_serve, handle).await
+    serve_with_handler(socket, connection, endpoints, &limits, Some(&owner), may_serve, handle).await
 }
 
 /// Serves an HTTP/1.1 or HTTP/2 connection. `handle` gets each request, and for HTTP/2 the time at which its client has
 /// sent it. The handshake of HTTP/2 is completed only when `may_serve` has ended.
 ///
-/// Counts the memory of each request and each response for the client.
+/// Counts the memory of each request and each response for the client. While the connection is at its stream limit, it
+/// counts as such for `owner`.
 pub(crate) async fn serve_with_handler<S, F>(
     socket: S,
     connection: Connection,
     endpoints: ServedEndpoints,
     limits: &Http2Limits,
+    owner: Option<&Owner>,
     may_serve: impl Future<Output = ()> + Send,
     handle: impl Fn(Request<RequestBody>, Instant) -> F + Send + 'static,
 ) -> Result<(), BoxError>
@@ -556,7 +557,7 @@ where
         let polled = (served.as_mut().poll(cx), buffered_socket.poll_send(cx));
         let is_at_limit = is_limited || streams_max.is_some_and(|max| client.calls() >= max as usize);
         if is_at_limit != at_stream_limit.is_some() {
-            at_stream_limit = is_at_limit.then(|| InProgress::start(&limits.at_stream_limit));
+            at_stream_limit = owner.filter(|_| is_at_limit).map(AtStreamLimit::new);
         }
         match polled {
             (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Err(e.into())),
@@ -564,6 +565,22 @@ where
         }
     })
     .await
+}
+
+/// Counts a connection among those of its owner that are at their stream limit, until it is dropped.
+struct AtStreamLimit<'a>(&'a Owner);
+
+impl<'a> AtStreamLimit<'a> {
+    fn new(owner: &'a Owner) -> Self {
+        owner.usage.connections_at_stream_limit.fetch_add(1, Ordering::Relaxed);
+        Self(owner)
+    }
+}
+
+impl Drop for AtStreamLimit<'_> {
+    fn drop(&mut self) {
+        self.0.usage.connections_at_stream_limit.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// Returns whether a request is about the state of this member. Such requests are answered even before the member has
@@ -702,12 +719,8 @@ mod tests {
         runtime.block_on(async {
             // This buffer takes everything that the server writes, like the socket of a fast client.
             let (socket, server) = tokio::io::duplex(256 << 20);
-            let limits = Http2Limits {
-                max_concurrent_streams: u32::MAX,
-                at_stream_limit: Gauge::noop(),
-                pings: None,
-                min_ping_interval: Duration::ZERO,
-            };
+            let limits =
+                Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
             tokio::spawn(async move {
                 let handle = async |request: Request<RequestBody>, _| match request.uri().path() {
                     LONG_RESPONSE_PATH => {
@@ -722,6 +735,7 @@ mod tests {
                     Connection::new(Client::unlimited(), ()),
                     ServedEndpoints::GrpcAndHttp,
                     &limits,
+                    None,
                     async {},
                     handle,
                 )
@@ -764,19 +778,14 @@ mod tests {
         const PING: u8 = 6;
         const RST_STREAM: u8 = 3;
         let (socket, server) = tokio::io::duplex(1 << 20);
-        let limits = Http2Limits {
-            max_concurrent_streams: u32::MAX,
-            at_stream_limit: Gauge::noop(),
-            pings: None,
-            min_ping_interval: Duration::ZERO,
-        };
+        let limits = Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
         tokio::spawn(async move {
             let handle = async |request: Request<RequestBody>, _| {
                 request.into_body().discard_rest_when_dropped();
                 Response::new(Body::empty())
             };
             let connection = Connection::new(Client::unlimited(), ());
-            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, async {}, handle).await
+            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, None, async {}, handle).await
         });
         let mut client = FrameClient { socket, received: Vec::new() };
         client.socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
@@ -799,16 +808,11 @@ mod tests {
         let writes = Arc::new(AtomicUsize::new(0));
         let (reader, writer) = tokio::io::split(server);
         let server = tokio::io::join(reader, CountingWriter(writer, writes.clone()));
-        let limits = Http2Limits {
-            max_concurrent_streams: u32::MAX,
-            at_stream_limit: Gauge::noop(),
-            pings: None,
-            min_ping_interval: Duration::ZERO,
-        };
+        let limits = Http2Limits { max_concurrent_streams: u32::MAX, pings: None, min_ping_interval: Duration::ZERO };
         tokio::spawn(async move {
             let handle = async |_, _| Response::new(Body::new(Full::from(vec![0; 3000])));
             let connection = Connection::new(Client::unlimited(), ());
-            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, async {}, handle).await
+            serve_with_handler(server, connection, ServedEndpoints::GrpcAndHttp, &limits, None, async {}, handle).await
         });
         let mut client = FrameClient { socket, received: Vec::new() };
         client.socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();

@@ -177,7 +177,7 @@ async fn start_member(config: &Config) -> anyhow::Result<RunningMember> {
 
     // Open the ports for clients. Until this member has joined its cluster, only requests about its state are answered
     // (G-14), so that operators can observe a member that cannot join. gRPC connections wait in their handshake.
-    let limits = wiring::http_limits(config, node.local.metrics());
+    let limits = wiring::http_limits(config);
     let http_state = Arc::new(HttpState::new(config));
     let runtimes = Arc::new(Runtimes::start(node, actors.runtime_parts, &limits, http_state.clone()));
     let start_metrics_runtime = || Runtimes::start_for_metrics(node, &limits, http_state);

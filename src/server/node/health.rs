@@ -137,6 +137,7 @@ impl Node {
             self.local.accounts.prefixes.reached_limits(now, true),
         ];
         let mut found = Vec::from_iter(details.into_iter().flatten().map(|details| details.text));
+        found.extend(health.evidence_for_root.iter().cloned());
         let may_leak_watchers = problems(&POSSIBLE_LEAK).any(|leak| leak.about_subject(WATCHERS).is_some());
         if may_leak_watchers
             && let Some(owner) = owners::highest(&owners, |owner| owner.totals.watchers, 1).next()

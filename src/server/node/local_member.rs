@@ -126,7 +126,7 @@ pub struct LocalMember {
 
 impl LocalMember {
     pub(crate) fn record_stages(&self, ended: &Ended<'_>) {
-        self.metrics.stages.record(ended, &self.monitor);
+        self.metrics.stages.record(ended, &self.monitor, &self.accounts.prefixes);
     }
 
     pub(crate) fn monitor(&self) -> &monitor::Handle {

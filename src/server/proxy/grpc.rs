@@ -416,7 +416,6 @@ async fn start(_: Arguments, flags: Flags) -> Result<(), Exit> {
     };
     let limits = Http2Limits {
         max_concurrent_streams: u32::try_from(flags.max_concurrent_streams).unwrap_or(u32::MAX),
-        at_stream_limit: actd_kit::metrics::Gauge::noop(),
         pings: flags
             .grpc_keepalive_interval
             .if_positive()
@@ -514,7 +513,7 @@ async fn accept<F>(
             let connection = Connection::new(client.clone(), open);
             let handle = move |request, _| handle(client.clone(), request);
             let endpoints = ServedEndpoints::GrpcAndHttp;
-            if let Err(e) = serve_with_handler(socket, connection, endpoints, &limits, async {}, handle).await {
+            if let Err(e) = serve_with_handler(socket, connection, endpoints, &limits, None, async {}, handle).await {
                 tracing::debug!("connection ended: {e}");
             }
         });

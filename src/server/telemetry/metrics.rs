@@ -5,6 +5,7 @@
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
+use actd_kit::actor::CALL_TIME_BUCKETS;
 use actd_kit::metrics::{
     APPLY_TIME_BUCKETS, AtomicHistogram, COARSE_TIME_BUCKETS, Counter, DISK_TIME_BUCKETS, Gauge, Histogram, Labeled,
     MetricFamily, SHORT_TIME_BUCKETS, doubling,
@@ -88,8 +89,6 @@ actd_kit::metrics_table! {
             "Number of bytes received from gRPC clients.";
         client_sent_bytes: Counter, "etcd_network_client_grpc_sent_bytes_total",
             "Number of bytes sent to gRPC clients.";
-        connections_at_stream_limit: Gauge, "actd_client_connections_at_stream_limit",
-            "Number of connections that have as many calls as --max-concurrent-streams allows, or whose calls backpressure limits. If this stays above 0, further calls wait in the client.";
         streams_broken: Labeled<Counter>, "etcd_network_server_stream_failures_total",
             "Number of client streams that failed, by API.";
         rpcs_started: Labeled<Counter>, "grpc_server_started_total", "Number of RPCs started.";
@@ -153,7 +152,7 @@ actd_kit::metrics_table! {
             "Size of the data in the store without what compaction is about to remove.";
 
         problems: Labeled<Gauge>, "actd_problem",
-            "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests, bottleneck and disk_slow also have the label cause.";
+            "1 for each problem that this member has found. The member's /dashboard and `actdctl doctor` explain it. slow_requests and disk_slow also have the label cause.";
         connections: Gauge, "actd_client_connections", "Number of open connections to the client and metrics ports.";
         disk_free_bytes: Labeled<Gauge>, "actd_disk_free_bytes", "Free space on the disk of the store or the WAL, whichever has less.";
         leases: Gauge, "actd_leases", "Number of leases. The same on all members.";
@@ -178,7 +177,7 @@ actd_kit::metrics_table! {
         actor_turns: Labeled<Counter>, "actd_actor_turns_total",
             "Number of batches of messages that the actor has handled.";
         actor_busy: MetricFamily, "actd_actor_busy_seconds_total",
-            "Time in which the actor has worked, or was held by its limit or a pause. Its rate is between 0 and 1. rpc and watch_hub have a series for each thread.";
+            "Time in which the actor has worked or was paused. Waits for a limit are in actd_limit_wait_seconds_total instead. Its rate is between 0 and 1. rpc and watch_hub have a series for each thread.";
         bottleneck: MetricFamily, "actd_bottleneck_seconds_total",
             "Time in which work has waited more than 25 ms for this part, or was shed by it, unless an earlier part explains the wait. Its rate is between 0 and 1; above 0.5, the part is a bottleneck. by is the key of a limit, or disk, link, work or quota. intended is true for budgets and for the limits of background work.";
         actor_handled: Labeled<Counter>, "actd_actor_messages_total", "Number of messages that the actor has handled.";
@@ -219,11 +218,14 @@ actd_kit::metrics_table! {
         limit_used: Labeled<Gauge>, "actd_limit_used", "Use of the limit, in its unit. For rates, the average of the last seconds.";
         limit_wait: MetricFamily, "actd_limit_wait_seconds_total",
             "Time in which any work has waited for the limit. Its rate is between 0 and 1.";
+        connections_at_stream_limit: Gauge, "actd_client_connections_at_stream_limit",
+            "Number of connections that have as many calls as --max-concurrent-streams allows, or whose calls backpressure limits. If this stays above 0, further calls wait in the client.";
         owner_requests: Labeled<Counter>, "actd_owner_requests_total",
             "Number of calls by owner: the user, else the name in the certificate, else the address. Each further watcher of a stream counts as a call. The 30 owners with the highest recent load are shown, and (other) for the rest.";
         owner_errors: Labeled<Counter>, "actd_owner_errors_total",
             "Number of the owner's calls and watchers that have failed, by status code. The 40 pairs with the most recent errors are shown, and (other) for the rest.";
-        owner_call_time: MetricFamily, "actd_owner_request_seconds_total", "Total duration of the owner's calls, without streams and waits for locks or elections.";
+        owner_call_times: MetricFamily, "actd_owner_request_seconds",
+            "The latency of the owner's calls, without streams and waits for locks or elections. It includes waits for limits, so compare the owners after you have set one.", CALL_TIME_BUCKETS;
         owner_connections: Labeled<Gauge>, "actd_owner_connections", "Number of open connections. They belong to a certificate or an address, not to a user.";
         owner_refusals: Labeled<Counter>, "actd_owner_refusals_total",
             "Number of calls that load shedding has rejected, or whose owner has exceeded its share or its limits.";

@@ -20,7 +20,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_control::monitor::{self, bottlenecks::Requests, slow_log::SlowCall};
+use actd_control::{
+    accounts::prefixes::{Count, Prefixes},
+    monitor::{
+        self,
+        diagnosis::{Requests, VERY_LONG_WAIT},
+        slow_log::SlowCall,
+    },
+};
 use actd_kit::{
     actor::{Owner, stopwatch::LONG_WAIT, timers::unix_time},
     metrics::{AtomicHistogram, MetricFamily},
@@ -30,8 +37,6 @@ use tonic::Code;
 
 use super::code_label;
 
-/// Calls that take so long in one stage count towards a warning.
-const VERY_LONG_WAIT: Duration = Duration::from_millis(100);
 /// A link that carries less is thin.
 const CLIENT_BYTES_PER_SECOND_MIN: f64 = 5e6;
 /// Only these have buckets, so that a scrape stays small.
@@ -53,7 +58,6 @@ pub struct StageMetrics {
 #[derive(Debug, Default)]
 struct ClassCounters {
     count: AtomicU64,
-    very_slow: AtomicU64,
     /// Each class has only some of the stages, so their series are created on first use.
     stages: ByStage<OnceLock<StageCounters>>,
 }
@@ -64,6 +68,7 @@ struct StageCounters {
     excess: Arc<AtomicHistogram>,
     /// The times of the calls that this stage has made slow.
     slow: AtomicHistogram,
+    very_slow: AtomicU64,
 }
 
 /// A call, event or handshake that has ended.
@@ -74,6 +79,8 @@ pub(crate) struct Ended<'a> {
     /// Whether the slow log may show the sizes of the request and the response. Everybody can read that log.
     pub shows_sizes: bool,
     pub owner: &'a Owner,
+    /// Any number that differs between threads.
+    pub thread: usize,
     pub code: Code,
 }
 
@@ -82,6 +89,30 @@ struct SlowStage {
     stage: Stage,
     /// Without the time that the stage may take in addition to [`LONG_WAIT`].
     time: Duration,
+}
+
+impl Ended<'_> {
+    /// Counts the call for its owner and its prefix, so that the diagnosis knows who suffers.
+    fn count_for_sender(&self, slow_stage: Option<Stage>, prefixes: &Prefixes) {
+        let usage = &self.owner.usage;
+        let class = self.stages.class();
+        if class == Class::Handshake {
+            usage.handshakes.fetch_add(1, Relaxed);
+        }
+        if !matches!(class, Class::Write | Class::Read | Class::List) {
+            return;
+        }
+        usage.timed_calls.fetch_add(1, Relaxed);
+        let key = self.stages.key().map_or(&[][..], |key| key.beginning());
+        let execution_nanos = self.stages.execution_nanos.load(Relaxed) as usize;
+        prefixes.count(self.thread, key, [(Count::TimedCalls, 1), (Count::ApplyNanos, execution_nanos)]);
+        if let Some(stage) = slow_stage {
+            let is_held = stage == Stage::Gate;
+            usage.slow_calls.fetch_add(1, Relaxed);
+            usage.held_calls.fetch_add(is_held.into(), Relaxed);
+            prefixes.count(self.thread, key, [(Count::SlowCalls, 1), (Count::HeldCalls, is_held.into())]);
+        }
+    }
 }
 
 impl StageMetrics {
@@ -103,12 +134,17 @@ impl StageMetrics {
                 Class::List => Arc::new(AtomicHistogram::new(&[])),
                 _ => self.times.with_buckets(&labels, &[]),
             };
-            StageCounters { times, excess: self.excess.with(&labels), slow: AtomicHistogram::new(&[]) }
+            StageCounters {
+                times,
+                excess: self.excess.with(&labels),
+                slow: AtomicHistogram::new(&[]),
+                very_slow: 0.into(),
+            }
         })
     }
 
     /// Ends the last stage, and counts all of them. A long call also goes to the slow log of `monitor`.
-    pub(crate) fn record(&self, ended: &Ended<'_>, monitor: &monitor::Handle) {
+    pub(crate) fn record(&self, ended: &Ended<'_>, monitor: &monitor::Handle, prefixes: &Prefixes) {
         let Ended { stages, owner, .. } = *ended;
         stages.enter(Stage::Client, ended.at);
         let (class, times) = (stages.class(), stages.times());
@@ -117,6 +153,7 @@ impl StageMetrics {
         if total <= LONG_WAIT {
             if is_ok {
                 self.count(class, &times, None);
+                ended.count_for_sender(None, prefixes);
             }
             return;
         }
@@ -124,6 +161,7 @@ impl StageMetrics {
         let has_given_up = matches!(ended.code, Code::DeadlineExceeded | Code::Cancelled | Code::Unavailable);
         if is_ok || has_given_up && slow.is_some() {
             self.count(class, &times, slow.as_ref());
+            ended.count_for_sender(slow.as_ref().map(|slow| slow.stage), prefixes);
         }
         // A distant client needs a round trip for its handshake, and a busy watcher takes its events in bursts.
         let is_call = !matches!(class, Class::Event | Class::Handshake);
@@ -146,6 +184,7 @@ impl StageMetrics {
                 times,
                 slow_stage,
                 waited_for: stages.waited_for.load(Relaxed),
+                is_execution: false,
             });
         }
     }
@@ -163,8 +202,9 @@ impl StageMetrics {
             }
         }
         if let Some(SlowStage { stage, time }) = slow {
-            self.counters(class, *stage).slow.record(times[*stage as usize]);
-            self.classes[class as usize].very_slow.fetch_add(u64::from(*time >= VERY_LONG_WAIT), Relaxed);
+            let counters = self.counters(class, *stage);
+            counters.slow.record(times[*stage as usize]);
+            counters.very_slow.fetch_add(u64::from(*time >= VERY_LONG_WAIT), Relaxed);
         }
     }
 
@@ -177,7 +217,7 @@ impl StageMetrics {
                 times: by_stage(|stage| stage.times.sum().as_secs_f64()),
                 slow_counts: by_stage(|stage| stage.slow.counts().total() as f64),
                 slow_times: by_stage(|stage| stage.slow.sum().as_secs_f64()),
-                very_slow: class.very_slow.load(Relaxed) as f64,
+                very_slow_counts: by_stage(|stage| stage.very_slow.load(Relaxed) as f64),
             }
         })
     }

@@ -10,9 +10,10 @@ use std::{
 
 use actd_kit::{
     actor::{
-        Actor, Knob, Mailbox, NoEffect, Sender, Turn, gate, jobs,
+        Actor, Knob, Mailbox, NoEffect, Owner, Sender, Turn, freezes, gate, jobs,
         placement::{ActorThreads, StopSignal},
         shell::Flow,
+        stopwatch::LONG_WAIT,
         threads,
         timers::unix_time,
     },
@@ -21,7 +22,7 @@ use actd_kit::{
 
 use super::{
     AnswerBatch, AnswerQueues, Applier, ApplyNotice, ApplySender, BatchTimes, CommittedEntries, Control,
-    InstallSnapshot, PublishedView, View, ViewCell,
+    InstallSnapshot, PublishedView, Task, View, ViewCell,
     core::{AppliedRequest, Effects},
 };
 use crate::{
@@ -34,7 +35,11 @@ use crate::{
         hash::{CompactionHashJob, HashKv},
         large_revision::LargeRevision,
     },
-    request::{CommittedEntry, durations::RequestDurations},
+    request::{
+        CommittedEntry,
+        durations::{RequestDurations, RequestKind},
+        stages::FirstKey,
+    },
     storage::{Backlog, WriteBatch},
     watch_hub::hints::Hint,
     writer::StoreWriter,
@@ -60,6 +65,18 @@ pub trait Outputs: Send {
 
     /// Called with [`Effects::first_request_id`]. This request id becomes the identity of the cluster.
     fn on_first_request(&self, request_id: u64);
+
+    fn on_slow_entry(&self, entry: SlowEntry<'_>);
+}
+
+/// An entry that this member has proposed, and whose execution alone was a long wait for all entries behind it.
+pub struct SlowEntry<'a> {
+    pub kind: RequestKind,
+    /// `None` for the member's own work, such as lease expiry.
+    pub owner: Option<&'a Owner>,
+    pub key: Option<&'a FirstKey>,
+    pub bytes: usize,
+    pub took: Duration,
 }
 
 /// Connects the applier to other parts of the server.
@@ -340,10 +357,13 @@ impl ApplierActor {
         // `core.apply` consumes the entry, so first take the fields that are needed after that call.
         let index = entry.index;
         let bytes = entry.data.len();
+        let is_own = entry.ticket.is_some();
         let mut owner = None;
+        let mut stages = None;
         let mut changed_keys_flag = None;
         if let Some(ticket) = &mut entry.ticket {
             owner = ticket.reply.owner.take();
+            stages = ticket.reply.stages.clone();
             changed_keys_flag = ticket.reply.has_changed_keys.take();
         }
 
@@ -355,12 +375,22 @@ impl ApplierActor {
             flag.store(has_changed_keys, Ordering::Relaxed);
         }
 
-        let took = self.entry_timer.end_entry(Instant::now());
+        let now = Instant::now();
+        let took = self.entry_timer.end_entry(now);
         self.batch_time += took;
-        if let Some(owner) = owner {
+        self.wiring.view.costs.add_entry_bytes(bytes);
+        if let Some(owner) = &owner {
             owner.usage.add_write(bytes, took);
         }
+        if let Some(stages) = &stages {
+            stages.execution_nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
+        }
         if let Some(AppliedRequest { kind, succeeded }) = applied {
+            self.wiring.view.costs.add(kind.into(), took);
+            if is_own && took > LONG_WAIT && took.saturating_sub(freezes::between(now - took, now)) > LONG_WAIT {
+                let key = stages.as_ref().and_then(|stages| stages.key());
+                self.wiring.outputs.on_slow_entry(SlowEntry { kind, owner: owner.as_ref(), key, bytes, took });
+            }
             self.apply_times.record(kind, succeeded, took);
             let expected = self.wiring.slow_apply_threshold;
             if took > expected && !expected.is_zero() {
@@ -392,6 +422,7 @@ impl ApplierActor {
     /// Replaces the current state by the state of a snapshot. The old core needs no commit before it is dropped: this
     /// function runs at the beginning of a turn, and the previous turn ended with a commit.
     fn install(&mut self, snapshot: InstallSnapshot) {
+        let began = Instant::now();
         self.wiring.metrics.snapshot_installs_running.set(1);
         // Pin the rows of the old store. A range response that is still being sent may need rows that the new store
         // lacks.
@@ -434,6 +465,7 @@ impl ApplierActor {
             hub.publish(published.clone());
         }
         self.wiring.metrics.snapshot_installs_running.set(0);
+        self.wiring.view.costs.add(Task::Snapshot, began.elapsed());
         self.wiring.outputs.notify_raft(ApplyNotice::Installed(snapshot.index));
     }
 
@@ -511,6 +543,7 @@ impl ApplierActor {
         if let Some(changed) = effects.conf_changed {
             self.wiring.outputs.notify_raft(ApplyNotice::ConfChanged(changed));
         }
+        self.wiring.view.costs.add(Task::Commit, began.elapsed());
     }
 
     /// Updates the metrics with the operations of a committed batch.
@@ -550,6 +583,7 @@ impl ApplierActor {
 
         let began = Instant::now();
         self.core.delete_obsolete_rows(self.wiring.clean_up.keys);
+        self.wiring.view.costs.add(Task::Compaction, began.elapsed());
         let is_busy = std::mem::take(&mut self.is_busy);
         // While entries arrive, do not commit here: the commit at the end of the next turn also writes these deletions.
         // After the last step, always commit at once.

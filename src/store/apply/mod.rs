@@ -49,6 +49,7 @@
 mod actor;
 mod alarms;
 mod core;
+mod costs;
 mod epochs;
 mod messages;
 mod revisions;
@@ -59,9 +60,10 @@ mod view;
 
 pub use core::{APPLIED_INDEX_KEY, APPLIED_TERM_KEY, AppliedRequest, Applier, Settings, read_meta_number};
 
-pub use actor::{ApplierActor, CleanUpSettings, Hub, Outputs, Recorder, Wiring, start};
+pub use actor::{ApplierActor, CleanUpSettings, Hub, Outputs, Recorder, SlowEntry, Wiring, start};
 pub use alarms::Alarms;
 use bytes::Bytes;
+pub use costs::{Costs, Task};
 pub use epochs::{Epochs, Link, LogState};
 pub use messages::{ApplyMailbox, ApplyNotice, ApplySender, CommittedEntries, Control};
 pub use revisions::{RevisionMark, RevisionMarks};

@@ -84,6 +84,7 @@ pub struct ViewCell {
     /// entries in the middle of a batch, which have no view of their own.
     pub revisions: Arc<RevisionMarks>,
     pub last_commit: Arc<LastCommit>,
+    pub costs: Arc<super::Costs>,
 }
 
 /// The time at which raft sent the newest batch that was applied. It divides the wait of a read into two stages: before
@@ -143,6 +144,7 @@ impl ViewCell {
             next_compaction: Arc::default(),
             revisions,
             last_commit: Arc::default(),
+            costs: Arc::default(),
         }
     }
 

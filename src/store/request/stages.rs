@@ -8,8 +8,7 @@
 //! The handler of a call finds its [`Stages`] through the task ([`scope`]). Raft and the applier get them with the
 //! channel for the reply. Only one of them works on a call at a time, so the atomic fields need no order.
 //!
-//! `actd_server::telemetry::stages` adds up the results, and `actd_control::monitor::problems::slow_requests` draws the
-//! conclusions.
+//! `actd_server::telemetry::stages` adds up the results, and `actd_control::monitor::diagnosis` reports them.
 
 use std::{
     fmt,
@@ -148,6 +147,8 @@ pub struct Stages {
     key: OnceLock<FirstKey>,
     /// The member whose message has ended the stage `Replicate`, or 0.
     pub waited_for: AtomicU64,
+    /// The part of the stage `Apply` in which the applier has executed this call, and not earlier ones.
+    pub execution_nanos: AtomicU64,
     pub request_bytes: AtomicU64,
     pub response_bytes: AtomicU64,
 }
@@ -162,6 +163,7 @@ impl Stages {
             class: (class as u8).into(),
             key: OnceLock::new(),
             waited_for: 0.into(),
+            execution_nanos: 0.into(),
             request_bytes: 0.into(),
             response_bytes: 0.into(),
         })

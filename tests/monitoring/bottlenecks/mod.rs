@@ -1,8 +1,9 @@
-//! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the query of the
+//! Plants bottlenecks, and runs healthy loads, on disks that sync in 5 ms. A real Prometheus answers the queries of the
 //! tuning guide, and `doctor`, `actdctl actors` and the dashboard must agree with it.
 //!
 //! The tests must run one at a time. `BOTTLENECK_HEALTHY_SECONDS=600` is the full form of the healthy ones.
 
+mod evidence;
 mod healthy;
 mod planted;
 mod troubles;
@@ -17,7 +18,7 @@ use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{
-    exam::{load::greedy_load, machine::connect_through},
+    exam::{load::greedy_load, machine::connect_through, verdicts::findings},
     prometheus::Prometheus,
 };
 use crate::{
@@ -122,7 +123,7 @@ impl Scene {
     /// Returns the sorted lines of the query in the guide, for the last five seconds: `n0 wal disk`.
     fn ask_guide(&self) -> Vec<String> {
         let guide = std::fs::read_to_string(common::repository().join("config/manual/tuning.md")).unwrap();
-        let query = guide.split("```promql\n").nth(1).and_then(|block| block.lines().next()).expect("a query");
+        let query = guide.split("```promql\n").nth(2).and_then(|block| block.lines().next()).expect("a query");
         let describe = |(labels, rate): (serde_json::Value, f64)| {
             assert!(rate < 1.1, "{labels}: {rate}");
             let words = ["instance", "name", "by"].map(|label| labels[label].as_str().unwrap()).join(" ");
@@ -153,17 +154,18 @@ impl Scene {
             };
             if found == lines && agrees { Ok(doctor) } else { Err(format!("{found:?}, {doctor}")) }
         });
-        let phrases = expected.iter().map(|(member, part)| {
-            let name = part.split(' ').next().unwrap();
-            (format!(": on {}, ", self.members[*member].name), format!(" wait for {name}, because "))
-        });
-        let phrases = Vec::from_iter(phrases);
         eventually("actdctl actors agrees", || {
             let text = run_successfully(self.server(LEADER), "actors");
-            let named = Vec::from_iter(text.lines().filter(|line| names_bottleneck(line)));
-            let is_named =
-                |(on, part): &(String, String)| named.iter().any(|line| line.contains(on) && line.contains(part));
-            if named.len() == expected.len() && phrases.iter().all(is_named) { Ok(()) } else { Err(text) }
+            let has_row = |(member, part): &(usize, &str)| {
+                let words = Vec::from_iter(part.split(' '));
+                text.lines().any(|line| {
+                    let cells = Vec::from_iter(line.split('│').map(str::trim));
+                    cells.get(1..3) == Some(&[words[0], &self.members[*member].name])
+                        && cells[4].starts_with(words[1])
+                        && cells[4].contains("intended") == part.contains("intended")
+                })
+            };
+            if expected.iter().all(has_row) { Ok(()) } else { Err(text) }
         });
         self.open_dashboard();
         for (member, part) in expected {
@@ -173,12 +175,11 @@ impl Scene {
             self.browser.wait_for_text("#diagram-title", &self.members[*member].name);
             self.browser.wait_for_text(&format!("#flow .{class}[data-part={name}]"), name);
         }
-        let says = |(_, part): &(String, String)| {
-            format!("document.querySelector('#bottleneck').innerText.includes({part:?})")
-        };
-        self.browser.wait_for(&Vec::from_iter(phrases.iter().map(says)).join(" || "));
+        if names_bottleneck(&doctor) {
+            self.browser.wait_for_text("#bottleneck", " are slow: ");
+        }
         self.browser.open("about:blank");
-        println!("{lines:?}: {}", doctor.lines().next().unwrap_or_default());
+        println!("{lines:?}: {}", findings(&doctor).first().unwrap());
     }
 
     /// Checks for some time that nothing is named.
@@ -187,14 +188,19 @@ impl Scene {
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
             let (found, doctor) = (self.ask_guide(), self.doctor());
-            assert!(found.is_empty() && !names_bottleneck(&doctor) && !doctor.contains("slow"), "{found:?}, {doctor}");
+            assert!(found.is_empty() && !doctor.contains("slow"), "{found:?}, {doctor}");
             common::long_pause();
         }
         let text = run_successfully(self.server(LEADER), "actors");
         assert!(text.starts_with("No bottleneck found."), "{text}");
         self.open_dashboard();
-        self.browser.wait_for_text("#bottleneck", "No bottleneck:");
+        self.browser.wait_for_text("#bottleneck", "No bottleneck found.");
         println!("{text}");
+    }
+
+    /// Waits until the work that has prepared a test is no longer among the recent seconds.
+    fn wait_for_quiet(&self) {
+        self.wait_until(r#"max(rate(actd_actor_busy_seconds_total{actor="apply"}[7s])) < 0.2"#);
     }
 
     fn open_dashboard(&self) {
@@ -207,5 +213,5 @@ impl Scene {
 }
 
 fn names_bottleneck(diagnosis: &str) -> bool {
-    diagnosis.lines().any(|line| line.contains(" wait for ") && line.contains(", because "))
+    diagnosis.contains(" are slow: ")
 }

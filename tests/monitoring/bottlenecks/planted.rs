@@ -11,6 +11,7 @@ use common::{
     Client,
     calls::{Op, WatchStream, compare, conditional_txn, put},
 };
+use futures_util::future::BoxFuture;
 
 use super::{FOLLOWER, LEADER, OTHER_FOLLOWER, Scene};
 use crate::{
@@ -19,6 +20,7 @@ use crate::{
     monitoring::exam::{
         load::{enable_logins, fill, sorted_list},
         machine::throttle,
+        verdicts::{CLIENT, DISK, LINK, THROTTLING},
     },
 };
 
@@ -28,14 +30,17 @@ fn on_all_members(part: &str) -> [(usize, &str); 3] {
     [LEADER, FOLLOWER, OTHER_FOLLOWER].map(|member| (member, part))
 }
 
-/// Lets `callers` repeat a write that compares all of `keys` keys. It is cheap for the client, but not for the applier.
+/// Returns a write that compares all keys below `prefix`. It is cheap for the client, but not for the applier.
+pub(super) fn compare_all(prefix: &'static str) -> impl FnOnce(Client) -> BoxFuture<'static, bool> + Clone + Send {
+    let exists = compare(prefix, CompareResult::Greater, TargetUnion::Version(0));
+    let all_exist = Compare { range_end: actd_client::prefix_end(prefix.as_bytes()).into(), ..exists };
+    let txn = conditional_txn(vec![all_exist; 4], [put(format!("{prefix}0"), "").op()], []);
+    move |mut client| Box::pin(async move { client.txn(txn).await.is_ok() })
+}
+
 fn repeat_comparisons(scene: &Scene, keys: usize, callers: usize) {
     scene.runtime.block_on(fill(scene.server(LEADER), keys));
-    scene.repeat(LEADER, callers, async |mut client: Client| {
-        let exists = compare("/", CompareResult::Greater, TargetUnion::Version(0));
-        let all_exist = Compare { range_end: "0".into(), ..exists };
-        client.txn(conditional_txn(vec![all_exist; 4], [put("key", "").op()], [])).await.is_ok()
-    });
+    scene.repeat(LEADER, callers, compare_all("/data/"));
 }
 
 #[test]
@@ -44,7 +49,7 @@ fn a_cpu_limit() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 50, 100);
     let _quota = throttle(scene.server(LEADER), 0.05);
-    scene.expect(&[(LEADER, "cpu quota")], &["wait for cpu, because the member is throttled"]);
+    scene.expect(&[(LEADER, "cpu quota")], &[THROTTLING]);
 }
 
 #[test]
@@ -53,7 +58,7 @@ fn slow_disks() {
     let scene = Scene::start(3);
     scene.members.iter().for_each(|member| member.sync_time.set(SLOW_SYNC));
     scene.repeat_puts(FOLLOWER, 20, 100);
-    scene.expect(&on_all_members("wal disk"), &["a sync of the log takes"]);
+    scene.expect(&on_all_members("wal disk"), &[DISK]);
 }
 
 #[test]
@@ -74,8 +79,11 @@ fn a_limit_on_syncs() {
     let scene = Scene::start(3);
     scene.limit("actor wal syncs_per_second=10");
     scene.repeat_puts(FOLLOWER, 20, 100);
-    let reset = "Reset it with `actdctl limit actor wal syncs_per_second=default`";
-    scene.expect(&on_all_members("wal syncs_per_second"), &["wait for wal, because somebody has changed", reset]);
+    let reset = "reset it with `actdctl limit actor wal syncs_per_second=default`";
+    scene.expect(
+        &on_all_members("wal syncs_per_second"),
+        &["wait for wal, whose syncs_per_second limit somebody has changed", reset],
+    );
 }
 
 #[test]
@@ -84,10 +92,10 @@ fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
     let scene = Scene::start(3);
     scene.members[FOLLOWER].sync_time.set(SLOW_SYNC);
     scene.repeat_puts(LEADER, 20, 100);
-    scene.expect(&[(FOLLOWER, "wal disk")], &["a sync of the log takes"]);
+    scene.expect(&[(FOLLOWER, "wal disk")], &[DISK]);
     scene.limit("gate proposals slots=1");
     let expected = [(FOLLOWER, "wal disk"), (LEADER, "proposals slots")];
-    scene.expect(&expected, &["a sync of the log takes", "wait for proposals"]);
+    scene.expect(&expected, &[DISK, "wait for proposals"]);
 }
 
 #[test]
@@ -95,7 +103,7 @@ fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
 fn writes_that_compare_many_keys() {
     let scene = Scene::start(1);
     repeat_comparisons(&scene, 20_000, 100);
-    scene.expect(&[(LEADER, "apply work")], &["wait for apply, because the writes of 127.0.0.1"]);
+    scene.expect(&[(LEADER, "apply work")], &["The applier ran", "to the client 127.0.0.1", CLIENT]);
 }
 
 #[test]
@@ -115,7 +123,7 @@ fn a_link_that_has_become_slow() {
     let (leader, far) = (&scene.members[LEADER], &scene.members[FOLLOWER]);
     scene.network.set_link(leader.id, far.id, Link { latency: Duration::from_millis(150), ..Link::default() });
     let peer = format!("peer-{}", far.name);
-    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {peer}, because the link is slow")]);
+    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {peer}"), LINK]);
 }
 
 #[test]
@@ -126,7 +134,7 @@ fn a_link_that_carries_too_few_bytes() {
     scene.network.set_link(leader.id, far.id, Link { delay: Duration::from_millis(100), ..Link::default() });
     scene.repeat_puts(LEADER, 1, 20_000);
     let peer = format!("peer-{}", far.name);
-    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {peer}, because the link is slow")]);
+    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("Round trips to {} were late", far.name)]);
     scene.wait_until("actd_peer_lag_seconds > 2 and actd_peer_unacknowledged_bytes > 100000");
     scene.wait_until(&format!(r#"rate(actd_actor_busy_seconds_total{{actor="{peer}"}}[5s]) > 0.95 < 1.05"#));
 }
@@ -139,7 +147,7 @@ fn a_limit_on_unacknowledged_bytes() {
     scene.repeat_puts(LEADER, 50, 20_000);
     let peers =
         [FOLLOWER, OTHER_FOLLOWER].map(|peer| format!("peer-{} unacknowledged_bytes", scene.members[peer].name));
-    let reset = "Reset it with `actdctl limit actor peer unacknowledged_bytes=default`";
+    let reset = "reset it with `actdctl limit actor peer unacknowledged_bytes=default`";
     scene.expect(&[(LEADER, &peers[0]), (LEADER, &peers[1])], &[reset]);
     scene.wait_until("rate(actd_peer_window_full_seconds_total[5s]) > 0.9 and actd_peer_unacknowledged_bytes < 90000");
 }
@@ -153,7 +161,7 @@ fn writes_of_which_raft_admits_few() {
     repeat_comparisons(&scene, 500, 500);
     scene.members[LEADER].sync_time.set(Duration::from_millis(8));
     scene.limit("actor raft queue_delay=1ms");
-    let reset = "Reset it with `actdctl limit actor raft queue_delay=default`";
+    let reset = "reset it with `actdctl limit actor raft queue_delay=default`";
     scene.expect(&[(LEADER, "raft queue_delay")], &[reset]);
     scene.wait_until(r#"rate(actd_gate_busy_seconds_total{gate="proposals"}[5s]) > 0.9 < 1.05"#);
 }
@@ -174,7 +182,7 @@ fn few_slots_for_the_writes_through_a_follower() {
     let scene = Scene::start(3);
     scene.limit("gate proposals slots=2");
     scene.repeat_puts(FOLLOWER, 40, 100);
-    scene.expect(&[(FOLLOWER, "proposals slots")], &["Reset it with `actdctl limit gate proposals slots=default`"]);
+    scene.expect(&[(FOLLOWER, "proposals slots")], &["reset it with `actdctl limit gate proposals slots=default`"]);
 }
 
 #[test]
@@ -183,7 +191,7 @@ fn few_bytes_for_writes() {
     let scene = Scene::start(1);
     scene.limit("gate proposals bytes=16KiB");
     scene.repeat_puts(LEADER, 40, 10_000);
-    scene.expect(&[(LEADER, "proposals bytes")], &["Reset it with `actdctl limit gate proposals bytes=default`"]);
+    scene.expect(&[(LEADER, "proposals bytes")], &["reset it with `actdctl limit gate proposals bytes=default`"]);
 }
 
 #[test]
@@ -193,10 +201,11 @@ fn a_slow_log_does_not_hide_the_lists() {
     scene.runtime.block_on(fill(scene.server(LEADER), 5_000));
     scene.limit("gate lists slots=1");
     scene.repeat(LEADER, 20, async |mut client: Client| client.range(sorted_list()).await.is_ok());
-    scene.expect(&[(LEADER, "lists slots")], &["Reset it with `actdctl limit gate lists slots=default`"]);
+    scene.expect(&[(LEADER, "lists slots")], &["reset it with `actdctl limit gate lists slots=default`"]);
     scene.members[LEADER].sync_time.set(SLOW_SYNC);
+    // The limit now lets another prefix pass.
     scene.repeat_puts(LEADER, 4, 100);
-    scene.expect(&[(LEADER, "lists slots"), (LEADER, "wal disk")], &["wait for lists", "a sync of the log takes"]);
+    scene.expect(&[(LEADER, "lists slots (intended)"), (LEADER, "wal disk")], &[DISK]);
 }
 
 #[test]
@@ -215,7 +224,7 @@ fn many_logins() {
             }
         });
     }
-    scene.expect(&[(LEADER, "passwords slots")], &["logins wait for passwords"]);
+    scene.expect(&[(LEADER, "passwords slots")], &["Logins on n0 are slow", "wait for passwords"]);
 }
 
 #[test]

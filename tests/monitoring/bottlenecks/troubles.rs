@@ -21,19 +21,17 @@ use tonic::transport::Endpoint;
 use super::{FOLLOWER, LEADER, SYNC_TIME, Scene};
 use crate::{
     cluster::relay::Link,
-    monitoring::exam::{load::light_load, machine::Firewall},
+    monitoring::exam::{
+        load::light_load,
+        machine::Firewall,
+        verdicts::{
+            CLIENT, DISK, HANDSHAKES, LINK, NO_CORE, PAUSES, SLOW_CLIENT, STORE, VERDICTS, findings, is_headline,
+        },
+    },
     support::run_successfully,
 };
 
-const GREEDY: [u8; 4] = [127, 0, 0, 9];
-/// A line with one of these texts blames something.
-const BLAMES: [&str; 6] = [DISK, OTHER_DISK, LINK, FROZEN, CLIENT, HANDSHAKES];
-const DISK: &str = "a sync of the log";
-const OTHER_DISK: &str = "whose disk is slow";
-const LINK: &str = "a round trip between";
-const FROZEN: &str = "does not run";
-const CLIENT: &str = "127.0.0.9";
-const HANDSHAKES: &str = "TLS handshakes";
+pub(super) const GREEDY: [u8; 4] = [127, 0, 0, 9];
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -41,7 +39,7 @@ const fn millis(millis: u64) -> Duration {
 
 impl Scene {
     /// Starts a light load on all members.
-    fn with_clients(self) -> Self {
+    pub(super) fn with_clients(self) -> Self {
         for member in &self.members {
             light_load(&self.runtime, &member.server, None, 100, 100).p99_of_next(4);
         }
@@ -68,35 +66,33 @@ impl Scene {
         });
     }
 
-    fn greedy_client(&self) -> Client {
+    pub(super) fn greedy_client(&self) -> Client {
         self.runtime.block_on(Client::connect_from(self.server(LEADER), GREEDY.into()))
     }
 
-    /// Waits until `doctor` begins with `severity` and a line that has all `texts`. Only `allowed` blames may appear
+    /// Waits until the first finding of `doctor` has `severity` and all `texts`. Only `allowed` verdicts may appear
     /// until then. `actdctl actors` and the dashboard must agree. Returns the output of `doctor`.
-    fn expect_slow(&self, severity: &str, texts: &[&str], allowed: &[&str]) -> String {
-        let has_texts = |line: &str| texts.iter().all(|text| line.contains(text));
+    pub(super) fn expect_slow(&self, severity: &str, texts: &[&str], allowed: &[&str]) -> String {
         let doctor = eventually("the diagnosis", || {
             common::long_pause();
             let doctor = self.doctor();
-            let findings =
-                doctor.lines().filter(|line| line.contains("Requests are slow") || line.contains("bottleneck"));
-            for line in findings {
-                let is_wrong = |blame: &&str| line.contains(blame) && !allowed.contains(blame);
-                assert!(!BLAMES.iter().any(is_wrong), "{doctor}");
+            let all = findings(&doctor);
+            for finding in all.iter().filter(|finding| finding.contains(" are slow: ")) {
+                let is_wrong = |(verdict, _): &(&str, &str)| finding.contains(verdict) && !allowed.contains(verdict);
+                assert!(!VERDICTS.iter().any(is_wrong), "{doctor}");
             }
-            let first = doctor.lines().next().unwrap_or_default();
-            if first.starts_with(severity) && has_texts(first) { Ok(doctor) } else { Err(doctor) }
+            let is_expected = |first: &String| first.starts_with(severity) && texts.iter().all(|it| first.contains(it));
+            if all.first().is_some_and(is_expected) { Ok(doctor) } else { Err(doctor) }
         });
         println!("{doctor}");
-        let advice = Vec::from_iter(doctor.lines().filter(|line| line.starts_with("  to do:")));
-        assert!(advice.iter().enumerate().all(|(n, line)| !advice[..n].contains(line)), "advice is repeated: {doctor}");
+        let mut headlines = doctor.lines().filter(|line| is_headline(line));
+        assert!(headlines.all(|line| line.chars().count() <= "critical ".len() + 100), "{doctor}");
         eventually("actdctl actors agrees", || {
             let text = run_successfully(self.server(LEADER), "actors");
-            if text.lines().any(has_texts) && !text.contains("No bottleneck") { Ok(()) } else { Err(text) }
+            if text.lines().next().is_some_and(|line| line.contains(" are slow: ")) { Ok(()) } else { Err(text) }
         });
         self.open_dashboard();
-        self.browser.wait_for_text("#bottleneck", texts[0]);
+        self.browser.wait_for_text("#bottleneck", " are slow: ");
         self.browser.wait_for("document.querySelector('#slow-log .stages i') && document.querySelector('#flow .node')");
         self.browser.screenshot(&std::thread::current().name().unwrap_or_default().replace(':', "_"));
         assert_eq!(self.browser.errors(), [] as [serde_json::Value; 0]);
@@ -109,7 +105,7 @@ impl Scene {
 fn all_disks_stall_for_long() {
     let scene = Scene::start(3).with_clients();
     scene.stall_all_disks(millis(1_500), millis(4_000));
-    scene.expect_slow("warning", &[DISK, "in the stage wal"], &[DISK, OTHER_DISK]);
+    scene.expect_slow("warning", &[DISK, "on average in wal"], &[DISK]);
     scene.wait_until(r#"rate(actd_bottleneck_seconds_total{name="wal"}[20s]) > 0.25"#);
 }
 
@@ -118,7 +114,7 @@ fn all_disks_stall_for_long() {
 fn all_disks_stall_briefly() {
     let scene = Scene::start(3).with_clients();
     scene.stall_all_disks(millis(300), millis(2_000));
-    scene.expect_slow("warning", &[DISK, "in the stage wal"], &[DISK, OTHER_DISK]);
+    scene.expect_slow("warning", &[DISK, "on average in wal"], &[DISK]);
 }
 
 #[test]
@@ -126,7 +122,7 @@ fn all_disks_stall_briefly() {
 fn disks_that_are_a_little_slow_page_nobody() {
     let scene = Scene::start(3).with_clients();
     scene.members.iter().for_each(|member| member.sync_time.set(millis(40)));
-    scene.expect_slow("note", &["a sync of the log takes 4", "in the stage wal"], &[DISK, OTHER_DISK]);
+    scene.expect_slow("note", &["A WAL fsync took 4", "on average in wal"], &[DISK]);
 }
 
 #[test]
@@ -137,7 +133,7 @@ fn packets_between_members_are_lost() {
     for (member, end) in scene.members.iter().flat_map(|member| [(member, "sport"), (member, "dport")]) {
         firewall.drop_packets(&format!("tcp {end} {} numgen random mod 100 < 5", member.server.peer_port));
     }
-    scene.expect_slow("", &[LINK, "in the stage replicate"], &[LINK]);
+    scene.expect_slow("", &[LINK, "on average in replicate"], &[LINK]);
 }
 
 #[test]
@@ -147,7 +143,7 @@ fn the_round_trip_between_members_grows() {
     for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))) {
         scene.network.set_link(from, to, Link { latency: millis(25), ..Link::default() });
     }
-    scene.expect_slow("", &[LINK, "in the stage replicate"], &[LINK]);
+    scene.expect_slow("", &[LINK, "on average in replicate"], &[LINK]);
 }
 
 /// Lets the process go on when the test ends.
@@ -172,7 +168,7 @@ fn freeze_the_leader(scene: &Scene) {
 fn a_member_freezes() {
     let scene = Scene::start(1).with_clients();
     freeze_the_leader(&scene);
-    scene.expect_slow("warning", &[FROZEN, "in the stage frozen"], &[FROZEN]);
+    scene.expect_slow("warning", &[PAUSES, "on average in frozen"], &[PAUSES]);
 }
 
 #[test]
@@ -181,8 +177,8 @@ fn a_leader_without_clients_freezes() {
     let scene = Scene::start(3);
     light_load(&scene.runtime, scene.server(FOLLOWER), None, 100, 100);
     freeze_the_leader(&scene);
-    let reason = format!("the quorum needs {}, whose process often does not run", scene.members[LEADER].name);
-    scene.expect_slow("warning", &[&reason, "in the stage replicate"], &[FROZEN]);
+    let reason = format!("{PAUSES} {}", scene.members[LEADER].name);
+    scene.expect_slow("warning", &[&reason, "on average in replicate"], &[PAUSES]);
 }
 
 #[test]
@@ -209,7 +205,7 @@ fn a_storm_of_tls_handshakes() {
             }
         });
     }
-    scene.expect_slow("", &[HANDSHAKES, "of handshakes were slow"], &[HANDSHAKES]);
+    scene.expect_slow("", &[HANDSHAKES, "of the handshakes were slow"], &[HANDSHAKES]);
     scene.wait_until(r#"rate(actd_bottleneck_seconds_total{name="handshakes"}[5s]) > 0.5"#);
 }
 
@@ -224,9 +220,8 @@ fn a_client_writes_much() {
         let revision = response.header.unwrap().revision;
         revision % 200 != 0 || client.compact(revision, false).await.is_ok()
     });
-    let doctor =
-        scene.expect_slow("", &["127.0.0.9 writes", "MiB a second", "in the stage"], &[CLIENT, DISK, OTHER_DISK]);
-    assert!(doctor.contains("Try: `actdctl limit owner 127.0.0.9 bytes_per_second="), "{doctor}");
+    let texts = ["to the client 127.0.0.9", "Try: `actdctl limit owner 127.0.0.9 "];
+    scene.expect_slow("", &texts, &[CLIENT, DISK, STORE, NO_CORE, PAUSES]);
 }
 
 #[test]
@@ -241,7 +236,7 @@ fn a_client_sends_bursts_of_large_transactions() {
             tokio::join!(futures_util::future::join_all(burst), sleep(millis(3_000)));
         }
     });
-    scene.expect_slow("", &[CLIENT, "in the stage"], &[CLIENT, DISK, OTHER_DISK]);
+    scene.expect_slow("", &[CLIENT, "to the client 127.0.0.9"], &[CLIENT, DISK, STORE, NO_CORE, PAUSES]);
 }
 
 #[test]
@@ -271,7 +266,7 @@ fn a_client_has_a_thin_link() {
     });
     scene.runtime.block_on(client.set("large", vec![7; 1 << 20]));
     scene.runtime.spawn(async move { while client.range(get("large")).await.is_ok() {} });
-    scene.expect_slow("note", &["the client 127.0.0.9 is slow", "in the stage client"], &[CLIENT]);
+    scene.expect_slow("note", &["Calls of 127.0.0.9", "on average in client"], &[SLOW_CLIENT]);
 }
 
 #[test]
@@ -289,6 +284,7 @@ fn events_are_late() {
         tokio::spawn(command.output());
     });
     eventually("the diagnosis", || {
-        Some(scene.doctor()).filter(|text| text.contains("of events were slow") && text.contains("in the stage hub"))
+        Some(scene.doctor())
+            .filter(|text| text.contains("of the events were slow") && text.contains("on average in hub"))
     });
 }

@@ -24,28 +24,17 @@ use super::{
     Draw,
     load::{greedy_load, sorted_list},
     machine::throttle,
+    verdicts::{CLIENT, DISK, LEASES, LINK, LOGINS, NO_CORE, PAUSES, STORE, THROTTLING, VERDICTS},
 };
 use crate::cluster::relay::Link;
 
 const GREEDY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
-pub(super) const NO_CORE: &str = "waits for a free core";
 pub(super) const BROKEN_LINK: &str = "do not reach each other";
 pub(super) const NO_ANSWER_AT_URL: &str = "nothing answers at its peer URL";
-/// A line with one of these texts blames something.
-pub(super) const BLAMES: [&str; 23] = [
-    "a sync of the log",
-    "a sync of the store",
-    "does not store",
-    "a round trip between",
-    "is throttled",
-    " a second;",
-    "the writes of",
-    "the limit",
-    "passwords",
-    "leases expire",
+/// A finding with one of these texts blames something, and so does one with any of the [`VERDICTS`].
+pub(super) const BLAMES: [&str; 12] = [
     "a watcher of",
     "The store is",
-    NO_CORE,
     BROKEN_LINK,
     NO_ANSWER_AT_URL,
     "check the MTU",
@@ -118,7 +107,7 @@ impl Fault {
     }
 }
 
-/// A line of the diagnosis must have `blame`, which is one of [`BLAMES`], and `details`.
+/// A line of the diagnosis must have `blame`, which is one of [`BLAMES`] or [`VERDICTS`], and `details`.
 pub(super) struct Expected {
     pub fault: Fault,
     /// The name of the member with the fault.
@@ -132,16 +121,22 @@ impl Expected {
         line.contains(self.blame) && line.contains(&self.details)
     }
 
+    pub(super) fn is_in_incident(&self, line: &str) -> bool {
+        let evidence = VERDICTS.iter().find(|(verdict, _)| *verdict == self.blame).map(|(_, evidence)| *evidence);
+        line.contains(evidence.unwrap_or(self.blame)) && line.contains(&self.details)
+    }
+
     /// Returns whether it is true that `line` blames this.
     pub(super) fn allows(&self, line: &str, blame: &str) -> bool {
         use Fault::*;
         match (self.fault, blame) {
             // The three members share their machine, so these faults also make them wait for a core.
             (GreedyWriter | ManyTransactions | GreedyLister | LoginStorm | MassExpiry, NO_CORE) => true,
-            // A throttled member answers late, and the advice for round trips says so.
-            (ThrottledCpu, "a round trip between") => line.contains(&self.member),
+            // A throttled member answers late.
+            (ThrottledCpu, PAUSES) => line.contains(&format!("{PAUSES} {}", self.member)),
+            (ThrottledCpu, LINK) => line.contains(&self.member),
             // It can take a moment to find the owner.
-            (LoginStorm, "passwords") | (FullQuota | NoCompaction, "The store is") => true,
+            (LoginStorm, LOGINS) | (FullQuota | NoCompaction, "The store is") => true,
             // The streams of a member do not time out at the same moment, and the reason may be known later.
             (WrongMtu | Firewall | WrongCertificate, BROKEN_LINK) | (WrongCertificate, "certificate") => {
                 line.contains(&self.member)
@@ -167,7 +162,7 @@ impl Draw {
             Fault::None | Fault::Join => return None,
             Fault::SlowLog => {
                 held.push(Box::new(SlowSyncs::start(&strace, victim, rng.random_range(100_000..500_000))));
-                ("a sync of the log", name)
+                (DISK, format!("on {name}"))
             }
             Fault::SlowStore => {
                 // The store syncs this file about once a second.
@@ -175,7 +170,7 @@ impl Draw {
                 let file = dirs.map(|dir| dir.unwrap().path().join("applied")).find(|file| file.exists()).unwrap();
                 let micros = rng.random_range(3_500_000..8_000_000);
                 held.push(Box::new(SlowSyncs::of_file(&strace, victim, Some(&file), micros)));
-                ("a sync of the store", name)
+                (STORE, format!("on {name}"))
             }
             Fault::DelayedLink | Fault::NarrowLink => {
                 let time = Duration::from_millis(rng.random_range(60..200));
@@ -185,11 +180,11 @@ impl Draw {
                 for (from, to) in (0..3).filter(|other| *other != id).flat_map(|other| [(id, other), (other, id)]) {
                     self.network.set_link(from, to, Link { latency, delay, ..Link::default() });
                 }
-                ("a round trip between", name)
+                (LINK, name)
             }
             Fault::ThrottledCpu => {
                 held.push(Box::new(throttle(victim, rng.random_range(0.01..0.02))));
-                ("is throttled", name)
+                (THROTTLING, format!("on {name}"))
             }
             Fault::GreedyWriter | Fault::ManyTransactions => {
                 let exists = compare("/data/", CompareResult::Greater, TargetUnion::Version(0));
@@ -209,12 +204,12 @@ impl Draw {
                     _ => (200, txn(((rng.random_range(8.0..14.0) / 200.0 / seconds) as usize).clamp(1, 120))),
                 };
                 greedy_load(greedy, client, count, async move |mut client: Client| client.txn(txn).await.is_ok());
-                ("the writes of", GREEDY.to_string())
+                (CLIENT, format!("the client {GREEDY}"))
             }
             Fault::GreedyLister => {
                 let request = async move |mut client: Client| client.range(sorted_list()).await.is_ok();
                 greedy_load(greedy, client, rng.random_range(25..50), request);
-                (" a second;", format!("{GREEDY} reads"))
+                (CLIENT, format!("the client {GREEDY}"))
             }
             Fault::SlowWatcher => {
                 let create =
@@ -239,7 +234,7 @@ impl Draw {
                         }
                     });
                 }
-                ("passwords", GREEDY.to_string())
+                (LOGINS, GREEDY.to_string())
             }
             Fault::MassExpiry => {
                 let (end, count) = (Instant::now() + Duration::from_secs(10), rng.random_range(100..500));
@@ -252,7 +247,7 @@ impl Draw {
                 })));
                 // This is when the fault begins.
                 greedy.block_on(async { tokio::time::sleep_until(end.into()).await });
-                ("leases expire", String::new())
+                (LEASES, String::new())
             }
             Fault::FullQuota => {
                 let mut puts = (0..).map(|n| put(format!("/uploads/{n}"), vec![b'v'; 200_000]));

@@ -11,6 +11,7 @@ mod faults;
 mod healthy;
 pub(super) mod load;
 pub(crate) mod machine;
+pub(super) mod verdicts;
 
 use std::{
     any::Any,
@@ -23,9 +24,10 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::runtime::{Builder, Runtime};
 
 use self::{
-    faults::{BLAMES, Expected, FAULTS, Fault, NO_CORE, PAIRED},
+    faults::{BLAMES, Expected, FAULTS, Fault, PAIRED},
     load::{Times, enable_logins, fill, light_load},
     machine::{BusyLoop, Firewall, connect_through, use_peer_certificates},
+    verdicts::{NO_CORE, VERDICTS, findings, is_headline},
 };
 use crate::{
     cluster::relay::Network,
@@ -228,18 +230,21 @@ impl Draw {
         };
         let is_wrong = |line: &str| {
             let is_false_alarm = self.expected.is_empty() && (line.contains("warning") || line.contains("critical"));
-            is_false_alarm && !line.contains(NO_CORE)
-                || BLAMES.iter().any(|blame| line.contains(blame) && !is_right(line, blame))
+            let mut blames = BLAMES.into_iter().chain(VERDICTS.map(|(verdict, _)| verdict));
+            is_false_alarm && !line.contains("waited for a core")
+                || blames.any(|blame| line.contains(blame) && !is_right(line, blame))
         };
-        let is_finding = |line: &&str| !["  effect:", "  to do:", "│"].iter().any(|start| line.starts_with(start));
-        if output.lines().filter(is_finding).any(is_wrong) { Err(Failure::Wrong(output)) } else { Ok(output) }
+        if findings(&output).iter().any(|line| !line.starts_with('│') && is_wrong(line)) {
+            Err(Failure::Wrong(output))
+        } else {
+            Ok(output)
+        }
     }
 
-    /// A single fault must be in the first line. Of a pair, each fault must have a finding of its own.
+    /// A single fault must be in the first finding. Of a pair, each fault must have a finding of its own.
     fn names_all_faults(&self, output: &str) -> bool {
-        let heads = output
-            .lines()
-            .filter(|line| ["critical: ", "warning: ", "note: "].iter().any(|start| line.starts_with(start)));
+        let all = findings(output);
+        let heads = all.iter().filter(|line| is_headline(line));
         let heads = heads.take(if self.expected.len() == 1 { 1 } else { usize::MAX });
         self.expected.iter().all(|expected| heads.clone().any(|line| expected.is_in(line)))
     }
@@ -266,7 +271,7 @@ impl Draw {
             }
             common::long_pause();
         };
-        let mut result = format!("after {:.0?}: {}", began.elapsed(), output.lines().next().unwrap());
+        let mut result = format!("after {:.0?}: {}", began.elapsed(), findings(&output)[0]);
         if faults.len() > 1 {
             return Ok(result);
         }
@@ -276,7 +281,7 @@ impl Draw {
                 self.check_while_it_lasts(began, "")?;
                 self.check_that_failures_leave_readiness_alone()?;
             }
-            Fault::Firewall | Fault::CutLink => self.check_while_it_lasts(began, "warning: ")?,
+            Fault::Firewall | Fault::CutLink => self.check_while_it_lasts(began, "warning ")?,
             Fault::NoCompaction if !output.contains("--auto-compaction-retention") => {
                 return Err(Failure::Wrong(output));
             }
@@ -329,7 +334,7 @@ impl Draw {
         self.network.heal();
         let login = if fault == LoginStorm { " --user=root:secret" } else { "" };
         let story = self.doctor(&format!(" --since=10m{login}"))?;
-        if has_cause_first(&story, began_at, |line| self.expected[0].is_in(line)) {
+        if has_cause_first(&story, began_at, |line| self.expected[0].is_in_incident(line)) {
             Ok(())
         } else {
             Err(Failure::Wrong(story))
@@ -361,7 +366,7 @@ impl Draw {
         }
         loop {
             let output = self.doctor("")?;
-            if !output.contains("critical: ") {
+            if !output.starts_with("critical ") {
                 return Ok(text + &format!(", not critical after {:.0?}", tried_at.elapsed()));
             } else if tried_at.elapsed() > RECOVERY_TIME {
                 return Err(Failure::Wrong(format!("{text}, but {output}")));

@@ -20,7 +20,7 @@ use super::{
     log::{Header, printable},
     story::cause_id,
 };
-use crate::monitor::problems::Observation;
+use crate::monitor::{diagnosis::QUIET_TIME, problems::Observation};
 
 /// A problem that returns within this time continues its record.
 const RETURN_MS: u64 = 60_000;
@@ -161,7 +161,7 @@ impl Recorder {
     }
 
     /// `problems` are those that exist now, with the time for which they have existed, and their [`Record::strength`].
-    pub(crate) fn on_problems(&mut self, problems: &[(&Problem, (Duration, u64))], now: &Observation) {
+    pub(crate) fn on_problems(&mut self, problems: &[(Problem, (Duration, u64))], now: &Observation) {
         let now_ms = now.unix_time.as_millis() as u64;
         let mut current = self.problems_of_others(problems, now);
         for (problem, (age, strength)) in problems {
@@ -174,14 +174,17 @@ impl Recorder {
             let public_text = (kind.names != Names::Nothing).then(|| format!("{owner}{}", kind.title));
             let start_ms = now_ms.saturating_sub(age.as_millis() as u64);
             let is_named = problem.text.split([' ', ',']).any(|word| word == self.own_name);
-            let text = if is_named { problem.text.clone() } else { format!("{owner}{}", problem.text) };
+            let text = if is_named { problem.with_evidence() } else { format!("{owner}{}", problem.with_evidence()) };
             let record = Record::new(Kind::Problem, &problem.id, problem.severity, start_ms, &text);
             current.push(Record { member, public_text, rank: 1, strength: *strength, ..record });
         }
         let has_ended = |old: &Record| old.end_ms.is_none() && !current.iter().any(|new| is_same_problem(old, new));
         if self.log.records.iter().any(has_ended) {
             for record in Arc::make_mut(&mut self.log).records.iter_mut().filter(|record| has_ended(record)) {
-                record.end_ms = Some(now_ms.max(record.start_ms));
+                // A finding is known to have ended only after some quiet seconds.
+                let is_finding = [kinds::SLOW_REQUESTS.id, kinds::DISK_SLOW.id].contains(&record.id.as_str());
+                let quiet_ms = if is_finding { QUIET_TIME.as_millis() as u64 } else { 0 };
+                record.end_ms = Some(now_ms.saturating_sub(quiet_ms).max(record.start_ms));
             }
             self.has_news = true;
         }
@@ -190,7 +193,7 @@ impl Recorder {
 
     /// Returns a record for each member that is away, and for each problem that another member reports, because that
     /// member's own records may get lost.
-    fn problems_of_others(&mut self, problems: &[(&Problem, (Duration, u64))], now: &Observation) -> Vec<Record> {
+    fn problems_of_others(&mut self, problems: &[(Problem, (Duration, u64))], now: &Observation) -> Vec<Record> {
         let now_ms = now.unix_time.as_millis() as u64;
         let is_away_reported = problems.iter().any(|(problem, _)| problem.id == kinds::MEMBER_AWAY.id);
         let (known_since, mut found) = (std::mem::take(&mut self.away_since), Vec::new());

@@ -96,7 +96,7 @@ impl Cluster {
         recorder.on_time(uptime, now_ms);
         let strength = |problem: &Problem| problem.text.rsplit(' ').next().and_then(|ms| ms.parse().ok()).unwrap_or(0);
         recorder.on_problems(
-            &problems.iter().map(|problem| (problem, (Duration::ZERO, strength(problem)))).collect::<Vec<_>>(),
+            &problems.iter().map(|problem| (problem.clone(), (Duration::ZERO, strength(problem)))).collect::<Vec<_>>(),
             &now,
         );
         if let Some(revision) = recorder.on_view(&self.view, true, now_ms)

@@ -5,15 +5,17 @@
 //! This file runs the rules in order, and reports the problems that last. The rules are grouped by subject:
 //!
 //! - [`members`]: the quorum, members that are away or differ from this one, and replacements.
-//! - [`delays`]: members that lag, slow requests, and bottlenecks.
-//! - [`storage`]: slow or full disks, the quota of the store, and the memory for its data.
+//! - [`lag`]: members that lag behind the log.
+//! - [`storage`]: disks that hang or are full, the quota of the store, and the memory for its data.
 //! - [`refusals`]: refused requests and connections.
 //! - [`process`]: crashes, paused actors, and certificates.
+//!
+//! Slow work is the subject of the [diagnosis](crate::monitor::diagnosis), whose findings are added to the result.
 //!
 //! A rule writes the details of a problem. Operators read them after the title of its kind and a colon, as in
 //! `A member is behind the others: b by 5 s`.
 
-mod delays;
+mod lag;
 mod members;
 mod process;
 mod refusals;
@@ -26,18 +28,15 @@ use std::{
 
 use actd_client::admin::{
     problems as kinds,
-    problems::{Cause, Delay, Details, Names, PROBLEM_KINDS, Problem, ProblemKind, Scope, Severity},
+    problems::{Delay, Details, Names, PROBLEM_KINDS, Problem, ProblemKind, Scope, Severity},
 };
 
 use self::{refusals::RecentRefusals, storage::StoreSize};
 use super::{
-    Found, IndexHistory, LeaderChanges, Observation, failures::Failures, format_time, leaks::Leaks, links::Links,
-    old_revisions::OldRevisions, settings::Settings, silence, slow_requests::SlowRequests,
+    Found, IndexHistory, LeaderChanges, Observation, failing_owners, failures::Failures, format_time, leaks::Leaks,
+    links::Links, old_revisions::OldRevisions, settings::Settings, silence,
 };
-use crate::{
-    guard::disks::{SYNC_TIME_MAX, SyncTimes},
-    monitor::bottlenecks::Bottlenecks,
-};
+use crate::monitor::diagnosis::{Diagnosis, MANY_LEASES};
 
 /// A member should be connected to the others after this time.
 const START_TIME: Duration = Duration::from_secs(5);
@@ -50,29 +49,24 @@ pub struct Detector {
     observed: BTreeMap<usize, Observed>,
     leader_changes: LeaderChanges,
     failures: Failures,
+    pub(crate) diagnosis: Diagnosis,
     links: Links,
     settings: Settings,
     leaks: Leaks,
     old_revisions: OldRevisions,
     /// By the id of a problem, advice that fits its details better than that of its kind.
     advice: BTreeMap<&'static str, String>,
-    pub(crate) slow_requests: SlowRequests,
     /// By the id of a problem, its last severity, if that can be lower than that of its kind.
     severities: BTreeMap<&'static str, Severity>,
-    pub(crate) bottlenecks: Bottlenecks,
-    /// By the id of a problem, its last known cause.
-    causes: BTreeMap<&'static str, Cause>,
     /// By the id of a problem, a number that says how bad it is now. Only problems that are about a delay have one.
     strengths: BTreeMap<&'static str, u64>,
     leader: u64,
     /// The uptime at which that leader was first observed.
     leader_since: Duration,
     last_indexes: IndexHistory,
-    commits: IndexHistory,
     refusals: RecentRefusals,
     /// Recent sizes of the store, the oldest first.
     store_sizes: VecDeque<StoreSize>,
-    sync_times: SyncTimes,
     is_memory_short: bool,
     /// Whether the counters have grown while nothing was observed.
     has_missed_observations: bool,
@@ -104,34 +98,28 @@ impl Detector {
             self.has_missed_observations = false;
         }
         self.last_indexes.add(now.uptime, now.last_index);
-        self.commits.add(now.uptime, now.commit);
         self.leader_changes.update(now);
 
         let found = self.run_rules(now);
         self.remember(now, found);
-        self.lasting_problems(now)
+        let of_rules = self.lasting(now).map(|(problem, _)| problem);
+        let mut problems = Vec::from_iter(of_rules.chain(self.diagnosis.problems(now)));
+        problems.sort_by_key(Problem::rank);
+        problems
     }
 
-    /// Whether requests or syncs were slow in the last second, or work has waited long.
-    pub(crate) fn is_slow(&self, now: &Observation) -> bool {
-        self.slow_requests.was_any_slow()
-            || self.bottlenecks.cpu.was_observation_late()
-            || self.bottlenecks.has_long_waits()
-            || now.store_sync_time >= storage::STORE_SYNC_TIME_SLOW / 2
-            || self.sync_times.average > SYNC_TIME_MAX
-    }
-
-    /// Returns for how long a problem has existed, and how bad it is. `None` if the last observation, at `uptime`, has
-    /// not found it.
-    pub(crate) fn age_and_strength(&self, problem: &Problem, uptime: Duration) -> Option<(Duration, u64)> {
-        let position = position_of(&problem.id)?;
-        let observed = self.observed.get(&position)?;
-        if observed.last != uptime {
-            return None;
-        }
-        let age = uptime - observed.first;
-        let strength = self.strengths.get(problem.id.as_str()).copied().unwrap_or(0);
-        Some((age, strength))
+    /// Returns the problems that the last observation has found, each with its age and with how bad it is now.
+    pub(crate) fn current_problems(&self, now: &Observation) -> Vec<(Problem, (Duration, u64))> {
+        let of_rules = self.lasting(now).filter(|(_, observed)| observed.last == now.uptime);
+        let of_rules = of_rules.map(|(problem, observed)| {
+            let strength = self.strengths.get(problem.id.as_str()).copied().unwrap_or(0);
+            (problem, (now.uptime - observed.first, strength))
+        });
+        let findings = self
+            .diagnosis
+            .current()
+            .map(|(finding, began)| (finding.to_problem(now.unix_time, None), (now.uptime - began, finding.strength)));
+        of_rules.chain(findings).collect()
     }
 
     fn run_rules(&mut self, now: &Observation) -> Found {
@@ -150,10 +138,6 @@ impl Detector {
         self.refusals.update(now, &mut found);
         process::find_crashes(now, &mut found);
         process::find_paused_actors(now, &mut found);
-        // While reads are slow, do not report slow watchers: they probably wait for the disk.
-        if found.contains(&kinds::READS_SLOW) {
-            found.remove(&kinds::WATCHERS_BEHIND);
-        }
         process::find_expiring_certificates(now, &mut found);
         self.severities.insert(kinds::WRITES_PAUSED.id, process::severity_of_pause(now));
         found.extend(self.leader_changes.problem());
@@ -161,16 +145,22 @@ impl Detector {
             found.add(&kinds::LEADER_WAS_SLOW, Details::new(text.clone()).member(now.own_name()));
         }
 
-        // A problem that was found above can explain a delay, so this search must follow those rules.
-        self.find_delays(now, &mut found);
-
-        // These come after the search for delays, because they do not say what is slow.
+        // The problems below are symptoms, so they do not count as an outage.
+        let is_outage = found.iter().any(|(kind, _)| kind.severity == Severity::Critical);
+        self.diagnosis.update(now, is_outage);
+        let expired_leases = self.diagnosis.expired_leases_per_second();
+        if expired_leases > MANY_LEASES {
+            self.strengths.insert(kinds::MASS_EXPIRY.id, expired_leases as u64);
+            found.add(&kinds::MASS_EXPIRY, format!("{expired_leases:.0} in a second"));
+        }
+        let is_member_slow = is_outage || self.diagnosis.are_requests_slow();
+        found.add_all(
+            &kinds::CALLS_FAIL,
+            failing_owners::without_effects_of_delays(&now.failing_owners, is_member_slow),
+        );
         let failures = self.failures.update(now);
         match &now.overload {
-            Some(overload) => {
-                self.advice.insert(kinds::OVERLOADED.id, overload.advice());
-                found.add(&kinds::OVERLOADED, overload.describe(now.own_name()));
-            }
+            Some(overload) => found.add(&kinds::OVERLOADED, overload.describe(now.own_name())),
             None => found.add_all(&kinds::REQUESTS_FAIL, failures),
         }
         found
@@ -196,30 +186,19 @@ impl Detector {
         self.observed.retain(|_, observed| now.uptime - observed.last <= END_DELAY);
     }
 
-    /// Returns the problems that have lasted long enough to be reported, the worst first.
-    fn lasting_problems(&self, now: &Observation) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for (position, observed) in &self.observed {
+    /// Returns the problems that have lasted long enough to be reported.
+    fn lasting(&self, now: &Observation) -> impl Iterator<Item = (Problem, &Observed)> {
+        self.observed.iter().filter_map(|(position, observed)| {
             let kind = PROBLEM_KINDS[*position];
-            if !observed.has_lasted(kind) {
-                continue;
-            }
-            let mut problem = observed.to_problem(kind, now);
+            let mut problem = observed.has_lasted(kind).then(|| observed.to_problem(kind, now))?;
             if let Some(advice) = self.advice.get(kind.id) {
                 problem.advice.clone_from(advice);
             }
             if let Some(severity) = self.severities.get(kind.id) {
                 problem.severity = *severity;
             }
-            if let Some(cause) = self.causes.get(kind.id) {
-                problem.cause = Some(*cause);
-            } else if problem.is(&kinds::DISK_SLOW) {
-                problem.cause = Some(Cause::Log);
-            }
-            problems.push(problem);
-        }
-        problems.sort_by_key(Problem::rank);
-        problems
+            Some((problem, observed))
+        })
     }
 }
 

@@ -1,38 +1,56 @@
-//! Finds the clients that repeat a mistake, or are denied access. Everybody can read problems, so they name only the
-//! owner and the kind of error. Addresses of users and the names in failed logins are for root.
+//! Finds the clients that repeat a mistake, are at their stream limit, or are denied access. Everybody can read
+//! problems, so they name only the owner and the kind of error, whose text could name keys. Addresses of users and the
+//! names in failed logins are for root.
 
-use actd_client::admin::problems::Details;
+use actd_client::admin::problems::{About, Details};
 use actd_kit::actor::CallError;
 
 use crate::accounts::owners::{Report, highest};
 
 /// Fewer recent errors of one owner are not reported.
 const ERRORS_MIN: u64 = 10;
+const ERROR_PERCENT_MIN: u64 = 10;
 const OWNERS_MAX: usize = 3;
+/// The subject of the problem of a connection that may open no further stream.
+const STREAM_LIMIT: &str = "stream_limit";
 
 fn recent_errors(owner: &Report, kind: CallError) -> u64 {
     owner.errors.iter().filter(|errors| errors.kind == kind).map(|errors| errors.recent).sum()
 }
 
-/// Returns the error with which more than half of the owner's recent calls have ended, and their number.
+/// Returns the owner's most frequent recent mistake and its count, if it has made enough calls fail.
 fn main_mistake(owner: &Report) -> Option<(CallError, u64)> {
     let kinds = owner.errors.iter().map(|errors| errors.kind).filter(|kind| kind.is_mistake());
-    let mut counts = kinds.map(|kind| (kind, recent_errors(owner, kind)));
-    counts.find(|(_, count)| *count >= ERRORS_MIN && 2 * count > owner.recent_calls)
+    let most = kinds.map(|kind| (kind, recent_errors(owner, kind))).max_by_key(|(_, count)| *count);
+    most.filter(|(_, count)| *count >= ERRORS_MIN && 100 * count >= ERROR_PERCENT_MIN * owner.recent_calls)
 }
 
 fn mistaken(owners: &[Report]) -> impl Iterator<Item = &Report> {
     highest(owners, |owner| main_mistake(owner).map_or(0.0, |(_, count)| count as f64), OWNERS_MAX)
 }
 
-/// Describes the owners most of whose calls fail.
+/// Describes the owners whose calls fail, or wait for a free stream.
 pub fn find(owners: &[Report]) -> impl Iterator<Item = Details> {
-    mistaken(owners).filter_map(|owner| {
+    let failing = mistaken(owners).filter_map(|owner| {
         let (kind, count) = main_mistake(owner)?;
         let calls = owner.recent_calls.max(count);
-        let text = format!("most calls of {} fail with \"{}\" ({count} of the last {calls})", owner.name, kind.words());
+        let text = format!("{count} of the last {calls} calls of {} failed with \"{}\"", owner.name, kind.words());
         Some(Details::new(text).owner(Some(&owner.name)).subject(kind.id()))
-    })
+    });
+    let at_limit = highest(owners, |owner| owner.connections_at_stream_limit as f64, OWNERS_MAX).map(|owner| {
+        let text =
+            format!("a connection of {} is at its stream limit, so further calls wait in the client", owner.name);
+        Details::new(text).owner(Some(&owner.name)).subject(STREAM_LIMIT)
+    });
+    failing.chain(at_limit)
+}
+
+/// While the member is slow, it is not the fault of clients that their deadlines pass, or that their calls pile up.
+pub(super) fn without_effects_of_delays(all: &[Details], is_member_slow: bool) -> impl Iterator<Item = Details> {
+    let is_effect = |about: &About| {
+        about.subject.as_deref().is_some_and(|it| [CallError::Deadline.id(), STREAM_LIMIT].contains(&it))
+    };
+    all.iter().filter(move |details| !is_member_slow || !details.about.iter().any(is_effect)).cloned()
 }
 
 fn denied(owners: &[Report]) -> impl Iterator<Item = &Report> {
@@ -67,11 +85,11 @@ mod tests {
     use crate::accounts::owners::Owners;
 
     #[test]
-    fn only_many_recent_mistakes_in_most_calls_count() {
+    fn only_many_recent_mistakes_in_a_tenth_of_the_calls_count() {
         let owners = Owners::default();
         for (name, calls, errors, kind) in [
-            ("wrong", 30, 20, CallError::Learner),
-            ("mostly right", 100, 40, CallError::Learner),
+            ("wrong", 200, 20, CallError::Learner),
+            ("mostly right", 401, 40, CallError::Learner),
             ("rare", 9, 9, CallError::Learner),
             ("not to blame", 50, 50, CallError::NoLeader),
             ("denied", 50, 50, CallError::Denied),
@@ -82,7 +100,7 @@ mod tests {
         }
         let start = Instant::now();
         let texts = || Vec::from_iter(find(&owners.reports(start)).map(|details| details.text));
-        assert_eq!(texts(), [r#"most calls of wrong fail with "rpc not supported for learner" (20 of the last 30)"#]);
+        assert_eq!(texts(), [r#"20 of the last 200 calls of wrong failed with "rpc not supported for learner""#]);
         assert_eq!(most_denied(&owners.reports(start)).unwrap(), "denied");
         (0..=6).for_each(|n| owners.sample(start + n * Duration::from_secs(5)));
         assert_eq!(texts(), [""; 0]);

@@ -2,9 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use actd_client::admin::{links::Link, problems::ProblemKind};
+use actd_client::admin::{
+    links::Link,
+    problems::{Details, ProblemKind},
+};
 use actd_kit::web::refusals;
-use actd_replica::peer::{AddressFault, Obstacle, Speed, Stalls};
+use actd_replica::peer::{AddressFault, BusiestWriter, Obstacle, Speed, Stalls};
 use actd_store::{cluster::repair::Replacement, memory_need::MemoryNeed};
 
 use super::{Found, failures::Outcomes, leaks::Holdings, overload::Overload};
@@ -13,10 +16,7 @@ use crate::{
         DiskFault,
         disks::{DiskObservation, LogSyncs},
     },
-    monitor::{
-        bottlenecks::{Counters, Greedy},
-        slow_log::SlowCall,
-    },
+    monitor::{diagnosis::Counters, slow_log::SlowCall},
 };
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,12 +47,13 @@ pub struct Observation {
     pub replacements: Vec<Replacement>,
     pub last_index: u64,
     pub commit: u64,
-    pub applied: u64,
     /// The index of an entry that is committed here, but that a leader has replaced.
     pub lost_by_cluster: Option<u64>,
     pub has_corrupt_alarm: bool,
     pub has_space_alarm: bool,
     pub is_auth_enabled: bool,
+    /// The prefixes that everybody may see even then.
+    pub public_prefixes: Vec<String>,
     pub store_bytes: u64,
     /// The part of `store_bytes` that a compaction of all revisions would free.
     pub old_revision_bytes: u64,
@@ -73,16 +74,8 @@ pub struct Observation {
     pub crashes: usize,
     /// The calls that have taken long since the last observation. Of a flood, only some are here.
     pub slow_calls: Vec<SlowCall>,
-    /// The owner whose writes keep the applier busy.
-    pub greedy_writer: Option<Greedy>,
-    /// The owner that writes most of a large amount of data.
-    pub bulk_writer: Option<Greedy>,
-    /// The owner of most of the applier's work, if each of its writes takes long. Bursts of them delay others,
-    /// however rare they are.
-    pub large_writer: Option<Greedy>,
-    pub greedy_reader: Option<Greedy>,
-    /// The owner that sends most passwords.
-    pub main_login: Option<String>,
+    /// The clients whose calls fail, or wait at a stream limit.
+    pub failing_owners: Vec<Details>,
     /// The owner that was recently denied access most often.
     pub most_denied: Option<String>,
     pub disks: Vec<DiskObservation>,
@@ -140,6 +133,9 @@ pub struct MemberObservation {
     /// Unknown for this member.
     pub speed: Speed,
     pub stalls: Option<Stalls>,
+    pub writer: Option<BusiestWriter>,
+    /// The time since the member was asked for the report with these values.
+    pub report_age: Duration,
     pub obstacle: Obstacle,
     /// See [`actd_replica::peer::MemberReport::is_log_late`].
     pub is_log_late: bool,

@@ -1,13 +1,12 @@
-//! Reports that this member sheds load, whose calls it rejects, and which budget would end that.
+//! Reports that this member sheds load, and whose calls it rejects. That client need not be the cause, so
+//! only the diagnosis offers a rate limit.
 
-use actd_client::admin::problems::{Details, OVERLOADED};
+use actd_client::admin::problems::Details;
 
-use crate::accounts::owners::{Report, budget_arguments, highest};
+use crate::accounts::owners::{Report, highest};
 
 /// Fewer rejections in a second are not reported.
 const SHED_PER_SECOND_MIN: f64 = 1.0;
-/// The advised budget is this part of the owner's calls that were served, so that the queues get empty.
-const BUDGET_SHARE: f64 = 0.8;
 
 #[derive(Clone, Debug)]
 pub struct Overload {
@@ -36,13 +35,5 @@ impl Overload {
             "{owner} sends {calls:.0} calls a second to {member}, which rejects {percent:.0} % of them"
         ))
         .owner(Some(owner))
-    }
-
-    pub(super) fn advice(&self) -> String {
-        let limit = format!("requests_per_second={:.0}", (BUDGET_SHARE * (self.calls - self.shed)).max(1.0));
-        match budget_arguments(&self.owner, &limit) {
-            Some(budget) => format!("Set a rate limit: `actdctl limit {budget} --for=10m`. {}", OVERLOADED.advice),
-            None => OVERLOADED.advice.to_owned(),
-        }
     }
 }

@@ -4,18 +4,14 @@ use actd_client::admin::{
     links::{Link, LinkCause, LinkFault},
     problems::{self as kinds, PROBLEM_KINDS, Problem, Severity},
 };
-use actd_kit::{actor::threads::CpuWaits, web::refusals};
+use actd_kit::web::refusals;
 use actd_replica::peer::Obstacle;
-use actd_store::{
-    cluster::repair::Replacement,
-    memory_need::MemoryNeed,
-    request::stages::{Class, Stage},
-};
+use actd_store::{cluster::repair::Replacement, memory_need::MemoryNeed};
 
 use super::{Detector, MemberObservation, MemoryObservation, Observation, settings::CommonFlags, silence::Silences};
 use crate::{
     guard::{DiskFault, disks::DiskObservation},
-    monitor::bottlenecks::{ActorTimes, Greedy, Waits},
+    monitor::diagnosis::tests::kernel,
 };
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
@@ -40,7 +36,6 @@ pub(crate) fn healthy() -> Observation {
         members: NAMES.map(member).to_vec(),
         last_index: 100,
         commit: 100,
-        applied: 100,
         quota_bytes: Some(2 << 30),
         ..Observation::default()
     }
@@ -165,30 +160,6 @@ fn the_disk() {
 }
 
 #[test]
-fn only_the_last_syncs_decide_whether_the_disk_is_slow() {
-    let mut run = Run::default();
-    let mut now = healthy();
-    let mut sync = |run: &mut Run, seconds, count, time| {
-        let mut problems = Vec::new();
-        for _ in 0..seconds {
-            now.log_syncs.count += count;
-            now.log_syncs.total_time += time * count as u32;
-            problems = run.observe(1, &now);
-        }
-        ids(&problems).iter().map(|id| id.to_string()).collect::<Vec<_>>()
-    };
-    assert_eq!(sync(&mut run, 1000, 5_000, Duration::from_micros(200)), [""; 0]);
-    assert_eq!(sync(&mut run, 4, 10, Duration::from_millis(100)), ["disk_slow"]);
-    assert_eq!(sync(&mut run, 4, 0, Duration::ZERO), ["disk_slow"], "no new syncs");
-    assert_eq!(sync(&mut run, 20, 0, Duration::ZERO), [""; 0], "the last syncs are too old");
-    assert_eq!(sync(&mut run, 1, 10, Duration::from_micros(200)), [""; 0]);
-    assert_eq!(sync(&mut run, 1, 1, Duration::from_millis(100)), [""; 0], "a single slow sync");
-    assert_eq!(sync(&mut run, 5, 0, Duration::ZERO), [""; 0]);
-    assert_eq!(sync(&mut run, 4, 10, Duration::from_millis(100)), ["disk_slow"]);
-    assert_eq!(sync(&mut run, 4, 5_000, Duration::from_micros(200)), [""; 0]);
-}
-
-#[test]
 fn the_store_and_its_quota() {
     let size = |now: &mut Observation, mib: u64| now.store_bytes = mib << 20;
     check(&["store_fills"], |now| size(now, 1800));
@@ -218,7 +189,7 @@ fn members_that_are_behind() {
     let mut problems = Vec::new();
     // New entries arrive each second. Member c does not receive them.
     for _ in 0..10 {
-        (now.last_index, now.commit, now.applied) = (now.last_index + 10, now.commit + 10, now.applied + 10);
+        now.last_index += 10;
         now.members[1].matched = Some(now.last_index - 1);
         problems = run.observe(1, &now);
     }
@@ -228,21 +199,6 @@ fn members_that_are_behind() {
     assert!(run.observe(10, &now)[0].text.contains("c by 19 s"));
     now.members.iter_mut().for_each(|member| member.matched = Some(now.last_index));
     assert_eq!(ids(&run.observe(3, &now)), [""; 0]);
-    now.commit += 50;
-    assert_eq!(run.observe(5, &now)[0].text, "A member applies writes late: a by 4 s");
-    // One owner keeps the applier busy, and no request ends.
-    now.greedy_writer = Some(Greedy { text: "bob".to_owned(), ..Greedy::default() });
-    for second in 0..7 {
-        let (work, waits) = (f64::from(second), vec![Waits { oldest: 5.0, ..Waits::default() }]);
-        now.counters.actors =
-            vec![ActorTimes { name: "apply", work, thread_work: work, waits, is_held_by_pause: false }];
-        problems = run.observe(1, &now);
-    }
-    assert_eq!(ids(&problems), ["slow_requests"]);
-    assert_eq!(
-        problems[0].text,
-        "Requests are slow: on a, writes wait for apply, because bob; writes wait 11 s for the applier"
-    );
 }
 
 #[test]
@@ -325,8 +281,7 @@ fn under_a_cpu_limit_a_checkpoint_may_take_longer_before_the_disk_is_blamed() {
         for second in 0..seconds {
             now.uptime = Duration::from_secs(second);
             now.store_sync_time = now.uptime;
-            let throttled = throttled * second as f64;
-            now.counters.cpu = Some(CpuWaits { throttled, ..CpuWaits::default() });
+            kernel(&mut now).throttled += throttled;
             found = detector.update(&now);
         }
         ids(&found).contains(&"disk_hangs")
@@ -350,31 +305,6 @@ fn a_paused_wal_is_critical_only_without_a_quorum_of_others() {
 #[test]
 fn other_problems() {
     check(&["writes_paused", "actor_paused"], |now| now.paused_actors = vec!["compactor".into(), "apply".into()]);
-    let slow_writes = |has_slow_syncs: bool, is_paused: bool, throttled: f64| {
-        let (mut detector, mut now, mut found) = (Detector::default(), healthy(), Vec::new());
-        now.paused_actors.extend(is_paused.then(|| "apply".to_owned()));
-        for second in 0..9 {
-            now.uptime = Duration::from_secs(second);
-            now.log_syncs.count = 2 * second;
-            now.log_syncs.total_time = Duration::from_millis(if has_slow_syncs { 800 * second } else { 0 });
-            let time = second as f64;
-            super::slow_requests::tests::add(&mut now, Class::Write, 10, Stage::Wal, 500);
-            now.counters.cpu =
-                Some(CpuWaits { throttled: throttled * time, throttled_periods: throttled * time, for_core: 0.0 });
-            now.counters.actors =
-                vec![ActorTimes { name: "wal", work: now.log_syncs.total_time.as_secs_f64(), ..ActorTimes::default() }];
-            found = detector.update(&now);
-        }
-        found
-    };
-    assert_eq!(ids(&slow_writes(true, false, 0.9)), ["slow_requests"], "a CPU limit makes syncs long, too");
-    let found = slow_writes(true, false, 0.0);
-    assert_eq!(ids(&found), ["disk_slow"]);
-    assert!(found[0].text.contains("takes 400 ms, and 100 % of writes were slow"), "{found:?}");
-    assert_eq!(
-        (ids(&slow_writes(false, false, 0.0)), ids(&slow_writes(false, true, 0.0))),
-        (vec!["slow_requests"], vec!["writes_paused"])
-    );
     let text = check(&["heavy_reads"], |now| now.found.add(&kinds::HEAVY_READS, "bob has 10000 watchers".to_owned()));
     assert!(text.ends_with(": bob has 10000 watchers"), "{text}");
     check(&["budget_reached"], |now| {
@@ -538,20 +468,6 @@ fn crashes_are_a_problem_until_the_member_has_run_for_five_minutes() {
     let (mut run, now) = (Run::default(), Observation { crashes: 3, ..healthy() });
     assert_eq!(ids(&run.observe(299, &now)), ["member_crashes"]);
     assert_eq!(run.observe(3, &now), []);
-}
-
-#[test]
-fn a_long_checkpoint_on_a_busy_machine_is_not_blamed_on_the_disk() {
-    let found = [0.0, 0.8].map(|share| {
-        let (mut run, mut now) = (Run::default(), healthy());
-        let seconds = (1..5).map(|second| {
-            now.store_sync_time = Duration::from_secs(second);
-            now.counters.cpu = Some(CpuWaits { for_core: share * second as f64, ..CpuWaits::default() });
-            run.observe(1, &now).len()
-        });
-        seconds.max()
-    });
-    assert_eq!(found, [Some(1), Some(0)]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use actd_client::admin::problems::{
-    Below, Cause, LINK_BROKEN, NO_QUORUM, Problem, ProblemKind, Severity, URL_UNREACHABLE,
+    Below, Cause, HEADLINE_CHARS_MAX, LINK_BROKEN, NO_QUORUM, Problem, ProblemKind, Severity, URL_UNREACHABLE,
 };
 use serde::Serialize;
 
@@ -69,28 +69,29 @@ impl Findings {
     pub(super) fn text(&self) -> String {
         let mut sorted: Vec<_> = self.all.iter().collect();
         sorted.sort_by_key(|finding| finding.problem.rank());
-        let mut blocks: Vec<(&Finding, String)> = Vec::new();
-        for finding @ Finding { members, problem, symptoms, .. } in sorted {
-            let Problem { severity, since, text, effect, advice, .. } = problem;
-            let symptoms = String::from_iter(symptoms.iter().map(|text| format!("  also:    {text}\n")));
+        let mut blocks: Vec<(&Finding, Vec<&Finding>)> = Vec::new();
+        for finding @ Finding { members, problem, .. } in sorted {
             // Of several causes, prefer the one on the member that this problem is about.
             let is_about = |seen_by: &BTreeSet<String>| {
                 let named = problem.all_about().filter_map(|about| about.member.as_ref());
                 members.iter().chain(named).any(|name| seen_by.contains(name))
             };
-            let related = blocks
-                .iter_mut()
-                .filter(|(first, _)| comes_with(finding, &first.problem) || has_same_advice(problem, &first.problem));
-            if let Some((_, block)) = related.min_by_key(|(first, _)| !is_about(&first.members)) {
-                *block += &format!("  also:    {text}\n{symptoms}");
-                continue;
+            let is_related = |first: &Problem| {
+                first.ended.is_some() == problem.ended.is_some()
+                    && (comes_with(finding, first) || has_same_cause(problem, first))
+            };
+            let related = blocks.iter_mut().filter(|(first, _)| is_related(&first.problem));
+            match related.min_by_key(|(first, _)| !is_about(&first.members)) {
+                Some((_, below)) => below.push(finding),
+                None => blocks.push((finding, Vec::new())),
             }
-            let since = if since.is_empty() { String::new() } else { format!(" (since {since})") };
-            let members = members.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-            let details = format!("  seen by: {members}\n  effect:  {effect}\n  to do:   {advice}\n");
-            blocks.push((finding, format!("{}: {text}{since}\n{details}{symptoms}", severity.name())));
         }
-        blocks.into_iter().map(|(_, block)| block).collect()
+        blocks.iter().map(|(first, below)| describe(first, below)).collect()
+    }
+
+    /// Returns whether anything is wrong now.
+    pub(super) fn has_current(&self) -> bool {
+        self.all.iter().any(|finding| finding.problem.ended.is_none())
     }
 
     pub(super) fn exit_code(&self) -> u8 {
@@ -116,8 +117,41 @@ pub(super) fn list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     }
 }
 
-fn has_same_advice(a: &Problem, b: &Problem) -> bool {
-    a.advice == b.advice && (a.id == b.id || a.cause.is_some() && a.cause == b.cause)
+/// Returns a headline, and the other lines indented below it.
+fn describe(first: &Finding, below: &[&Finding]) -> String {
+    let Problem { severity, since, text, evidence, advice, .. } = &first.problem;
+    let (headline, mut lines) = match text.split_once(": ") {
+        Some((title, details)) if text.chars().count() > HEADLINE_CHARS_MAX => {
+            (format!("{title}:"), vec![details.to_owned()])
+        }
+        _ => (text.clone(), Vec::new()),
+    };
+    lines.extend(evidence.iter().cloned());
+    if !first.affected.is_empty() {
+        let members = list(first.affected.iter().map(String::as_str));
+        lines.push(format!("Clients of {members} get errors, or wait for seconds."));
+    }
+    lines.extend(Some(advice.clone()).filter(|advice| !advice.is_empty()));
+    let others = below.iter().flat_map(|other| std::iter::once(&other.problem.text).chain(&other.symptoms));
+    lines.extend(first.symptoms.iter().chain(others).map(|text| format!("Also: {text}")));
+    let members = list(first.members.iter().map(String::as_str));
+    lines.push(if since.is_empty() {
+        format!("Seen by {members}.")
+    } else {
+        format!("Seen by {members} since {since}.")
+    });
+    format!("{:<8} {headline}\n", severity.name())
+        + &String::from_iter(lines.iter().map(|line| format!("{:9}{line}\n", "")))
+}
+
+/// One cause on several members is one finding.
+fn has_same_cause(a: &Problem, b: &Problem) -> bool {
+    match a.cause {
+        // Each limit and each client needs a command of its own.
+        Some(Cause::Limit | Cause::Client) => a.advice == b.advice && a.about.owner == b.about.owner,
+        Some(_) => a.cause == b.cause && a.about.owner == b.about.owner,
+        None => a.advice == b.advice && a.id == b.id,
+    }
 }
 
 /// Returns whether a finding usually comes with `first`, and ends with it.
@@ -125,8 +159,6 @@ fn comes_with(Finding { problem, below, .. }: &Finding, first: &Problem) -> bool
     let is_broken_link = is_one_of(first, &[&LINK_BROKEN, &URL_UNREACHABLE]);
     let causes_delays = first.cause.is_some() || first.is(&NO_QUORUM) || is_broken_link;
     match problem.cause {
-        // A client can spread its writes over all members.
-        Some(Cause::Writer) => first.cause == problem.cause,
         Some(Cause::Client) => false,
         Some(Cause::Cores) => causes_delays && !is_broken_link,
         Some(cause) => causes_delays && cause >= Cause::Member,

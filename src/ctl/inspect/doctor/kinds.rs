@@ -101,22 +101,6 @@ pub(super) static TLS_FLAGS_WRONG: ProblemKind = kind(
     "The member runs, and may be healthy.",
     "Check whether the endpoint needs http:// or https://, and name the CA of its certificate with --cacert.",
 );
-pub(super) static DOMINANT_OWNER: ProblemKind = kind(
-    "dominant_owner",
-    Note,
-    &[Below::Slowness],
-    "One client causes most of the load",
-    "Other clients still get their share, but may be slower.",
-    "Nothing, if this is intended. `actdctl top` shows all clients, and `actdctl limit owner` gives one a budget.",
-);
-pub(super) static DOMINANT_PREFIX: ProblemKind = kind(
-    "dominant_prefix",
-    Note,
-    &[Below::Slowness],
-    "One prefix gets most of the load",
-    "Requests for other keys may be slower.",
-    "Nothing, if this is intended. `actdctl top` shows all prefixes, and `actdctl limit prefix` gives one a budget.",
-);
 pub(super) static MEMBER_SILENT: ProblemKind = kind(
     "member_silent",
     Warning,

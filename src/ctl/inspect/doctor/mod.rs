@@ -31,13 +31,10 @@ use futures_util::future::join_all;
 
 use self::{
     findings::{Finding, Findings, list},
-    kinds::{DOMINANT_OWNER, DOMINANT_PREFIX, EVEN_VOTERS, KEYS_BEHIND_PROBLEMS, MEMBER_SILENT, TWO_VOTERS},
+    kinds::{EVEN_VOTERS, KEYS_BEHIND_PROBLEMS, MEMBER_SILENT, TWO_VOTERS},
     visits::{Prober, TIMEOUT, Visit},
 };
-use super::{
-    cluster_load::{ClusterLoad, MemberShare},
-    incidents,
-};
+use super::incidents;
 use crate::{connect::Call, output::Format};
 
 pub(crate) static DOCTOR: Command = Command::new(
@@ -89,11 +86,13 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
             (Err(error), Some(_)) => format!("Cannot tell the incidents: {error}\n"),
             (story, None) => story.as_ref().map(incidents::reminder).unwrap_or_default(),
         };
-        let summary = match (found.all.len(), members.len()) {
-            (_, 0) => String::new(),
-            (0, all) if past.is_empty() => format!("No problems found: {answering} of {all} members checked.\n"),
-            (0, all) => format!("No problems now: {answering} of {all} members checked.\n"),
-            (_, all) => format!("{answering} of {all} members checked.\n"),
+        let summary = match members.len() {
+            0 => String::new(),
+            all if found.has_current() => format!("{answering} of {all} members checked.\n"),
+            all if past.is_empty() && found.all.is_empty() => {
+                format!("No problems found: {answering} of {all} members checked.\n")
+            }
+            all => format!("No problems now: {answering} of {all} members checked.\n"),
         };
         write(keys_text + &summary + &past)?;
     }
@@ -109,7 +108,6 @@ fn diagnose(visits: &mut Vec<Visit>) -> (Vec<MemberStatus>, Findings) {
     let mut members = endpoints::members(visits, &mut found);
     add_reported_problems(&mut members);
     add_member_problems(&members, &mut found);
-    add_load_problems(&members, &mut found);
     endpoints::add_problems(visits, &members, &mut found);
     (members, found)
 }
@@ -192,17 +190,6 @@ fn add_silent_voters(members: &[MemberStatus], found: &mut Findings) {
             finding.problem.advice =
                 "The missing members run, but have no data. Their /readyz says what they wait for.".to_owned();
         }
-    }
-}
-
-/// Adds the owner and the prefix that cause most of the load of the whole cluster.
-fn add_load_problems(members: &[MemberStatus], found: &mut Findings) {
-    let load = ClusterLoad::of(members.iter().map(|member| {
-        let MemberStatus { name, cost, owners, prefixes, .. } = member;
-        MemberShare { name, cost: *cost, owners, prefixes }
-    }));
-    for (kind, details) in [(&DOMINANT_OWNER, load.dominant_owner()), (&DOMINANT_PREFIX, load.dominant_prefix())] {
-        details.into_iter().for_each(|details| found.add_own("all", kind, &details));
     }
 }
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use actd_client::admin::{
     MemberStatus,
     problems::{
-        Cause, LINK_BROKEN, NO_LEADER, NO_QUORUM, Problem, ProblemKind, REQUESTS_FAIL, Severity, URL_UNREACHABLE,
-        WRITES_PAUSED,
+        Cause, LINK_BROKEN, NO_LEADER, NO_QUORUM, OVERLOADED, Problem, ProblemKind, REQUESTS_FAIL, Severity,
+        URL_UNREACHABLE, WRITES_PAUSED,
     },
 };
 
@@ -27,18 +27,14 @@ pub(super) const CUT_OFF_ADVICE: &str = "The other members have a quorum, so do 
 
 pub(super) fn add(members: &[MemberStatus], found: &mut Findings) {
     explain_cut_off_members(members, found);
+    add_rejected_calls(members, found);
     add_failed_requests(members, found);
     add_unready_voters(members, found);
     for Finding { problem, affected, .. } in &mut found.all {
-        if !affected.is_empty() && problem.severity != Severity::Critical {
+        if !affected.is_empty() {
             problem.severity = Severity::Critical;
-            problem.effect = effect_on(affected);
         }
     }
-}
-
-fn effect_on(members: &BTreeSet<String>) -> String {
-    format!("Clients of {} get errors, or wait for seconds.", list(members.iter().map(String::as_str)))
 }
 
 fn explain_cut_off_members(members: &[MemberStatus], found: &mut Findings) {
@@ -56,7 +52,6 @@ fn explain_cut_off_members(members: &[MemberStatus], found: &mut Findings) {
     if is_quorum(members, |member| member.answers && !is_cut_off(member)) {
         for finding in found.of_kinds(&CUT_OFF) {
             finding.affected = finding.members.clone();
-            finding.problem.effect = effect_on(&finding.affected);
             finding.problem.advice = CUT_OFF_ADVICE.to_owned();
         }
     }
@@ -66,6 +61,9 @@ fn explain_cut_off_members(members: &[MemberStatus], found: &mut Findings) {
 fn cause_for<'a>(name: &str, found: &'a mut Findings) -> Option<&'a mut Finding> {
     let rank = |Finding { members, problem, affected, .. }: &Finding| {
         let is_here = members.contains(name);
+        if problem.ended.is_some() {
+            return None;
+        }
         let from_best_to_worst = [
             affected.contains(name),
             problem.severity == Severity::Critical && (is_here || members.contains("all")),
@@ -77,6 +75,21 @@ fn cause_for<'a>(name: &str, found: &'a mut Findings) -> Option<&'a mut Finding>
         from_best_to_worst.iter().position(|fits| *fits)
     };
     found.all.iter_mut().filter(|finding| rank(finding).is_some()).min_by_key(|finding| rank(finding))
+}
+
+/// Load shedding says only that calls wait too long. The finding on the same member says what they wait for.
+fn add_rejected_calls(members: &[MemberStatus], found: &mut Findings) {
+    for member in members {
+        let Some(shedding) = member.problems.iter().find(|problem| problem.is(&OVERLOADED)) else { continue };
+        let name = name_of(member);
+        let explains = |Finding { members, problem, .. }: &&mut Finding| {
+            members.contains(name) && problem.ended.is_none() && problem.cause.is_some_and(|it| it != Cause::Client)
+        };
+        let Some(cause) = found.all.iter_mut().filter(explains).min_by_key(|it| it.problem.rank()) else { continue };
+        cause.affected.insert(name.to_owned());
+        cause.symptoms.push(shedding.text.clone());
+        found.all.retain(|finding| !finding.problem.is(&OVERLOADED) || !finding.members.contains(name));
+    }
 }
 
 fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
@@ -95,7 +108,7 @@ fn add_failed_requests(members: &[MemberStatus], found: &mut Findings) {
     let Some(since) = unexplained.iter().map(|(_, failure)| failure.since.clone()).min() else { return };
     let details = Vec::from_iter(unexplained.iter().map(|(_, failure)| failure.details()));
     let affected = BTreeSet::from_iter(unexplained.iter().map(|(name, _)| (*name).to_owned()));
-    let problem = Problem { effect: effect_on(&affected), ..Problem::new(&REQUESTS_FAIL, since, &details.join("; ")) };
+    let problem = Problem::new(&REQUESTS_FAIL, since, &details.join("; "));
     found.all.push(Finding {
         members: affected.clone(),
         problem,

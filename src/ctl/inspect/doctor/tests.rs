@@ -28,8 +28,9 @@ fn problems_that_several_members_report_are_shown_once_and_the_worst_first() {
     let mut found = Findings::default();
     add_member_problems(&members, &mut found);
     let text = found.text();
-    assert!(text.starts_with("critical: There is no leader: c missing (since 2026-12-23T12:03:07Z)\n  seen by: b\n"));
-    assert!(text.contains("warning: The store is almost full") && text.contains("seen by: a, b\n"), "{text}");
+    assert!(text.starts_with("critical There is no leader: c missing\n         Check that"));
+    assert!(text.contains("\n         Seen by b since 2026-12-23T12:03:07Z.\n"), "{text}");
+    assert!(text.contains("warning  The store is almost full") && text.contains("Seen by a and b since"), "{text}");
     assert!(text.contains("Not all members answer: c cannot be reached"), "{text}");
     assert_eq!(found.exit_code(), CLIENTS_AFFECTED);
 }
@@ -43,15 +44,46 @@ fn consequences_are_listed_below_their_cause() {
             found.all[n].problem.cause = *cause;
         }
         let heads = found.text().lines().filter(|line| !line.starts_with(' ')).collect::<Vec<_>>().join("|");
-        (heads, found.text().matches("  also: ").count())
+        (heads, found.text().matches("  Also: ").count())
     };
     let outage = [&ENDPOINT_AWAY, &NO_LEADER, &MEMBER_AWAY, &NO_QUORUM].map(|kind| (kind, None));
-    assert_eq!(heads(&outage), ("critical: No quorum: 3".to_owned(), 3));
+    assert_eq!(heads(&outage), ("critical No quorum: 3".to_owned(), 3));
     let slow = [Cause::Unknown, Cause::Member, Cause::Writer].map(|cause| (&SLOW_REQUESTS, Some(cause)));
-    let expected = "warning: Requests are slow: 2|warning: The disk is slow: 3";
+    let expected = "warning  Requests are slow: 2|warning  The disk is slow: 3";
     assert_eq!(heads(&[&slow[..], &[(&DISK_SLOW, Some(Cause::Log))]].concat()), (expected.to_owned(), 2));
     let full = [&STORE_FILLS, &STORE_FULL, &STORE_FULL].map(|kind| (kind, None));
-    assert_eq!(heads(&full).0, format!("critical: {}: 1", STORE_FULL.title));
+    assert_eq!(heads(&full).0, format!("critical {}: 1", STORE_FULL.title));
+}
+
+#[test]
+fn load_shedding_is_shown_below_what_the_calls_wait_for() {
+    let mut members = cluster();
+    let finding = |member: &str| Problem {
+        text: format!("Writes on {member} are slow: 4.1 s on average in apply"),
+        evidence: vec!["The applier was blocked for 97 % of the time.".to_owned()],
+        advice: format!("Check the disk of {member}."),
+        cause: Some(Cause::Store),
+        ..Problem::new(&SLOW_REQUESTS, "2026-12-23T12:03:07Z".to_owned(), "")
+    };
+    members[1].problems = vec![finding("b")];
+    members[2].problems = vec![Problem::new(&OVERLOADED, String::new(), "web-app sends 9 calls"), finding("c")];
+    let expected = "\
+critical Writes on c are slow: 4.1 s on average in apply
+         The applier was blocked for 97 % of the time.
+         Clients of c get errors, or wait for seconds.
+         Check the disk of c.
+         Also: Load shedding rejects calls: web-app sends 9 calls
+         Also: Writes on b are slow: 4.1 s on average in apply
+         Seen by c since 2026-12-23T12:03:07Z.
+";
+    assert_eq!(visit_with(&members, |_| ()).text(), expected);
+}
+
+#[test]
+fn long_details_follow_below_the_headline() {
+    let mut found = Findings::default();
+    found.add_own("a", &STORE_FILLS, &"x".repeat(HEADLINE_CHARS_MAX));
+    assert!(found.text().starts_with("warning  The store is almost full:\n         xxx"), "{}", found.text());
 }
 
 #[test]
@@ -189,7 +221,8 @@ fn scramble(visit: &mut Visit) {
 fn verdict(found: &Findings) -> String {
     let facts = found.all.iter().map(|f| (&f.problem.id, f.problem.severity, &f.members, &f.affected));
     let text = found.text();
-    let layout = text.lines().map(|line| line.split(':').next());
+    let layout = text.lines().map(|line| &line[..9]).filter(|start| !start.trim().is_empty());
+    let layout = layout.chain(text.matches("Also: "));
     format!("{:?} {:?}", Vec::from_iter(facts), Vec::from_iter(layout))
 }
 
@@ -208,12 +241,12 @@ fn a_broken_link_is_one_finding_and_critical_only_while_clients_fail() {
         report(&mut members[from], &MEMBER_AWAY, &to.to_string());
     }
     let head = format!("{}: connections between a and b fail (timed out)\n", LINK_BROKEN.title);
-    assert!(only_finding(&members).starts_with(&format!("warning: {head}")));
+    assert!(only_finding(&members).starts_with(&format!("warning  {head}")));
     report(&mut members[1], &NO_LEADER, "");
     report(&mut members[1], &REQUESTS_FAIL, "9 of 9 through b");
     let text = only_finding(&members);
-    assert!(text.starts_with(&format!("critical: {head}")) && text.contains("Clients of b get errors"), "{text}");
-    assert!(text.ends_with("  also:    Requests fail: 9 of 9 through b\n"), "{text}");
+    assert!(text.starts_with(&format!("critical {head}")) && text.contains("Clients of b get errors"), "{text}");
+    assert!(text.contains("  Also: Requests fail: 9 of 9 through b\n"), "{text}");
     assert!(links::table(&members).contains("│    a │           │ timed out │   ok │"), "{}", links::table(&members));
 }
 
@@ -260,7 +293,7 @@ fn failed_requests_are_critical_without_a_cause() {
     let mut members = cluster();
     report(&mut members[0], &REQUESTS_FAIL, "5 of 9 through a");
     report(&mut members[2], &REQUESTS_FAIL, "7 of 9 through c");
-    assert!(only_finding(&members).starts_with("critical: Requests fail: 5 of 9 through a; 7 of 9 through c\n"));
+    assert!(only_finding(&members).starts_with("critical Requests fail: 5 of 9 through a; 7 of 9 through c\n"));
 }
 
 #[test]

@@ -1,11 +1,11 @@
-// The tab Actors: the bottleneck in one sentence, a diagram of one member, and its parts, ranked.
+// The tab Actors: the worst finding, a diagram of one member, and its parts, ranked.
 
 import { $, bar, el, setContent, withCode } from "./dom.mjs";
 import { showEffect } from "./effect.mjs";
 import { number, percent, plural, seconds } from "./format.mjs";
 import { changeBudget, limitButtons, tryLimit } from "./limits.mjs";
 import { currentAddress, openAddress } from "./navigation.mjs";
-import { bottlenecks, diagram, hasParts, isNotable, mainOwners, nameOf, sentence, shownMember, withOwnParts } from "./parts.mjs";
+import { diagram, hasBottleneck, hasParts, isNotable, mainOwners, nameOf, sentence, shownMember, withOwnParts } from "./parts.mjs";
 import { showSlowLog } from "./stages.mjs";
 import { pageOf, state } from "./state.mjs";
 
@@ -42,11 +42,11 @@ function trialButton(trial, members) {
 
 function showChoice(members, shown) {
   const button = member => {
-    const name = nameOf(member), hasBottleneck = bottlenecks([member]).some(found => !found.intended);
+    const name = nameOf(member), isMarked = hasBottleneck(member);
     return el("button", {
-      class: "button", "data-member": name, "aria-label": `Show ${name}${hasBottleneck ? ", which has a bottleneck" : ""}`,
+      class: "button", "data-member": name, "aria-label": `Show ${name}${isMarked ? ", which has a bottleneck" : ""}`,
       "aria-pressed": String(member === shown), onclick: () => openAddress("actors", { member: name }),
-    }, hasBottleneck && "▲ ", name, member.role === "leader" && el("span", { class: "soft" }, " leader"),
+    }, isMarked && "▲ ", name, member.role === "leader" && el("span", { class: "soft" }, " leader"),
     member.answers === false && el("span", { class: "soft" }, " no answer"));
   };
   setContent($("member-choice"), members.map(button));
@@ -124,7 +124,7 @@ function row(part, member, members) {
 }
 
 function details(part, member, members) {
-  const { own } = state, { bottleneck, busy } = part;
+  const { own } = state, { busy } = part;
   const about = own.actors.find(actor => actor.name.split("-")[0] === part.name.split("-")[0])?.about;
   const limit = knob => {
     const help = own.knobs.find(other => other.setting === knob.setting && other.name.split("-")[0] === knob.name.split("-")[0])?.help ?? "";
@@ -137,6 +137,5 @@ function details(part, member, members) {
   const owners = mainOwners(part, member, members);
   return el("div", { class: "details" },
     el("p", { class: "soft" }, about && `This actor ${about}. `, busy != null && `Busy: ${percent(busy)}. `, part.kind && `Now: ${describeQueue(part)}.`),
-    bottleneck && el("p", {}, withCode(`O${bottleneck.text.slice(1)}. ${bottleneck.advice}`)),
     part.limits.map(limit), owners.length > 0 && el("div", { class: "limit owners" }, el("span", { class: "soft" }, "The owners that load it"), owners.map(owner)));
 }

@@ -4,12 +4,12 @@ import { serverTime } from "./api.mjs";
 import { $, el, setContent, withCode } from "./dom.mjs";
 import { duration } from "./format.mjs";
 import { link } from "./navigation.mjs";
-import { sentence, withOwnParts } from "./parts.mjs";
+import { explanation, sentence, withOwnParts } from "./parts.mjs";
 import { pageOf, state } from "./state.mjs";
 import { headline } from "./summary.mjs";
 
 /** How long a problem has lasted, in words. */
-const lasted = ({ since }) => since && el("span", { class: "soft", title: new Date(since).toLocaleString() },
+const lasted = ({ since, ended }) => since && !ended && el("span", { class: "soft", title: new Date(since).toLocaleString() },
   ` (for ${duration((serverTime() - Date.parse(since)) / 1000)})`);
 
 /** Only the tab Overview shows the details. */
@@ -17,11 +17,11 @@ export function showBanner() {
   const { own } = state, { problems } = own, hasDetails = !$("overview").hidden;
   const [worst, ...others] = problems.filter(problem => problem.severity !== "note");
   const item = problem => el("li", {}, el("span", { class: `pill ${problem.severity}` }, problem.severity),
-    withCode(problem.text), lasted(problem), el("div", { class: "soft" }, withCode(`${problem.effect} ${problem.advice}`)));
+    withCode(problem.text), lasted(problem), el("div", { class: "soft" }, withCode(explanation(problem))));
   let severity, first, summary, details;
   if (worst) {
     [severity, summary, first] = [worst.severity, worst.text, [el("strong", {}, withCode(worst.text)), lasted(worst)]];
-    details = [el("p", {}, withCode(`${worst.effect} ${worst.advice}`))];
+    details = [el("p", {}, withCode(explanation(worst)))];
   } else {
     ({ severity, text: summary } = headline(own, state.members ?? []));
     first = el("strong", {}, withCode(summary));
@@ -33,7 +33,7 @@ export function showBanner() {
     : worst && [" ", link("overview", {}, others.length ? `Details and ${others.length} more` : "Details", { "aria-label": "Details of the problems" })]);
   // The tab Actors has a sentence of its own, which the banner must not repeat.
   const { text: ofActors } = sentence(own, withOwnParts(own, state.members));
-  const isRepeated = worst ? [worst, ...others].every(problem => ofActors.includes(problem.text)) : severity === "unknown";
+  const isRepeated = worst ? [worst, ...others].every(problem => problem.cause) : ofActors.includes(summary) || severity === "unknown";
   $("status").hidden = !$("actors").hidden && (!severity || isRepeated);
   announce(worst?.id ?? summary.replace(/[\d.]+/g, ""), summary);
   document.body.classList.remove("stale");

@@ -1,5 +1,5 @@
 // The charts of the tab Actors: the time by stage, latency and rejections, with a mark at each change of a limit. The page collects their points from
-// `/cluster`, because `/history` has neither other members nor rejections.
+// `/cluster`, because `/history` has neither other members nor rejections. For the time before the page was opened, each member has its stages.
 
 import { api, serverTime } from "./api.mjs";
 import { addChart } from "./chart.mjs";
@@ -50,22 +50,36 @@ export async function loadChanges() {
   if (story) changes = story.incidents.filter(incident => incident.id === "limit");
 }
 
+/** Returns the time and the latencies of each point of a member. */
+function stagePoints(member) {
+  const toLatency = ([kind, micros]) => {
+    const stages = Object.entries(micros).map(([stage, time]) => ({ stage, seconds: time / 1e6 }));
+    return { kind, stages, seconds: stages.reduce((sum, { seconds }) => sum + seconds, 0) };
+  };
+  const earlier = (member.stage_history ?? []).filter(({ time }) => time < (points[0]?.time ?? now()));
+  return [
+    ...earlier.map(({ time, micros }) => ({ time, latencies: Object.entries(micros).map(toLatency) })),
+    ...points.map(({ time, byMember }) => ({ time, latencies: byMember[member.id]?.latencies ?? [] })),
+  ];
+}
+
 export function showEffect(member) {
-  const span = { from: Math.min(points[0]?.time ?? now(), now() - SPAN_MIN), to: now() };
+  const stages = stagePoints(member);
+  const span = { from: Math.min(stages[0]?.time ?? now(), now() - SPAN_MIN), to: now() };
   const shown = changes.filter(change => change.start_ms / 1000 >= span.from);
   const marks = shown.map(({ start_ms }) => ({ from: start_ms / 1000, to: start_ms / 1000, severity: "note" }));
   $("effect-title").textContent = `Clients of ${nameOf(member)}`;
-  showStages(member, span, marks);
+  showStages(stages, span, marks);
   charts.forEach((fill, index) =>
     fill(points.map(point => point.time), points.map(point => point.byMember[member.id]?.[SERIES[index].name] ?? null), span, marks));
   setContent($("effect-marks"), shown.slice(-CHANGES_LISTED).map(({ start_ms, text }) =>
     el("span", {}, el("i", { class: "event" }), `${clock(start_ms / 1000)} `, withCode(text))));
 }
 
-function showStages(member, span, marks) {
+function showStages(points, span, marks) {
   const named = new Map();
   for (const { kind, fill } of stageCharts) {
-    const latencies = points.map(point => point.byMember[member.id]?.latencies.find(latency => latency.kind === kind));
+    const latencies = points.map(point => point.latencies.find(latency => latency.kind === kind));
     const upTo = (latency, layer) => latency.stages.reduce((sum, { stage, seconds }) => sum + (LAYERS.indexOf(stage) >= layer ? seconds : 0), 0);
     const edges = LAYERS.map((_, layer) => latencies.map(latency => latency ? upTo(latency, layer) : null));
     fill(points.map(point => point.time), edges[0], span, marks, edges);

@@ -2,6 +2,7 @@
 
 import { $, NUMBER, bar, el, setContent, setTable, withCode } from "./dom.mjs";
 import { bytes, number, plural, seconds } from "./format.mjs";
+import { explanation } from "./parts.mjs";
 import { pageOf, state } from "./state.mjs";
 import { linkTable, ownProblems, roleOf, tiles } from "./summary.mjs";
 
@@ -48,6 +49,6 @@ function memberState(member) {
   if (!worst) return pill("good", "healthy");
   // The banner has the details of this member's problems.
   const isInBanner = state.own.problems.some(problem => problem.id === worst.id);
-  return el("span", { title: `${worst.text}. ${worst.effect} ${worst.advice}` }, pill(worst.severity, worst.severity), " ",
+  return el("span", { title: `${worst.text}. ${explanation(worst)}` }, pill(worst.severity, worst.severity), " ",
     withCode(isInBanner ? worst.text.split(": ")[0] : worst.text), others.length > 0 && ` (and ${others.length} more)`);
 }

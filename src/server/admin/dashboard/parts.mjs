@@ -16,20 +16,19 @@ export function withOwnParts(own, members) {
   return (members ?? own.members).map(member => member.is_self ? { ...member, answers: true, parts: own.parts, owners: own.owners, latencies: own.latencies, problems: own.problems } : member);
 }
 
-/** Returns the bottlenecks of all members, the worst first. A cause that a limit can remove goes before its effects on other members. */
-export function bottlenecks(members) {
-  const found = members.flatMap(member => (member.parts ?? []).filter(part => part.bottleneck).map(part => ({ member, part, ...part.bottleneck })));
-  // Shares that are almost equal must not swap their places all the time.
-  const order = ({ intended, trial, part }) => (intended ? 0 : 100) + (trial ? 10 : 0) + Math.round(part.waited * 4);
+/** Returns whether work waits long for a part of this member, although no limit is meant to cause that. */
+export const hasBottleneck = member => (member.parts ?? []).some(({ bottleneck }) => bottleneck && !bottleneck.intended);
+
+/** Returns the current findings of all members in the order of `actdctl doctor`. A cause goes before its effects on other members. */
+export function findings(members) {
+  const found = members.flatMap(member => (member.problems ?? []).filter(problem => problem.cause && !problem.ended).map(problem => ({ ...problem, member })));
+  const isEffect = cause => ["member", "network", "cores", "client", "unknown"].includes(cause);
+  const order = ({ severity, cause, trial }) => (severity === "note" ? 0 : 4) + (isEffect(cause) ? 0 : 2) + (trial ? 1 : 0);
   return found.sort((a, b) => order(b) - order(a));
 }
 
-/** Returns the problems of all members that are about delays, the worst first. A cause on a member goes before its effects on others. */
-export function delays(members) {
-  const found = members.flatMap(member => (member.problems ?? []).filter(problem => ["slow_requests", "disk_slow"].includes(problem.id)).map(problem => ({ ...problem, member })));
-  const order = ({ severity, cause }) => (severity === "note" ? 0 : 2) + (["member", "unknown", "client"].includes(cause) ? 0 : 1);
-  return found.sort((a, b) => order(b) - order(a));
-}
+/** Returns the evidence and the advice of a problem. */
+export const explanation = ({ evidence = [], advice }) => [...evidence, advice].filter(Boolean).join(" ");
 
 /** Returns a sentence each for the writes and the reads of the member on which they take longest. */
 export function describeLatencies(members) {
@@ -38,31 +37,29 @@ export function describeLatencies(members) {
     const latency = longest(members.flatMap(member => (member.latencies ?? []).filter(latency => latency.kind === kind).map(latency => ({ member, ...latency }))));
     if (!latency) return [];
     const { stage, seconds: time } = longest(latency.stages);
-    return `${words} through ${nameOf(latency.member)} take ${seconds(latency.seconds)} on average, ${seconds(time)} of it in the stage ${stage}.`;
+    return `${words} through ${nameOf(latency.member)} take ${seconds(latency.seconds)} on average, ${seconds(time)} of it in ${stage}.`;
   }).join(" ");
 }
 
-/** Returns the member with this name, or else the one with the worst bottleneck or delays, or else the one that serves the page. */
+/** Returns the member with this name, or else the one with the worst finding or a bottleneck, or else the one that serves the page. */
 export function shownMember(members, name) {
-  return members.find(member => nameOf(member) === name) ?? bottlenecks(members)[0]?.member ?? delays(members)[0]?.member ?? members.find(member => member.is_self);
+  return members.find(member => nameOf(member) === name) ?? findings(members)[0]?.member ?? members.find(hasBottleneck) ?? members.find(member => member.is_self);
 }
 
 /** @returns {{ severity: string, text: string, advice: string, trial?: any }} */
 export function sentence(own, members) {
-  const [worst] = bottlenecks(members), unknown = members.filter(member => !hasParts(member)).map(nameOf).join(", ");
-  if (worst && !worst.intended) {
-    // The problem also names the stage.
-    const text = delays(members).find(problem => problem.text.includes(worst.text))?.text ?? `O${worst.text.slice(1)}`;
-    return { severity: "warning", text: `${text}.`, advice: worst.advice.replace(/ ?Try: .*/, ""), trial: worst.trial };
-  }
   if (!own.members.some(member => member.role === "leader")) return { severity: "warning", text: "Writes wait for a leader.", advice: "" };
-  const [slow] = delays(members);
-  if (slow) return { severity: slow.severity === "note" ? "unknown" : "warning", text: `${slow.text}.`, advice: slow.advice };
+  const [worst] = findings(members), unknown = members.filter(member => !hasParts(member)).map(nameOf).join(", ");
+  if (worst) {
+    // The page has a button for the trial.
+    const advice = explanation(worst).replace(/ ?Try: .*/, "");
+    return { severity: worst.severity === "note" ? "unknown" : "warning", text: `${worst.text}.`, advice, trial: worst.trial };
+  }
   const advice = [describeLatencies(members), unknown && `Nothing is known about ${unknown}.`].filter(Boolean).join(" ");
   // Another problem has the banner.
   const severity = members.some(member => member.problems?.some(problem => problem.severity !== "note")) ? "unknown" : "";
-  if (worst) return { severity, text: `No bottleneck. As intended, ${worst.text}.`, advice };
-  return { severity, text: "No bottleneck: no part keeps work waiting for more than 25 ms most of the time.", advice };
+  if (members.some(hasBottleneck)) return { severity: "unknown", text: "Work waits for the marked parts.", advice };
+  return { severity, text: "No bottleneck found.", advice };
 }
 
 /** Healthy parts are folded. */

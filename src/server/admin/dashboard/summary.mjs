@@ -1,12 +1,9 @@
-// Decides what the page says about the cluster. `own` and `members` are those of `state.mjs`.
+// Sums up what the members report. Only they judge whether anything is a problem. `own` and `members` are those of `state.mjs`.
 
 import { bytes, number, percent, plural, seconds } from "./format.mjs";
-import { bottlenecks, delays, nameOf, withOwnParts } from "./parts.mjs";
+import { findings, nameOf, withOwnParts } from "./parts.mjs";
 
 /** @typedef {"" | "unknown" | "warning" | "critical"} Severity The first is green, and the second gray. */
-
-/** Requests that wait or take longer than this many seconds are slow. */
-const SLOW = .1;
 
 const sum = (items, field) => items.reduce((total, item) => total + (item[field] ?? 0), 0);
 /** Returns the item with the highest value in this field, if any has one. */
@@ -15,39 +12,21 @@ const isVoter = member => !["learner", "standby"].includes(member.role);
 const leaderOf = members => members.find(member => member.answers && member.role === "leader");
 
 /**
- * Returns the first line of the banner for a member that reports no problem. The server reports a problem only when it has
- * lasted for a while, so the page checks the facts before it calls the cluster healthy.
+ * Returns the first line of the banner for a member that has no warning of its own.
  * @returns {{ severity: Severity, text: string }}
  */
 export function headline(own, members) {
-  const warning = text => ({ severity: /** @type {Severity} */ ("warning"), text });
-  if (!own.members.some(member => member.role === "leader")) return warning("This member knows no leader.");
-  const isSilent = ({ id }) => members.some(member => member.id === id && !member.answers);
-  const missing = own.members.filter(member => !member.connected || isSilent(member));
-  if (missing.length) return warning(`No answer from ${missing.map(nameOf).join(", ")}.`);
-  const stopped = own.actors.find(actor => actor.is_paused);
-  if (stopped) return warning(`The actor ${stopped.name} is paused.`);
   for (const severity of /** @type {Severity[]} */ (["critical", "warning"])) {
     for (const member of members.filter(member => !member.is_self)) {
       const problem = member.problems.find(problem => problem.severity === severity);
-      if (problem) return { severity, text: `${nameOf(member)}: ${problem.text}` };
+      if (problem) return { severity, text: problem.cause ? problem.text : `${nameOf(member)}: ${problem.text}` };
     }
   }
-  const { share } = failures(members);
-  if (share >= .01) return warning(`${percent(share)} of the requests fail.`);
-  const found = bottlenecks(withOwnParts(own, members.length ? members : null)), [bottleneck] = found;
-  if (bottleneck && !bottleneck.intended) return warning(`The bottleneck is ${bottleneck.part.name} on ${nameOf(bottleneck.member)}.`);
-  const [slow] = delays(withOwnParts(own, members.length ? members : null)).filter(problem => problem.cause !== "client");
-  if (slow) return { severity: "unknown", text: `${slow.text}.` };
-  // The latencies include the requests that a rate limit delays.
-  const isThrottled = found.some(({ part }) => part.name === "budget");
-  for (const kind of isThrottled ? [] : ["write", "read"]) {
-    const slowest = withHighest(members, `${kind}_p99_seconds`), time = slowest?.[`${kind}_p99_seconds`];
-    if (time > SLOW) return warning(`Some ${kind}s through ${nameOf(slowest)} are slow: their p99 is ${seconds(time)}.`);
-  }
-  if (bottleneck) return { severity: "", text: `No problems. As intended, ${bottleneck.text}.` };
-  const isIdle = !own.member.requests_per_second && !sum(members, "requests_per_second");
-  return { severity: "", text: isIdle ? "No problems. There are no requests at the moment." : "No problems. Requests are fast." };
+  // The page cannot say that there is no problem if it could not ask.
+  const silent = members.filter(member => !member.answers);
+  if (silent.length) return { severity: "unknown", text: `No answer from ${silent.map(nameOf).join(", ")}.` };
+  const [note] = findings(withOwnParts(own, members.length ? members : null));
+  return note ? { severity: "unknown", text: `${note.text}.` } : { severity: "", text: "No problems." };
 }
 
 /** Requests count when they begin and failures when they end, so there can be more failures than requests. */
@@ -86,8 +65,12 @@ export function roleOf(member, members) {
 
 /** @returns {{ name: string, title: string, value: string, note: string, severity: Severity, share?: number }[]} */
 export function tiles(own, members) {
-  /** @type {(value: number, warning: number, critical: number) => Severity} */
-  const judge = (value, warning, critical) => value >= critical ? "critical" : value >= warning ? "warning" : "";
+  const reported = members.flatMap(member => member.problems ?? []).concat(own.problems).filter(problem => problem.severity !== "note");
+  /** @type {(ids: string[]) => Severity} */
+  const severityOf = ids => {
+    const severities = reported.filter(problem => ids.includes(problem.id)).map(problem => problem.severity);
+    return severities.includes("critical") ? "critical" : severities[0] ?? "";
+  };
   const answering = members.filter(member => member.answers), leader = leaderOf(members);
   const hasQuorum = 2 * answering.filter(isVoter).length > members.filter(isVoter).length;
   const failed = failures(members), [busiest] = mergeLoad(members, "owners", "name");
@@ -95,11 +78,10 @@ export function tiles(own, members) {
   const time = (kind, title) => {
     const slowest = withHighest(members, `${kind}_p99_seconds`), value = slowest?.[`${kind}_p99_seconds`];
     const note = !slowest ? `no ${kind}s answered` : members.length > 1 ? `slowest: ${nameOf(slowest)}` : "";
-    return { name: kind, title, value: seconds(value), note, severity: value > SLOW ? judge(value, SLOW, 1) : "" };
+    return { name: kind, title, value: seconds(value), note, severity: /** @type {Severity} */ ("") };
   };
   const limited = members.filter(member => member.quota_bytes);
   const fullest = withHighest(limited.map(member => ({ ...member, share: member.store_bytes / member.quota_bytes })), "share");
-  const isFull = own.problems.some(problem => problem.id === "store_full");
   return [
     {
       name: "members", title: "Members that answer", value: `${answering.length} of ${members.length}`,
@@ -111,7 +93,7 @@ export function tiles(own, members) {
       note: requests && busiest ? `most load: ${busiest.name}` : "",
     },
     {
-      name: "errors", title: "Errors/s", value: number(failed.rate), severity: judge(failed.share, .01, .05),
+      name: "errors", title: "Errors/s", value: number(failed.rate), severity: severityOf(["requests_fail", "overloaded"]),
       note: failed.rate ? `${percent(failed.share)} of the requests` : "",
     },
     time("write", "Write latency, p99"),
@@ -119,7 +101,7 @@ export function tiles(own, members) {
     fullest ? {
       name: "quota", title: "Quota used", value: percent(fullest.share), share: fullest.share,
       note: `${bytes(fullest.store_bytes)} of ${bytes(fullest.quota_bytes)}`,
-      severity: isFull ? "critical" : judge(fullest.share, .8, .95),
+      severity: severityOf(["store_full", "store_fills"]),
     } : {
       name: "quota", title: "Data", value: bytes(own.member.store_bytes), severity: "",
       note: `${plural(own.member.keys, "key")}, no quota`,

@@ -2,10 +2,14 @@
 
 use std::{sync::Arc, time::Instant};
 
-use actd_control::membership::{self, MembershipSender};
+use actd_control::{
+    membership::{self, MembershipSender},
+    monitor::slow_log::SlowCall,
+};
+use actd_kit::actor::timers::unix_time;
 use actd_replica::{peer::Transport, snapshotter::transfer};
 use actd_store::{
-    apply::{self, ApplyNotice, InstallSnapshot},
+    apply::{self, ApplyNotice, InstallSnapshot, SlowEntry},
     auth::TokenChange,
     cluster::Members,
     lease_expirer::{self, LeaseNotice},
@@ -31,6 +35,10 @@ impl apply::Outputs for ApplierOutputs {
 
     fn notify_lease_expirer(&self, notices: Vec<LeaseNotice>) {
         self.handles.leases.control(lease_expirer::Control::Notices(notices));
+    }
+
+    fn on_slow_entry(&self, entry: SlowEntry<'_>) {
+        self.handles.monitor.add_slow_call(SlowCall::of_entry(&entry, unix_time()));
     }
 
     fn request_space_alarm(&self) {

@@ -301,6 +301,8 @@ fn observe(node: &Node) -> Observation {
             failed_probes: latency.failures,
             speed: report.speed,
             stalls: report.stalls,
+            writer: report.writer,
+            report_age: report.asked_at.map_or(Duration::MAX, |time| now.saturating_duration_since(time)),
             obstacle: report.obstacle,
             is_log_late: report.is_log_late,
             matched: None,
@@ -318,7 +320,7 @@ fn observe(node: &Node) -> Observation {
                 .and_then(|other| local.backup().settings.difference(other)),
         }
     });
-    let owners = local.accounts().owners.reports(now);
+    let (owners, all_owners) = local.accounts().owners.reports_and_total(now);
     let store = local.storage().load();
     let shows_keys = !view.auth.is_enabled();
     Observation {
@@ -332,16 +334,13 @@ fn observe(node: &Node) -> Observation {
         },
         needs_write_to_compact: deletions::needs_write_to_compact(local),
         deletable_keys: deletions::deletable_keys(local),
-        counters: node.bottleneck_counters(now),
+        counters: node.diagnosis_counters(&owners, &all_owners, now),
+        public_prefixes: local.accounts().prefixes.public_names(),
         outcomes: local.metrics().rpcs.outcomes.read(),
         overload: Overload::find(&owners),
         holdings: Holdings::new(&owners, view.leases.len(), node.traffic.connections(), shows_keys),
-        greedy_writer: owners::greedy_writer(&owners, view.members.iter().filter(|member| !member.is_learner).count()),
         slow_calls: local.monitor().take_slow_calls(),
-        bulk_writer: owners::bulk_writer(&owners),
-        large_writer: owners::large_writer(&owners),
-        greedy_reader: owners::greedy_reader(&owners),
-        main_login: owners::main_login(&owners),
+        failing_owners: failing_owners::find(&owners).collect(),
         most_denied: failing_owners::most_denied(&owners),
         log_syncs: node.log_syncs(),
         log_write_time: node.turn_time("wal", now),
@@ -359,13 +358,11 @@ fn find_problems(node: &Node, owners: &[owners::Report], shows_keys: bool, now: 
     found.add_all(&kinds::STORE_DAMAGED, local.storage().load().damage());
     found.add_all(&kinds::SPACE_NOT_FREED, node.maintenance.store_writer.rewrite_failure());
     found.add_all(&kinds::NO_ROOM_FOR_SNAPSHOT, node.snapshotter.refusal(now));
-    found.add_all(&kinds::READS_SLOW, local.limits().reader.describe_slowness(now));
     found.add_all(&kinds::WATCHERS_BEHIND, node.watches.describe_slowest(shows_keys));
     found.add_all(&kinds::HEAVY_READS, owners::heavy_reads(owners, shows_keys));
     found.add_all(&kinds::PREFIX_FULL, node.full_prefixes(shows_keys));
     found.add_all(&kinds::BUDGET_REACHED, owners::reached_limits(owners));
     found.add_all(&kinds::BUDGET_REACHED, local.accounts().prefixes.reached_limits(now, shows_keys));
     found.add_all(&kinds::LIMIT_TOO_LOW, node.exhausted_knobs());
-    found.add_all(&kinds::CALLS_FAIL, failing_owners::find(owners));
     found
 }

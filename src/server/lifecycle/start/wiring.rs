@@ -303,6 +303,7 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
             && !is_stopping,
         obstacle: guard.obstacle,
         is_log_late: handles.monitor.health().is_log_late(),
+        writer: handles.monitor.health().busiest_writer.clone(),
         stalls: Some(Stalls {
             frozen_ms: freezes::total(Instant::now()).as_millis() as u64,
             disk_ms: handles.metrics.wal_sync_excess.with(&[]).sum().as_millis() as u64,
@@ -474,10 +475,9 @@ pub(crate) fn peer_handler(node: &Arc<Node>) -> peer::OtherPathHandler {
     })
 }
 
-pub(crate) fn http_limits(config: &Config, metrics: &Metrics) -> runtime::Http2Limits {
+pub(crate) fn http_limits(config: &Config) -> runtime::Http2Limits {
     runtime::Http2Limits {
         max_concurrent_streams: config.max_concurrent_streams,
-        at_stream_limit: metrics.connections_at_stream_limit.clone(),
         pings: config.server_pings(),
         min_ping_interval: config.min_ping_interval(),
     }

@@ -1,4 +1,4 @@
-//! Finds disks that are slow or full, and a store that approaches its quota or outgrows the memory limit.
+//! Finds disks that hang or are full, and a store that approaches its quota or outgrows the memory limit.
 
 use std::time::Duration;
 
@@ -19,8 +19,6 @@ use crate::{
 
 /// Replaces [`STORE_SYNC_TIME_MAX`] under a CPU limit, which delays checkpoints even on a healthy disk.
 const THROTTLED_STORE_SYNC_TIME_MAX: Duration = Duration::from_secs(60);
-/// The disk of the store is slow if one sync takes this long.
-pub(super) const STORE_SYNC_TIME_SLOW: Duration = Duration::from_secs(2);
 /// Percentage of the quota from which the store counts as almost full.
 const QUOTA_PERCENT_MAX: u64 = 80;
 /// The growth of the store is computed from sizes of at most this age.
@@ -39,7 +37,7 @@ pub(super) struct StoreSize {
 
 impl Detector {
     pub(super) fn find_disk_problems(&mut self, now: &Observation, found: &mut Found) {
-        self.find_slow_disk(now, found);
+        self.find_hanging_disk(now, found);
         if let Some(fault) = now.aside_for {
             let name = now.own_name();
             let text = if fault == DiskFault::Full {
@@ -52,26 +50,15 @@ impl Detector {
         find_full_disk(now, found);
     }
 
-    /// Reports only the worst of the delays of the log and the store.
-    fn find_slow_disk(&mut self, now: &Observation, found: &mut Found) {
+    fn find_hanging_disk(&self, now: &Observation, found: &mut Found) {
         let store_sync_time_max =
-            if self.bottlenecks.cpu.may_be_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
-        let is_log_slow = self.sync_times.update(now.log_syncs, now.uptime);
-        let name = now.own_name();
+            if self.diagnosis.is_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
             found.add(&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s"));
         } else if now.store_sync_time > store_sync_time_max {
             let seconds = now.store_sync_time.as_secs();
             found.add(&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s"));
-        } else if is_log_slow {
-            let millis = self.sync_times.average.as_millis();
-            self.strengths.insert(kinds::DISK_SLOW.id, millis as u64);
-            found.add(&kinds::DISK_SLOW, format!("on {name}, a sync of the log takes {millis} ms"));
-        } else if now.store_sync_time >= STORE_SYNC_TIME_SLOW {
-            let seconds = now.store_sync_time.as_secs();
-            self.strengths.insert(kinds::STORE_SLOW.id, seconds);
-            found.add(&kinds::STORE_SLOW, format!("on {name}, a sync of the store takes over {seconds} s"));
         }
     }
 

@@ -1,13 +1,21 @@
-use actd_client::admin::limits::{Kind, Source, Suggestion};
-use actd_kit::actor::{knobs::KNOBS, threads::CpuWaits, tuning::Setting};
+//! Plays the seconds of a member, and checks its bottlenecks. [`findings`] checks what it says about them.
+
+mod findings;
+
+use std::time::Instant;
+
+use actd_kit::actor::{
+    knobs::KNOBS,
+    threads::{KernelCounts, ThreadReading},
+    tuning::Setting,
+};
 use actd_replica::peer::Stalls;
-use actd_store::request::stages::{Class, Stage};
 
 use super::*;
 use crate::monitor::problems::tests::healthy;
 
 /// The idle leader of three members.
-pub(crate) fn member() -> Observation {
+fn member() -> Observation {
     let limits = KNOBS.iter().map(|info| {
         let setting = Setting::new(info.kind(), if info.name == "peer" { "peer-b" } else { info.name }, info.key);
         let default = info.default.unwrap_or(4);
@@ -15,7 +23,9 @@ pub(crate) fn member() -> Observation {
     });
     let peer = |(member_id, name): (u64, &str)| PeerLag { member_id, name: name.to_owned(), lag: Some(0.0) };
     let counters = Counters {
-        actors: ["wal", "apply", "raft", "rpc-0", "rpc-1"].map(|name| ActorTimes { name, ..Default::default() }).into(),
+        actors: ["wal", "apply", "raft", "rpc-0", "rpc-1", "store-writer"]
+            .map(|name| ActorTimes { name, ..Default::default() })
+            .into(),
         gates: ["proposals", "lists", "passwords"].map(|name| GateTimes { name, ..Default::default() }).into(),
         limits: limits.collect(),
         peers: [(2, "peer-b"), (3, "peer-c")].map(peer).into(),
@@ -27,15 +37,19 @@ pub(crate) fn member() -> Observation {
 }
 
 /// Member b answers a probe.
-pub(crate) fn probe(now: &mut Observation, millis: u64) {
+fn probe(now: &mut Observation, millis: u64) {
     now.members[1].round_trip = Some(Duration::from_millis(millis));
     now.members[1].answered_probes += 1;
 }
 
-pub(crate) fn alice() -> Option<Greedy> {
-    let [name, setting, value] = ["alice", "requests_per_second", "5"].map(str::to_owned);
-    let budget = Some(Suggestion { kind: Kind::Owner, name: name.clone(), setting, value, member: None });
-    Some(Greedy { text: "alice writes".to_owned(), name, budget, is_only_owner: false })
+pub(crate) fn kernel(now: &mut Observation) -> &mut Kernel {
+    let thread = |(id, name): (u32, &str)| ThreadReading { id, name: name.to_owned(), counts: KernelCounts::default() };
+    let threads = (1..).zip(["wal", "apply", "raft", "rpc-0", "store-writer"]).map(thread).collect();
+    now.counters.kernel.get_or_insert(Kernel { throttled: 0.0, threads })
+}
+
+fn thread<'a>(now: &'a mut Observation, name: &str) -> &'a mut KernelCounts {
+    &mut kernel(now).threads.iter_mut().find(|thread| thread.name == name).unwrap().counts
 }
 
 fn actor<'a>(now: &'a mut Observation, name: &str) -> &'a mut ActorTimes {
@@ -46,14 +60,14 @@ fn limit<'a>(now: &'a mut Observation, name: &str, key: &str) -> &'a mut LimitSt
     now.counters.limits.iter_mut().find(|limit| limit.setting.name == name && limit.setting.key == key).unwrap()
 }
 
-pub(crate) fn saturate(now: &mut Observation, name: &str) {
+fn saturate(now: &mut Observation, name: &str) {
     let actor = actor(now, name);
     actor.work += 0.9;
     actor.thread_work += 0.9;
 }
 
 /// Callers wait for the whole second, and none is admitted.
-pub(crate) fn wait_at(now: &mut Observation, gate: &str, key: &str) {
+fn wait_at(now: &mut Observation, gate: &str, key: &str) {
     now.counters.gates.iter_mut().find(|known| known.name == gate).unwrap().busy += 1.0;
     limit(now, if key == "queue_delay" { "raft" } else { gate }, key).waited += 1.0;
 }
@@ -65,33 +79,54 @@ fn sync(now: &mut Observation, millis: u64) {
     actor(now, "wal").work += 1.0;
 }
 
-fn starve(now: &mut Observation, throttled_periods: f64, for_core: f64) {
-    let seconds = now.uptime.as_secs_f64();
-    now.counters.cpu =
-        Some(CpuWaits { throttled: 0.0, throttled_periods: throttled_periods * seconds, for_core: for_core * seconds });
+fn starve(now: &mut Observation, throttled: f64, for_core: f64) {
+    kernel(now).throttled += throttled;
+    thread(now, "rpc-0").for_core += for_core;
 }
 
-fn run(mut second: impl FnMut(&mut Observation)) -> Bottlenecks {
-    let (mut bottlenecks, mut now) = (Bottlenecks::default(), member());
-    for _ in 0..8 {
-        now.uptime += Duration::from_secs(1);
-        second(&mut now);
-        bottlenecks.update(&now);
+struct Run {
+    diagnosis: Diagnosis,
+    now: Observation,
+}
+
+impl Run {
+    fn new() -> Self {
+        let mut run = Self { diagnosis: Diagnosis::default(), now: member() };
+        run.play(1, |now| _ = kernel(now));
+        run
     }
-    bottlenecks
+
+    /// `second` happens in each of the seconds.
+    fn play(&mut self, seconds: u64, mut second: impl FnMut(&mut Observation)) -> &mut Self {
+        for _ in 0..seconds {
+            self.now.uptime += Duration::from_secs(1);
+            self.now.unix_time += Duration::from_secs(1);
+            self.now.slow_calls.clear();
+            second(&mut self.now);
+            self.diagnosis.update(&self.now, false);
+        }
+        self
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.diagnosis.problems(&self.now).collect()
+    }
+
+    fn bottlenecks(&self) -> String {
+        let describe = |part: RankedPart| {
+            let bottleneck = part.bottleneck?;
+            Some(format!("{} {}{}", part.name, bottleneck.by, if bottleneck.intended { " (intended)" } else { "" }))
+        };
+        let mut found = Vec::from_iter(self.diagnosis.ranked_parts().into_iter().filter_map(describe));
+        found.sort();
+        found.join(", ")
+    }
 }
 
 /// Checks the bottlenecks after some seconds, in each of which `second` happens.
 #[track_caller]
 fn check(expected: &str, second: impl FnMut(&mut Observation)) {
-    let bottlenecks = run(second);
-    let describe = |part: &RankedPart| {
-        let shown = &part.finding.as_ref()?.shown;
-        Some(format!("{} {}{}", part.name, shown.by, if shown.intended { " (intended)" } else { "" }))
-    };
-    let mut found = Vec::from_iter(bottlenecks.ranked().iter().filter_map(describe));
-    found.sort();
-    assert_eq!(found.join(", "), expected);
+    assert_eq!(Run::new().play(8, second).bottlenecks(), expected);
 }
 
 #[test]
@@ -164,9 +199,9 @@ fn a_link_is_not_blamed_for_distance_or_for_a_slow_log() {
     };
     late("", |now| probe(now, 150));
     late("peer-b member", |now| probe(now, 1));
-    late("peer-b link", |now| probe(now, if now.uptime.as_secs() < 3 { 1 } else { 150 }));
+    late("peer-b link", |now| probe(now, if now.uptime.as_secs() < 4 { 1 } else { 150 }));
     late("", |now| {
-        probe(now, if now.uptime.as_secs() < 3 { 1 } else { 150 });
+        probe(now, if now.uptime.as_secs() < 4 { 1 } else { 150 });
         now.members[1].stalls.as_mut().unwrap().frozen_ms += 150;
     });
     late("", |now| now.members[1].is_log_late = true);
@@ -180,7 +215,7 @@ fn a_follower_names_its_link_only_if_the_probes_are_late_too() {
         check(expected, |now| {
             now.leader = 2;
             now.counters.peers.iter_mut().for_each(|peer| peer.lag = None);
-            probe(now, if now.uptime.as_secs() < 3 { 1 } else { round_trip_ms });
+            probe(now, if now.uptime.as_secs() < 4 { 1 } else { round_trip_ms });
             let writes = &mut now.counters.requests[Class::Write as usize];
             writes.count += 20.0;
             writes.times[Stage::Replicate as usize] += 6.0;
@@ -196,48 +231,15 @@ fn budgets_and_background_work_are_intended() {
         now.counters.budgets.time += 30.0;
     };
     check("apply compaction_percent (intended), budget quota (intended)", second);
-    assert_eq!(run(second).unintended().count(), 0);
-}
-
-#[test]
-fn a_changed_limit_is_named_with_the_command_that_resets_it() {
-    let bottlenecks = run(|now| {
-        now.log_syncs.count += 10;
-        let limit = limit(now, "wal", "syncs_per_second");
-        (limit.value, limit.change) = (10, Some(("wal".to_owned(), Source::Member)));
-        limit.waited += 0.95;
-    });
-    let shown = &bottlenecks.worst_on(Path::Writes).unwrap().shown;
-    assert_eq!(
-        shown.text,
-        "on a, writes wait for wal, because somebody has changed the limit syncs_per_second from no limit to 10"
-    );
-    let reset = "Reset it with `actdctl limit actor wal syncs_per_second=default --member=a`.";
-    assert_eq!(
-        shown.advice,
-        format!("{reset} Try: `actdctl limit actor wal syncs_per_second=unlimited --member=a --for=10m`")
-    );
-}
-
-#[test]
-fn the_client_behind_a_wait_is_named_also_without_free_cores() {
-    for for_core in [0.0, 0.6] {
-        let bottlenecks = run(|now| {
-            saturate(now, "apply");
-            wait_at(now, "proposals", "queue_delay");
-            starve(now, 0.0, for_core);
-            now.greedy_writer = alice();
-        });
-        let advice = &bottlenecks.worst_on(Path::Writes).unwrap().shown.advice;
-        assert_eq!(advice, "Try: `actdctl limit owner alice requests_per_second=5 --for=10m`");
-    }
+    assert_eq!(Run::new().play(8, second).problems(), []);
 }
 
 #[test]
 fn a_total_grows_by_at_most_a_second_per_second() {
-    let (bottlenecks, mut totals, start) = (run(|now| actor(now, "wal").work += 1.0), Totals::new(), Instant::now());
+    let (mut run, mut totals, start) = (Run::new(), Totals::new(), Instant::now());
+    run.play(8, |now| actor(now, "wal").work += 1.0);
     let at = |millis| start + Duration::from_millis(millis);
-    [0, 500].into_iter().for_each(|millis| bottlenecks.add_last_period(&mut totals, at(millis)));
+    [0, 500].into_iter().for_each(|millis| run.diagnosis.add_last_period(&mut totals, at(millis)));
     let wal = &totals[&Series { name: "wal".to_owned(), by: "disk".to_owned(), intended: false }];
     assert_eq!([700, 1_500, 9_000].map(|millis| wal.total(at(millis)).as_millis()), [700, 1_500, 1_500]);
 }

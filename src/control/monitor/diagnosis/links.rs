@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::measure::LONG_WAIT;
+use super::{MEMORY, waits::LONG_WAIT};
 use crate::monitor::problems::{MemberObservation, Observation};
 
 /// The usual round trip follows a longer one by so many seconds per second. So a link that has become 60 ms slower is
@@ -17,13 +17,12 @@ use crate::monitor::problems::{MemberObservation, Observation};
 const ROUND_TRIP_DRIFT: f64 = 1e-4;
 /// A lost probe counts as this round trip, in seconds.
 const LOST_PROBE: f64 = 1.0;
-const LATE_PROBE_MEMORY: Duration = Duration::from_secs(60);
 /// One slightly late probe proves nothing. Together, they must be late by so many seconds, which one lost packet is
 /// enough for.
 const LATENESS_MIN: f64 = 0.1;
 
 #[derive(Default)]
-pub(crate) struct Links(BTreeMap<u64, Link>);
+pub(super) struct Links(BTreeMap<u64, Link>);
 
 #[derive(Default)]
 pub(super) struct Link {
@@ -55,6 +54,15 @@ impl Probe {
 }
 
 impl Link {
+    /// Returns the average round trip of the late probes since the uptime `since`, and the usual one, if they show that
+    /// the link is slow.
+    pub(super) fn late_round_trip(&self, since: Duration) -> Option<(f64, f64)> {
+        let late =
+            Vec::from_iter(self.late_probes.iter().filter(|(uptime, _)| *uptime >= since).map(|(_, time)| *time));
+        let (count, sum) = (late.len() as f64, late.iter().sum::<f64>());
+        (sum - count * self.usual >= LATENESS_MIN).then(|| (sum / count, self.usual))
+    }
+
     fn add_probe(&mut self, round_trip: f64, member: &MemberObservation, now: &Observation) {
         let (old, new) = (self.last_probe, Probe::of(member, now));
         self.last_probe = new;
@@ -82,7 +90,7 @@ impl Links {
             if member.answered_probes != link.last_probe.answered {
                 link.add_probe(round_trip, member, now);
             }
-            link.late_probes.retain(|(uptime, _)| now.uptime - *uptime < LATE_PROBE_MEMORY);
+            link.late_probes.retain(|(uptime, _)| now.uptime - *uptime < MEMORY);
         }
     }
 
@@ -90,16 +98,9 @@ impl Links {
         self.0.get(&member)
     }
 
-    /// Returns the average round trip of the late probes of the last minute, if they show that the link is slow.
-    pub(crate) fn late_round_trip(&self, member: u64) -> Option<f64> {
-        let link = self.get(member)?;
-        let (count, sum) = (link.late_probes.len() as f64, link.late_probes.iter().map(|(_, time)| time).sum::<f64>());
-        (sum - count * link.usual >= LATENESS_MIN).then(|| sum / count)
-    }
-
     /// Returns the usual time of the network in a write: to the leader and back, and from there to the nearest quorum
     /// and back. This member's own distance to a quorum stands for that of the leader.
-    pub(crate) fn quorum_time(&self, now: &Observation) -> Duration {
+    pub(super) fn quorum_time(&self, now: &Observation) -> Duration {
         let usual = |id| self.get(id).map(|link| link.usual);
         let voters = Vec::from_iter(now.members.iter().filter(|member| !member.is_learner));
         let reachable = voters.iter().filter(|voter| voter.id != now.own_id && voter.is_connected);

@@ -1,32 +1,56 @@
-//! Reads the counters from which the monitor finds [bottlenecks](actd_control::monitor::bottlenecks).
+//! Reads the counters for the monitor's [diagnosis](actd_control::monitor::diagnosis).
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
-use actd_control::monitor::bottlenecks::{ActorTimes, Counters, GateTimes, LimitState, PeerLag, Waits};
+use actd_control::{
+    accounts::owners,
+    monitor::diagnosis::{
+        ActorTimes, Amounts, Breakdown, Counters, GateTimes, Kernel, LimitState, Measure, PeerLag, Waits, Work,
+        is_measured_thread,
+    },
+};
 use actd_kit::{
     actor::{
         Gate, Stats, freezes,
         knobs::Reading,
         placement::{kind_of, rpc_thread_of},
-        threads::CpuWaits,
+        threads,
         tuning::{ActorState, Setting},
     },
     metrics::AtomicHistogram,
     sim,
 };
-use actd_store::cluster::ids::hex;
+use actd_store::{apply::Task, cluster::ids::hex};
 
 use super::Node;
 
-/// The actors whose threads can be saturated, and the WAL writer.
-const MEASURED_ACTORS: [&str; 5] = ["wal", "apply", "raft", "rpc", "watch_hub"];
+/// The actors whose threads can be saturated or blocked.
+const MEASURED_ACTORS: [&str; 7] = ["wal", "apply", "raft", "rpc", "watch_hub", "reader", "store_writer"];
+
+const APPLIER_TASKS: [(Work, Task); 6] = [
+    (Work::Puts, Task::Put),
+    (Work::Transactions, Task::Txn),
+    (Work::Deletions, Task::Deletion),
+    (Work::Revocations, Task::Revocation),
+    (Work::Compaction, Task::Compaction),
+    (Work::Snapshots, Task::Snapshot),
+];
 
 fn waits(times: &AtomicHistogram, oldest: Duration) -> Waits {
     Waits { count: times.counts().total() as f64, time: times.sum().as_secs_f64(), oldest: oldest.as_secs_f64() }
 }
 
 impl Node {
-    pub(crate) fn bottleneck_counters(&self, now: Instant) -> Counters {
+    /// `all_owners` includes those that are forgotten.
+    pub(crate) fn diagnosis_counters(
+        &self,
+        owners: &[owners::Report],
+        all_owners: &owners::Totals,
+        now: Instant,
+    ) -> Counters {
         let (metrics, actors) = (self.local.metrics(), self.registry.actors());
         let gate_times = |gate: &Gate| GateTimes {
             name: gate.name(),
@@ -36,11 +60,15 @@ impl Node {
         };
         let reader = &self.local.limits().reader;
         let measured = actors.iter().filter(|actor| MEASURED_ACTORS.contains(&kind_of(actor.name)));
+        let actors = Vec::from_iter(measured.map(|actor| self.actor_times(actor, now)));
+        let read_kernel =
+            || Kernel { throttled: threads::throttled_periods(), threads: threads::read_threads(is_measured_thread) };
         Counters {
+            breakdown: self.breakdown(owners, all_owners, &actors),
             requests: metrics.stages.totals(),
             frozen: freezes::total(now).as_secs_f64(),
             slow_syncs: waits(&metrics.wal_sync_excess.with(&[]), Duration::ZERO),
-            actors: measured.map(|actor| self.actor_times(actor, now)).collect(),
+            actors,
             gates: self.registry.gates().iter().map(gate_times).collect(),
             limits: self.limit_states(now),
             peers: self.peer_lags(),
@@ -49,8 +77,41 @@ impl Node {
             disk_reads: waits(&reader.disk_times, reader.oldest_disk_read(now)),
             budgets: waits(&metrics.budget_wait.with(&[]), Duration::ZERO),
             expired_leases: metrics.lease_expiry_delays.with(&[]).counts().total() as f64,
-            cpu: (self.health().is_slow && sim::machine().is_none()).then(CpuWaits::read),
+            kernel: (self.health().needs_kernel_counters && sim::machine().is_none()).then(read_kernel),
         }
+    }
+
+    fn breakdown(&self, owners: &[owners::Report], all_owners: &owners::Totals, actors: &[ActorTimes]) -> Breakdown {
+        let costs = &self.local.view().costs;
+        let time_of = |kind| actors.iter().filter(|it| kind_of(it.name) == kind).map(|it| it.work).sum::<f64>();
+        let is_of_snapshots = |knob: &Reading| knob.setting.name == "snapshotter";
+        let snapshot_bytes = self.registry.knobs().into_iter().find(is_of_snapshots).map_or(0.0, |knob| knob.used);
+        let (entry_bytes, of_clients) = (costs.entry_bytes() as f64, all_owners.amounts());
+
+        let mut kinds = BTreeMap::from(
+            APPLIER_TASKS
+                .map(|(work, task)| (work, Amounts::of(&[(Measure::ApplyTime, costs.time(task).as_secs_f64())]))),
+        );
+        for (work, measure, amount) in [
+            (Work::Entries, Measure::Traffic, entry_bytes),
+            (Work::Snapshots, Measure::Traffic, snapshot_bytes),
+            // Downloads of snapshots are among the responses to clients.
+            (Work::Responses, Measure::Traffic, all_owners.sent_bytes - snapshot_bytes),
+            (Work::Events, Measure::ServeTime, time_of("watch_hub")),
+        ] {
+            let amounts = kinds.entry(work).or_default();
+            *amounts = amounts.plus(&Amounts::of(&[(measure, amount)]));
+        }
+        let total = Amounts::from_fn(|measure| match measure {
+            // An entry in progress counts, so that nobody else seems to cause all the work meanwhile.
+            Measure::ApplyTime => time_of("apply") - costs.time(Task::Commit).as_secs_f64(),
+            Measure::ServeTime => of_clients[measure] + time_of("watch_hub"),
+            Measure::WrittenBytes => entry_bytes,
+            Measure::Traffic => entry_bytes + all_owners.sent_bytes,
+            _ => of_clients[measure],
+        });
+        let clients = owners.iter().map(|owner| (owner.name.clone(), owner.totals.amounts())).collect();
+        Breakdown { total, kinds, clients, prefixes: self.local.accounts().prefixes.amounts() }
     }
 
     fn actor_times(&self, actor: &Stats, now: Instant) -> ActorTimes {
@@ -64,6 +125,8 @@ impl Node {
             "watch_hub" => (in_turns, of_thread),
             // The connections to the other members are a part of raft's work.
             "raft" => (of_thread, of_thread),
+            "reader" => (in_turns, self.local.limits().reader.total_read_time(now)),
+            "store_writer" => (in_turns, actor.busy_time(now)),
             _ => (in_turns, in_turns),
         };
         let oldest = Duration::from_secs_f64(snapshot.oldest_age_seconds).max(snapshot.current_turn_time);
@@ -73,7 +136,7 @@ impl Node {
             all_waits.push(Waits { oldest: lags.max().unwrap_or_default().as_secs_f64(), ..Waits::default() });
         }
         ActorTimes {
-            name: actor.name,
+            name: if kind == "store_writer" { "store-writer" } else { actor.name },
             work: work.as_secs_f64(),
             thread_work: thread_work.as_secs_f64(),
             waits: all_waits,
