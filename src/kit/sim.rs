@@ -1,8 +1,8 @@
 //! The switches and hooks for the simulation (`tests/simulation`): the [`Machine`] around a member, known bugs that the
 //! simulation must detect, and counters of rare branches.
 //!
-//! They work only in builds with debug assertions. In a release, [`machine`] returns `None`, [`has`] returns false, and
-//! [`count_branch`] does nothing.
+//! They work only in builds with debug assertions. In a release, [`machine`] returns `None`, and [`plant_bug`] and
+//! [`count_branch`] do nothing.
 
 use std::{
     cell::RefCell,
@@ -235,10 +235,27 @@ pub fn enable(bug: Bug) {
     ENABLED_BUG.get_or_init(|| bug);
 }
 
-/// Returns whether the simulation has enabled this bug.
+#[doc(hidden)]
 pub fn has(bug: Bug) -> bool {
     cfg!(debug_assertions) && ENABLED_BUG.get() == Some(&bug)
 }
+
+/// Runs a statement only if the simulation has enabled this [`Bug`]. A release never does, so skip these lines when you
+/// read the real rule.
+///
+/// `if` after the name adds a condition. With `let`, the statement replaces the value of an existing variable.
+#[macro_export]
+macro_rules! plant_bug {
+    ($bug:ident $(if $condition:expr)?, let $name:ident = $value:expr) => {
+        let $name = if $crate::sim::has($crate::sim::Bug::$bug) $(&& $condition)? { $value } else { $name };
+    };
+    ($bug:ident $(if $condition:expr)?, $statement:expr) => {
+        if $crate::sim::has($crate::sim::Bug::$bug) $(&& $condition)? {
+            $statement;
+        }
+    };
+}
+pub use plant_bug;
 
 /// Panics once if the environment variable `SIM_PANIC_IN_ACTOR` names the kind of `actor`.
 pub(crate) fn panic_if_asked(actor: &str) {

@@ -8,7 +8,7 @@ use std::{
 
 use actd_kit::{
     actor::{self, Actor, Turn, shell::Flow, timers::QUIET_INTERVAL},
-    sim::{self, Bug},
+    sim,
 };
 use actd_replica::backup::Position;
 use actd_store::apply::ViewCell;
@@ -75,6 +75,7 @@ impl Rounds {
         self.began = self.read(turn);
         self.next_tick = turn.next_tick(self.interval());
         let clock = self.wiring.host.clock_state();
+        sim::plant_bug!(BackupTrustsUncomparedClock if clock == ClockState::Unknown, let clock = ClockState::Agreed);
         if !self.check.needs_round(self.began) {
             self.end_tick(true, turn);
         } else if self.check.has_clock_jumped(self.began) {
@@ -82,11 +83,12 @@ impl Rounds {
         } else if clock == ClockState::Wrong {
             self.check.on_wrong_clock(&self.wiring.state.timeline);
             self.end_tick(false, turn);
-        } else if clock == ClockState::Unknown && !sim::has(Bug::BackupTrustsUncomparedClock) {
+        } else if clock == ClockState::Unknown {
             self.end_tick(false, turn);
-        } else if self.began.is_alone || sim::has(Bug::BackupTrustsOwnProgress) {
+        } else if self.began.is_alone {
             self.on_message(Message::RoundEnded(true), turn);
         } else {
+            sim::plant_bug!(BackupTrustsOwnProgress, return self.on_message(Message::RoundEnded(true), turn));
             turn.run(ReadRound, ROUND_TIMEOUT, Message::RoundEnded(false));
         }
     }

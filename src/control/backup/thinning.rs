@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_replica::backup::{
     ancestry::{Ancestry, Lineage},
     catalog::Object,
@@ -49,7 +49,7 @@ pub(crate) fn find_obsolete(all: &[SeriesSummary], rule: &KeepRule, now: u64) ->
     }
     // Every second from the base `limit` on stays restorable, whatever the clock says.
     let intervals = rule.every_second_for.div_ceil(rule.base_interval()) as usize;
-    let intervals = if sim::has(Bug::BackupThinnedByClock) { 0 } else { intervals };
+    sim::plant_bug!(BackupThinnedByClock, let intervals = 0);
     let Some(limit) = first_of_each_interval(&bases, rule.base_interval()).into_iter().nth_back(intervals) else {
         return all.iter().map(|_| Obsolete::default()).collect();
     };

@@ -9,10 +9,7 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::AlarmType;
-use actd_kit::{
-    actor::threads::Pacer,
-    sim::{self, Bug},
-};
+use actd_kit::{actor::threads::Pacer, sim};
 use actd_replica::backup::{
     Error, IDLE_SECONDS, Position,
     ancestry::{Ancestry, Lineage, WrongMember, link_name},
@@ -139,7 +136,8 @@ impl Uploader {
         let identity = (member.identity)();
         // The identity 0 is unknown, so it matches any other.
         let is_candidate = |series: &&SeriesId| {
-            identity == 0 || [0, identity].contains(&series.identity) || sim::has(Bug::BackupContinuesTwin)
+            sim::plant_bug!(BackupContinuesTwin, return true);
+            identity == 0 || [0, identity].contains(&series.identity)
         };
         let mut ends = member.newest_changes(same_id.iter().filter(is_candidate))?;
         let ancestry = member.target.ancestry()?;
@@ -301,9 +299,9 @@ impl Wiring {
         bases.retain(is_usable);
         // The second of a base is the one after it was taken.
         let recent = since + 1..=current_second() + self.rule.base_interval();
-        let is_good = bases.iter().any(|base| recent.contains(&base.to_second))
-            && (sim::has(Bug::BackupGapIgnored) || self.is_restorable(newest, &bases, is_usable)?);
-        Ok(if is_good {
+        let has_recent_base = bases.iter().any(|base| recent.contains(&base.to_second));
+        sim::plant_bug!(BackupGapIgnored if has_recent_base, return Ok(BaseCheck::Good));
+        Ok(if has_recent_base && self.is_restorable(newest, &bases, is_usable)? {
             BaseCheck::Good
         } else if bases.is_empty() {
             BaseCheck::NoBase
@@ -423,9 +421,8 @@ impl Wiring {
     fn check_continues(&self, newest: &Object, hash: Option<u64>, state: &StoreState) -> Result<(), &'static str> {
         let own_hash = self.row_hash(newest.to.revision).ok().flatten();
         let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;
-        if sim::has(Bug::BackupContinuesTwin) && !is_ahead {
-            Ok(())
-        } else if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
+        sim::plant_bug!(BackupContinuesTwin if !is_ahead, return Ok(()));
+        if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
             Err("the cluster's data does not continue the last series; it was restored or created again")
         } else if state.compact_revision > newest.to.revision {
             Err("the changes since the last series are compacted")
@@ -559,8 +556,8 @@ impl StoreState {
         let second = current_second();
         // The others may not have noticed a step of the clock yet, but the timeline has.
         let has_jumped = member.timeline.last_second().abs_diff(second) > ROUND_GAP_MAX.as_secs();
-        let is_second_confirmed =
-            !has_jumped && (member.clock_state)() == ClockState::Agreed || sim::has(Bug::BaseTrustsOwnClock);
+        let is_second_confirmed = !has_jumped && (member.clock_state)() == ClockState::Agreed;
+        sim::plant_bug!(BaseTrustsOwnClock, let is_second_confirmed = true);
         Ok(Self { rows, after, position, compact_revision, second, is_second_confirmed })
     }
 

@@ -13,7 +13,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 
 use super::{
     MemberObservation, Observation,
@@ -59,7 +59,8 @@ impl BrokenLink {
             let Some((since, report_age)) = self.better_since.get(&member.id).zip(member.report_age) else {
                 return false;
             };
-            now.uptime.saturating_sub(report_age) >= *since + CONFIRMATION_TIME || sim::has(Bug::HandOverOnOldReport)
+            sim::plant_bug!(HandOverOnOldReport, return true);
+            now.uptime.saturating_sub(report_age) >= *since + CONFIRMATION_TIME
         };
         candidates.find(is_confirmed)
     }

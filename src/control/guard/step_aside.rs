@@ -11,10 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd_kit::{
-    actor::Turn,
-    sim::{self, Bug},
-};
+use actd_kit::{actor::Turn, sim};
 
 use super::{Effect, Guard, Message};
 
@@ -125,7 +122,8 @@ impl StepAside {
         if age >= self.election_timeout && self.question.begin_if_due(turn.now, interval) {
             turn.run(Effect::AskMembers, ASK_TIMEOUT, Message::MembersAnswered(Vec::new()));
         }
-        let has_evidence = trouble.do_others_serve || sim::has(Bug::AsideWithoutEvidence);
+        let has_evidence = trouble.do_others_serve;
+        sim::plant_bug!(AsideWithoutEvidence, let has_evidence = true);
         let is_due = fault.is_some() && age >= self.election_timeout * 7 / 2;
         trouble.is_aside = is_enabled && has_evidence && (is_due || trouble.is_aside);
         if trouble.is_aside { Service::Aside(trouble.fault) } else { Service::Failing(trouble.fault) }

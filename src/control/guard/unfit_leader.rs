@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_replica::{peer::Obstacle, raft::ChangeCause};
 
 use super::{
@@ -65,9 +65,8 @@ impl UnfitLeader {
             self.read_step = now.snapshot_read_step;
             self.read_step_since = now.uptime;
         }
-        self.read_step.is_some()
-            && now.uptime - self.read_step_since >= READ_TIME_MAX
-            && !sim::has(Bug::LeaderAwaitsHangingSnapshot)
+        sim::plant_bug!(LeaderAwaitsHangingSnapshot, return false);
+        self.read_step.is_some() && now.uptime - self.read_step_since >= READ_TIME_MAX
     }
 }
 

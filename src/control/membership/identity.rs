@@ -9,7 +9,7 @@ use std::{
 use actd_client::admin::problems::{CLUSTER_SPLIT, TOO_FEW_PODS};
 use actd_kit::{
     actor::{Turn, timers::QUIET_INTERVAL, turn::NO_TIMEOUT},
-    sim::{self, Bug},
+    sim,
 };
 use actd_replica::peer::{MemberReport, client::Error, identity::Contact};
 use actd_store::cluster::{
@@ -45,8 +45,8 @@ impl MembershipCore {
     /// A member that has created its cluster alone asks whether the caller's cluster is the one to which it belongs.
     pub(super) fn ask_stranger(&mut self, url: String, turn: &mut Turn<Self>) {
         let may_be_wrong = self.settings.has_created_alone && self.wiring.view.load().members.has_always_had_one();
-        if may_be_wrong && !sim::has(Bug::EmptyClusterServes) && !std::mem::replace(&mut self.is_asking_stranger, true)
-        {
+        sim::plant_bug!(EmptyClusterServes, return);
+        if may_be_wrong && !std::mem::replace(&mut self.is_asking_stranger, true) {
             self.wiring.has_asked_stranger.store(true, Relaxed);
             turn.run(Effect::AskStranger(url), EFFECT_TIMEOUT, Message::StrangerAsked(None));
         }
@@ -73,7 +73,8 @@ impl MembershipCore {
         let (raft, view) = (self.wiring.raft_status.read(), self.wiring.view.load());
         // The term of a committed entry is known here only when it is applied. It is at most that of the last entry.
         let term = if view.applied_index >= raft.commit { view.applied_term } else { raft.last_term };
-        point.contains(raft.commit.max(view.applied_index), term) || sim::has(Bug::RecoveryOverridesNewerData)
+        sim::plant_bug!(RecoveryOverridesNewerData, return true);
+        point.contains(raft.commit.max(view.applied_index), term)
     }
 
     pub(super) fn report_problems_regularly(&mut self, turn: &mut Turn<Self>) {

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::apply::Link;
 
 use super::{Position, catalog::Object};
@@ -110,7 +110,8 @@ impl Lineage {
     }
 
     pub fn contains(&self, state: Position) -> bool {
-        self.0.get(&state.epoch).is_some_and(|last| state.index <= *last) || sim::has(Bug::BackupContinuesTwin)
+        sim::plant_bug!(BackupContinuesTwin, return true);
+        self.0.get(&state.epoch).is_some_and(|last| state.index <= *last)
     }
 
     /// Returns whether the state is known to belong to another history, or to a later part of this one.

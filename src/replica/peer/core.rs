@@ -34,7 +34,7 @@ use actd_client::admin::links::{LinkCause, LinkFault};
 use actd_kit::{
     actor::{Turn, turn::NO_TIMEOUT},
     go::Url,
-    sim::{self, Bug},
+    sim,
 };
 use actd_store::{
     cluster::ids::hex,
@@ -249,7 +249,8 @@ impl Peer {
     /// Reports a crash if the member's port refuses connections, and the streams that the member has dialled have
     /// closed. While those streams are open, the refusal more likely comes from a proxy or a firewall.
     fn report_if_crashed(&self) {
-        let has_open_stream = self.accepted.iter().any(Option::is_some) && !sim::has(Bug::RefusalAloneIsCrash);
+        let has_open_stream = self.accepted.iter().any(Option::is_some);
+        sim::plant_bug!(RefusalAloneIsCrash, let has_open_stream = false);
         if self.is_refused && !has_open_stream {
             self.wiring.events.on_connection_refused(self.wiring.id);
         }

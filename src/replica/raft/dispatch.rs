@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use actd_client::pb::raftpb;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::request::Error;
 
 use super::{Answer, CommittedEntry};
@@ -154,20 +154,19 @@ impl DispatchQueue {
         if !self.queue.is_empty() {
             sim::count_branch("a snapshot covers entries that wait for the applier");
         }
-        if !sim::has(Bug::EntriesAppliedTwice) {
-            // The snapshot contains the effects of the queued entries, but not the results for the callers that
-            // proposed them. So these callers get a timeout error.
-            for entry in self.queue.drain(..) {
-                if let Some(ticket) = entry.ticket {
-                    answers.push((ticket.reply, Err(Error::Timeout)));
-                }
-            }
-            self.queue_bytes = 0;
-        }
         self.pending_conf_change = None;
         self.dispatched_index = index;
         self.snapshot_index = index;
         self.is_installing = true;
+        sim::plant_bug!(EntriesAppliedTwice, return);
+        // The snapshot contains the effects of the queued entries, but not the results for the callers that proposed
+        // them. So these callers get a timeout error.
+        for entry in self.queue.drain(..) {
+            if let Some(ticket) = entry.ticket {
+                answers.push((ticket.reply, Err(Error::Timeout)));
+            }
+        }
+        self.queue_bytes = 0;
     }
 
     pub(crate) fn finish_install(&mut self, index: u64) {

@@ -3,10 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use actd_kit::{
-    memory::buffer_bytes,
-    sim::{self, Bug},
-};
+use actd_kit::{memory::buffer_bytes, sim};
 use raft::eraftpb as rs;
 
 /// Maximum number of queued messages. Further messages are dropped, which the raft protocol allows.
@@ -108,9 +105,10 @@ impl AppendedNumbers {
         }
         let sender = self.senders.entry(process_id).or_default();
         let is_new = sender.insert(number);
+        sim::plant_bug!(DuplicateAppended, return true);
         // Always accept the number 0. It comes from an older actd, which does not number its messages and never repeats
         // one to the same leader.
-        is_new || number == 0 || sim::has(Bug::DuplicateAppended)
+        is_new || number == 0
     }
 }
 

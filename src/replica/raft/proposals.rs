@@ -35,10 +35,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use actd_kit::{
-    actor::Permit,
-    sim::{self, Bug},
-};
+use actd_kit::{actor::Permit, sim};
 use actd_store::request::{Error, Ticket};
 use raft::eraftpb as rs;
 
@@ -140,9 +137,7 @@ impl Proposals {
     /// valid only while this member leads in the term in which it decided the expiry. `leader_term` is the current term
     /// if this member is the leader now, and `None` otherwise.
     pub(crate) fn reject_if_leadership_changed(&mut self, leader_term: Option<u64>, answers: &mut Vec<Answer>) {
-        if sim::has(Bug::RevocationByFormerLeader) {
-            return;
-        }
+        sim::plant_bug!(RevocationByFormerLeader, return);
         let leader_term = leader_term.unwrap_or(NOT_LEADER);
         let is_outdated = |proposal: &Proposal| match proposal.required_leader_term {
             Some(required_term) => required_term != leader_term,
@@ -331,9 +326,7 @@ impl Proposals {
     /// Queues a proposal again that was lost with its leader. Rejects it instead if a repeat could be wrong: a former
     /// leader has decided it, it changes the membership, or its caller has stopped waiting.
     fn on_lost(&mut self, mut proposal: Proposal, answers: &mut Vec<Answer>) {
-        if sim::has(Bug::RevocationRepeated) {
-            proposal.required_leader_term = None;
-        }
+        sim::plant_bug!(RevocationRepeated, proposal.required_leader_term = None);
         if proposal.required_leader_term.is_some() {
             answers.push((proposal.ticket.reply, Err(Error::NotLeader)));
         } else if proposal.is_conf_change || !proposal.ticket.reply.is_awaited() {
@@ -391,9 +384,7 @@ impl Proposals {
     }
 
     pub(crate) fn queue_forwarded(&mut self, mut message: rs::Message, bytes: usize, tick: u64) {
-        if sim::has(Bug::FormerLeaderPassesOn) {
-            message.log_term = 0;
-        }
+        sim::plant_bug!(FormerLeaderPassesOn, message.log_term = 0);
         self.forwarded.push(message, bytes, tick);
     }
 

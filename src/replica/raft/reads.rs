@@ -11,7 +11,7 @@
 
 use std::{collections::HashMap, time::Instant};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::request::ReplySender;
 use bytes::Bytes;
 use raft::eraftpb as rs;
@@ -98,9 +98,7 @@ impl PendingReads {
             round.sent_tick = tick;
             // Queued requests must not join a retry. A response to an earlier attempt also ends the round, and its read
             // index may miss writes that finished before the queued requests arrived.
-            if sim::has(Bug::ReusedReadRoundId) {
-                round.requests.append(&mut self.queued);
-            }
+            sim::plant_bug!(ReusedReadRoundId, round.requests.append(&mut self.queued));
             return Some(self.new_context());
         }
 

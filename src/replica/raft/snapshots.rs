@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use actd_client::pb::raftpb;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use raft::{Raft, eraftpb as rs};
 
 use super::log::MemLog;
@@ -42,9 +42,7 @@ impl SnapshotRequest {
 
     /// Whether raft-rs waits for the result of this request.
     pub(super) fn is_awaited(self, raft: &Raft<MemLog>) -> bool {
-        if sim::has(Bug::TransfersCancelEachOther) {
-            return true;
-        }
+        sim::plant_bug!(TransfersCancelEachOther, return true);
         let Some(progress) = raft.prs().get(self.to) else { return false };
         raft.term == self.term && progress.pending_snapshot == self.index
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use actd_client::pb::raftpb::{self, MessageType};
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 
 use super::{Append, InstallSnapshot};
 
@@ -198,7 +198,8 @@ impl LogWrites {
     /// entries must not count as durable, even if they are already synced or their write completes later.
     fn forget_entries_from(&mut self, index: u64) {
         let replaces_entries = index <= self.last_index;
-        if !replaces_entries || sim::has(Bug::DurableByIndexAlone) {
+        sim::plant_bug!(DurableByIndexAlone, return);
+        if !replaces_entries {
             return;
         }
         let last_kept = index - 1;

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use actd_client::pb::raftpb::ConfState;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::{
     cluster::Members,
     storage::{self, Bucket, Snapshot, Storage},
@@ -54,7 +54,7 @@ impl Export {
             meta.insert(key.to_vec(), value);
             true
         })?;
-        meta.retain(|key, _| !(sim::has(Bug::SnapshotLacksCompaction) && key.ends_with(b"CompactRev")));
+        sim::plant_bug!(SnapshotLacksCompaction, meta.retain(|key, _| !key.ends_with(b"CompactRev")));
         meta.insert(CONF_STATE.to_vec(), conf_state_json(&members.conf_state()).into());
         match members.storage_version() {
             Some(version) => meta.insert(STORAGE_VERSION.to_vec(), version.to_string().into()),

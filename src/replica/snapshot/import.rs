@@ -16,7 +16,7 @@
 use std::io::Read;
 
 use actd_client::pb::{etcdserverpb::AlarmMember, leasepb, raftpb::ConfState, record::KeyValue};
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::{
     auth,
     cluster::{Change, Members, Version, ids::hex},
@@ -142,7 +142,8 @@ pub fn finish_install(stores: &StoreDir, index: u64) -> Result<(), Error> {
     let name = store_name(index);
     let is_prepared = stores.path(&name).try_exists()?;
     match stores.current_name()? {
-        Some(current) if is_prepared && current != name && !sim::has(Bug::StartForgetsSnapshot) => {
+        Some(current) if is_prepared && current != name => {
+            sim::plant_bug!(StartForgetsSnapshot, return Ok(()));
             tracing::info!(store = name, "completing the installation of a snapshot");
             make_current(stores, index)
         }

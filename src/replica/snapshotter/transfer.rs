@@ -25,8 +25,7 @@ use std::{
 use actd_client::pb::raftpb::{Message, Snapshot, SnapshotMetadata};
 use actd_kit::{
     actor::{Knob, jobs, jobs::block_on, tuning::UNLIMITED},
-    disk,
-    sim::{self, Bug},
+    disk, sim,
 };
 use actd_store::{
     apply::{self, ViewCell},
@@ -491,9 +490,7 @@ pub fn install(
         core.applied_index(),
         snapshot.index
     );
-    if sim::has(Bug::InstallKeepsOldStore) {
-        return Ok(core);
-    }
+    sim::plant_bug!(InstallKeepsOldStore, return Ok(core));
     // Replace the store only after all checks have passed. From now on, rows of the old view may be missing. Reads that
     // miss a row retry with the new view.
     let old_store = current_store.replace(new_store);

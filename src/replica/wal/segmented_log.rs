@@ -31,7 +31,7 @@ use std::{
 use actd_client::pb::{etcdserverpb::Metadata, raftpb, walpb};
 use actd_kit::{
     disk::{Disk, File, OpenMode, shrink_if_deleted},
-    sim::Bug,
+    sim,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -536,7 +536,8 @@ impl Wal {
     /// Syncs the last segment. All buffered records must already be written.
     fn sync(&mut self, stats: &mut AppendStats) -> Result<()> {
         debug_assert!(self.encoder.buffer.is_empty(), "the buffer must be written before a sync");
-        if self.is_dirty && !self.options.unsafe_no_fsync && !actd_kit::sim::has(Bug::NoSync) {
+        sim::plant_bug!(NoSync, self.is_dirty = false);
+        if self.is_dirty && !self.options.unsafe_no_fsync {
             let last = self.segments.back_mut().expect("there is a last segment");
             let took = match last.file.sync() {
                 Ok(took) => took,

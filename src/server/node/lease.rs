@@ -14,10 +14,7 @@ use actd_client::pb::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use actd_kit::{
-    memory::Reservation,
-    sim::{self, Bug},
-};
+use actd_kit::{memory::Reservation, sim};
 use actd_replica::raft;
 use actd_store::{
     lease_expirer::{APPLY_TIMEOUT, Backlog, LeaseMessage, LeaseSender, RenewalAnswer, elapsed_ms_rounded_up},
@@ -185,10 +182,9 @@ impl Leases {
         revocation_wait: Duration,
     ) -> Result<RenewalOutcome, Error> {
         if !self.local.raft_status.read().is_leader {
+            sim::plant_bug!(UncheckedForwardedRenewal, return Err(request::Error::NotLeader.into()));
             // Check the permission here, because the leader does not check it for forwarded renewals.
-            if !sim::has(Bug::UncheckedForwardedRenewal) {
-                self.local.check_renewal(caller, id).await?;
-            }
+            self.local.check_renewal(caller, id).await?;
             return Err(request::Error::NotLeader.into());
         }
         // First wait until this member has applied all committed entries, because another member may already have told
@@ -256,7 +252,10 @@ impl Leases {
     async fn confirm_leadership(&self, caller: &Caller, must_read: bool) -> Result<bool, Error> {
         let status = &self.local.raft_status;
         let raft = self.local.raft_status.read();
-        let is_recent = || status.is_leadership_confirmed(Instant::now()) || sim::has(Bug::RenewalWithoutQuorum);
+        let is_recent = || {
+            sim::plant_bug!(RenewalWithoutQuorum, return true);
+            status.is_leadership_confirmed(Instant::now())
+        };
         let must_ask_quorum = raft.is_leader && !raft.is_only_member && (must_read || !is_recent());
         if !must_ask_quorum {
             return Ok(raft.is_leader);

@@ -6,10 +6,7 @@ use std::{
 };
 
 use actd_control::guard::successor;
-use actd_kit::{
-    logs::LogRateLimiter,
-    sim::{self, Bug},
-};
+use actd_kit::{logs::LogRateLimiter, sim};
 use actd_replica::raft;
 use actd_store::{
     cluster::{Refusal, ids},
@@ -85,16 +82,20 @@ impl Membership {
         Ok(())
     }
 
+    async fn check_quorum_of_others(&self) -> Result<(), Error> {
+        sim::plant_bug!(LeaveWithoutQuorum, return Ok(()));
+        let own_id = self.local.settings.member_id;
+        self.check_removal(own_id, &self.current_reports().await)?;
+        self.check_disks(|voters| voters.have_quorum_without(own_id)).await
+    }
+
     /// Checks that the others keep a quorum without this member, and makes one of them the leader.
     async fn prepare_to_leave(&self) -> Result<(), Error> {
         let settings = &self.local.settings;
         loop {
             // Without a quorum, the removal would wait in a log, and take effect when nobody expects it anymore.
             self.local.linearizable_view(&self.short_call()).await?;
-            if !sim::has(Bug::LeaveWithoutQuorum) {
-                self.check_removal(settings.member_id, &self.current_reports().await)?;
-                self.check_disks(|voters| voters.have_quorum_without(settings.member_id)).await?;
-            }
+            self.check_quorum_of_others().await?;
             if !self.local.raft_status.read().is_leader {
                 return Ok(());
             }

@@ -11,10 +11,7 @@
 //!   a new member.
 //! - **There is no quorum.** Nothing is removed, and the member reports the size at which the voters would run again.
 
-use actd_kit::{
-    logs::PerCauseLogLimiter,
-    sim::{self, Bug},
-};
+use actd_kit::{logs::PerCauseLogLimiter, sim};
 use actd_replica::discovery::kubernetes::{Pod, pod_number};
 use actd_store::cluster::{Change, Member, ids, reconfig::Voters};
 
@@ -46,7 +43,8 @@ impl Membership {
             let is_beyond_size = |member: &Member| number(member).is_some_and(|number| pod.is_beyond_size(number));
             let dead = others().into_iter().filter(|member| is_dead(member) && is_beyond_size(member));
             let voter_or_else_learner = dead.min_by_key(|member| member.is_learner);
-            let Some(dead) = voter_or_else_learner.filter(|_| !sim::has(Bug::DeadPodStays)) else {
+            sim::plant_bug!(DeadPodStays, break);
+            let Some(dead) = voter_or_else_learner else {
                 break;
             };
             let members = &local.view.load_full().members;

@@ -4,7 +4,7 @@
 use std::{fmt::Display, sync::Arc};
 
 use actd_client::pb::{etcdserverpb as pb, etcdserverpb::alarm_request::AlarmAction, raftpb};
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use bytes::Bytes;
 use prost::Message;
 
@@ -536,9 +536,7 @@ impl Applier {
 
     fn revoke_lease(&mut self, id: i64) -> Result<pb::LeaseRevokeResponse, Error> {
         let mut keys = self.leases.revoke(id, &mut self.batch).map_err(|_| Error::LeaseNotFound)?;
-        if sim::has(Bug::DifferentDeletionOrder) && self.settings.member_id.is_multiple_of(2) {
-            keys.reverse();
-        }
+        sim::plant_bug!(DifferentDeletionOrder if self.settings.member_id.is_multiple_of(2), keys.reverse());
         self.store.delete_keys(&keys, &mut self.leases);
         self.effects.lease_notices.push(LeaseNotice::Revoked { id });
         Ok(pb::LeaseRevokeResponse { header: self.response_header() })
@@ -576,9 +574,7 @@ impl Applier {
         };
         // The answer goes through raft, so that the caller gets it only when raft knows the change.
         let mut answer = entry.ticket.map(|ticket| (ticket.reply, outcome));
-        if sim::has(Bug::MemberChangeAnsweredTooEarly) {
-            self.effects.answers.extend(answer.take());
-        }
+        sim::plant_bug!(MemberChangeAnsweredTooEarly, self.effects.answers.extend(answer.take()));
         self.set_conf_changed(ConfChanged { index: entry.index, change, answer });
     }
 
@@ -590,9 +586,7 @@ impl Applier {
     /// Copies the hashes of compactions from `old_core`. Must be called when this core replaces `old_core`.
     pub(crate) fn inherit_hashes(&mut self, old_core: &Self) {
         self.store.inherit_hashes(&old_core.store);
-        if sim::has(Bug::SnapshotKeepsOldUsers) {
-            self.auth = old_core.auth.clone();
-        }
+        sim::plant_bug!(SnapshotKeepsOldUsers, self.auth = old_core.auth.clone());
     }
 
     /// Returns the answers for all callers that still wait for a compaction. Must be called when the core of a snapshot
@@ -663,19 +657,17 @@ impl Applier {
             return Ok(None);
         }
 
-        if sim::has(Bug::AppliedIndexBeforeData) && has_applied {
+        sim::plant_bug!(AppliedIndexBeforeData if has_applied, {
             let mut meta = WriteBatch::default();
             meta.put(Bucket::Meta, APPLIED_INDEX_KEY, Bytes::copy_from_slice(&self.applied_index.to_be_bytes()));
             self.storage.commit(meta)?;
             // This fails while another checkpoint runs.
             let _ = self.storage.checkpoint();
-        }
+        });
+        sim::plant_bug!(DataWithoutAppliedIndex if self.store.is_cleaning(), let has_applied = false);
         // The applied index is in the same batch as the data. Otherwise a restart could skip or repeat entries.
         if has_applied {
-            let omits_index = sim::has(Bug::DataWithoutAppliedIndex) && self.store.is_cleaning();
-            if !omits_index {
-                self.write_applied_position(&mut batch);
-            }
+            self.write_applied_position(&mut batch);
         }
         self.effects.batch = if copies_batch { Some(batch.clone()) } else { None };
         if !batch.is_empty() {
@@ -744,18 +736,18 @@ impl Applier {
 fn refusal(error: mvcc::Error, index: u64) -> Error {
     match Error::try_from(error) {
         Ok(refusal) => refusal,
-        Err(_) if sim::has(Bug::FailedReadRefusesWrite) => Error::Timeout,
-        Err(e) => cannot_apply(index, &e),
+        Err(e) => {
+            sim::plant_bug!(FailedReadRefusesWrite, return Error::Timeout);
+            cannot_apply(index, &e)
+        }
     }
 }
 
 /// Decodes the request in an entry. Ends the process if this fails, because an entry must never be skipped.
 fn decode_request(entry: &CommittedEntry) -> LoggedRequest {
-    match LoggedRequest::decode(&entry.data) {
-        Ok(logged) if sim::has(Bug::UncheckedTxnRevisions) => without_ranges(logged),
-        Ok(logged) => logged,
-        Err(e) => cannot_apply(entry.index, &e),
-    }
+    let logged = LoggedRequest::decode(&entry.data).unwrap_or_else(|e| cannot_apply(entry.index, &e));
+    sim::plant_bug!(UncheckedTxnRevisions, return without_ranges(logged));
+    logged
 }
 
 /// Ends the process, because this member cannot apply an entry that the other members apply.
@@ -769,7 +761,7 @@ fn is_physical_compaction(request: &Request) -> bool {
 }
 
 /// Removes all ranges from a transaction, so that their revisions are not checked. This simulates
-/// [`Bug::UncheckedTxnRevisions`].
+/// [`sim::Bug::UncheckedTxnRevisions`].
 fn without_ranges(mut logged: LoggedRequest) -> LoggedRequest {
     use pb::request_op::Request::RequestRange;
     if let Request::Txn(txn) = &mut logged.request {

@@ -15,7 +15,7 @@
 //!
 //! **Joining** needs a quorum of exactly one cluster. The member then gets a new id (`repair::admit`).
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use serde::{Deserialize, Serialize};
 
 use super::{Member, identity::Identity};
@@ -229,11 +229,9 @@ impl FirstStart {
             return None;
         }
         let has_own_token = |Identity { founders, .. }: &Identity| {
-            if founders.is_empty() {
-                sim::has(Bug::EmptyMemberJoinsRestore)
-            } else {
-                founders.contains(&self.token) || sim::has(Bug::OutdatedAnswerGivesOldId)
-            }
+            sim::plant_bug!(EmptyMemberJoinsRestore if founders.is_empty(), return true);
+            sim::plant_bug!(OutdatedAnswerGivesOldId, return !founders.is_empty());
+            founders.contains(&self.token)
         };
         same_id().map(|cluster| cluster.identity.clone()).find(has_own_token)
     }

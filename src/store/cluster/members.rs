@@ -7,7 +7,7 @@ use std::{
 };
 
 use actd_client::pb::{etcdserverpb, membershippb, raftpb};
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Version, ids, json, repair::Replacement};
@@ -246,10 +246,10 @@ impl Members {
             return Err(Refusal::Removed);
         }
         match change {
-            Change::AddWithLimit { learner, .. } if sim::has(Bug::OwnLearnerLimit) => {
-                self.check(&Change::Add(learner.clone()), learners_max)
+            Change::AddWithLimit { learner, learners_max: limit_in_entry } => {
+                sim::plant_bug!(OwnLearnerLimit, let limit_in_entry = &learners_max);
+                self.check(&Change::Add(learner.clone()), *limit_in_entry)
             }
-            Change::AddWithLimit { learner, learners_max } => self.check(&Change::Add(learner.clone()), *learners_max),
             Change::Add(_) if self.get(id).is_some() => Err(Refusal::Exists),
             Change::Add(member) if self.is_any_url_used(&member.peer_urls, None) => Err(Refusal::PeerUrlExists),
             Change::Add(member) if member.is_learner && self.learner_count() >= learners_max => {

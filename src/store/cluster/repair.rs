@@ -33,7 +33,7 @@
 
 use std::collections::BTreeMap;
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Member, Members, Refusal};
@@ -73,7 +73,8 @@ impl Replacement {
 /// Returns whether a member that joins with these URLs has been replaced, so that it must join as a standby.
 pub fn was_replaced<'a>(replacements: impl IntoIterator<Item = &'a Replacement>, peer_urls: &[String]) -> bool {
     let mut urls = replacements.into_iter().flat_map(|replaced| &replaced.peer_urls);
-    urls.any(|url| peer_urls.contains(url)) && !sim::has(Bug::ReturnedMemberVotes)
+    sim::plant_bug!(ReturnedMemberVotes, return false);
+    urls.any(|url| peer_urls.contains(url))
 }
 
 /// The state of a leader that has no membership change in progress.
@@ -182,7 +183,10 @@ impl Repair {
         };
         let voters = || members.iter().filter(|member| !member.is_learner);
         let live_voters = voters().filter(is_live).count();
-        let has_quorum = |live: usize, voters: usize| live > voters / 2 || sim::has(Bug::ReplacementWithoutQuorum);
+        let has_quorum = |live: usize, voters: usize| {
+            sim::plant_bug!(ReplacementWithoutQuorum, return true);
+            live > voters / 2
+        };
         let replace = |member, reason| Change::Replace(Replacement::of(member, members, reason, unix_secs));
 
         let learners = || members.iter().filter(|member| member.is_learner);

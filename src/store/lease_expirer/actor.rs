@@ -12,7 +12,7 @@ use actd_client::pb::etcdserverpb::LeaseCheckpoint;
 use actd_kit::{
     actor::{Actor, Knob, Mailbox, Turn, shell::Flow, timers::QUIET_INTERVAL},
     logs::LogRateLimiter,
-    sim::{self, Bug},
+    sim,
 };
 use futures_util::future::LocalBoxFuture;
 use tokio::sync::oneshot;
@@ -184,7 +184,8 @@ impl<H: Host> LeaseExpirerActor<H> {
         // request to clear it may have failed.
         let leases = self.host.leases();
         let view_has_checkpoint = leases.remaining_at_checkpoint(id).unwrap_or(0) > 0;
-        let clear_checkpoint = (had_checkpoint || view_has_checkpoint) && !sim::has(Bug::RenewalKeepsCheckpoint);
+        let clear_checkpoint = had_checkpoint || view_has_checkpoint;
+        sim::plant_bug!(RenewalKeepsCheckpoint, let clear_checkpoint = false);
         // A direct renewal clears no checkpoint, so it is allowed only when there is none.
         if !clear_checkpoint && let Some(deadline) = leases.deadline(id) {
             self.expirer.let_handlers_renew(id, deadline);

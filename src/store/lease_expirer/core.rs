@@ -23,7 +23,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use actd_client::pb::etcdserverpb::LeaseCheckpoint;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 
 use super::checkpoints::Checkpoints;
 use crate::lease::{Deadline, LeaseSet, LeaseSummary, secs_to_ms};
@@ -163,8 +163,8 @@ impl LeaseExpirer {
 
         // A partitioned former leader may still renew leases for two election timeouts. Count the leases' time only
         // from then on, so that no lease expires earlier than its client was promised (invariant 4).
-        let may_overlap = has_other_voters && !sim::has(Bug::ShortLeaseExtension);
-        self.overlap_end = if may_overlap { now + 2 * self.election_timeout_ms } else { 0 };
+        self.overlap_end = if has_other_voters { now + 2 * self.election_timeout_ms } else { 0 };
+        sim::plant_bug!(ShortLeaseExtension, self.overlap_end = 0);
         // As in etcd, all leases get at least one more election timeout.
         let start = self.overlap_end.max(now + self.election_timeout_ms);
 
@@ -172,8 +172,8 @@ impl LeaseExpirer {
         self.timers.reserve(leases.len());
         for LeaseSummary { id, ttl, remaining_at_checkpoint } in leases.iter() {
             let has_checkpoint = remaining_at_checkpoint > 0;
-            let uses_checkpoint = has_checkpoint && !sim::has(Bug::IgnoredLeaseCheckpoint);
-            let seconds_left = if uses_checkpoint { remaining_at_checkpoint } else { ttl };
+            let seconds_left = if has_checkpoint { remaining_at_checkpoint } else { ttl };
+            sim::plant_bug!(IgnoredLeaseCheckpoint, let seconds_left = ttl);
             deadlines.push((start + secs_to_ms(seconds_left), id));
             // The timer gets its deadline below, when the deadlines have been spread.
             self.timers.insert(id, Timer::new(0, ttl));

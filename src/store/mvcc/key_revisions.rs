@@ -11,7 +11,7 @@
 use std::{ops::Deref, sync::Arc};
 
 use actd_client::pb::record::KeyValue;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use prost::Message;
 
 use super::Revision;
@@ -434,10 +434,10 @@ impl History {
 /// watch that starts at this revision needs the tombstone. Without the tombstone, [`History::revision_in_hash`] could
 /// also return another row, so the hash would change during the clean-up.
 fn is_obsolete(row: &Row, is_newest: bool, compact_revision: i64) -> bool {
-    // Tests can simulate two bugs here. With either bug, a compaction also removes the tombstones at its own revision.
-    let remove_all_tombstones = sim::has(Bug::CompactionRemovesTombstone) || sim::has(Bug::RevisionGoesDown);
     if row.tombstone {
-        return row.revision.main != compact_revision || remove_all_tombstones;
+        sim::plant_bug!(CompactionRemovesTombstone, return true);
+        sim::plant_bug!(RevisionGoesDown, return true);
+        return row.revision.main != compact_revision;
     }
     // A read at the compact revision still returns the newest put.
     !is_newest

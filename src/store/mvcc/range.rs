@@ -9,7 +9,7 @@ use actd_client::pb::{
     },
     record::{KeyValue, RawKeyValue},
 };
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use bytes::Bytes;
 use prost::Message;
 
@@ -771,9 +771,8 @@ impl RangeCursor {
         let mut bytes = 0;
         let mut last_key = Vec::new();
         if chunk_keys_max > 0 {
-            // Tests can simulate a bug here. A list of the current keys then reads each chunk at the newest revision.
-            let has_bug = sim::has(Bug::ChunkAtNewerRevision) && self.revision == self.header_revision;
-            let revision = if has_bug { view.revision } else { self.revision };
+            let revision = self.revision;
+            sim::plant_bug!(ChunkAtNewerRevision if revision == self.header_revision, let revision = view.revision);
             view.index.visit(self.remaining_range(), revision, &mut |key, meta| {
                 bytes += if self.keys_only { key_only_bytes_max(key, &meta) } else { meta.row_bytes as usize };
                 // The first row may exceed the limit. Otherwise the cursor could never pass a large row.

@@ -16,7 +16,7 @@ use actd_client::pb::{
     etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse},
     record::{KeyValue, RawKeyValue},
 };
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use bytes::Bytes;
 
 use super::{
@@ -256,15 +256,13 @@ impl Store {
 
         // A compaction may have deleted the newest rows. Even then, the revision of the store must not go down. So it
         // is at least the compact revision.
-        let revision_min = if sim::has(Bug::RevisionGoesDown) { 1 } else { compact_revision };
-        let revision = loaded.newest_revision.max(revision_min).max(1);
-        // Tests can simulate a bug here. The resumed clean-up then goes one revision too far and deletes rows that are
-        // still needed.
-        let simulated_offset = i64::from(sim::has(Bug::ResumedCompactionLosesRows));
+        let revision = loaded.newest_revision.max(compact_revision).max(1);
+        sim::plant_bug!(RevisionGoesDown, let revision = loaded.newest_revision.max(1));
         let mut clean_up = None;
         if is_cleaning {
             sim::count_branch("compaction goes on after a restart");
-            clean_up = Some(CleanUp::new(compact_revision + simulated_offset));
+            sim::plant_bug!(ResumedCompactionLosesRows, let compact_revision = compact_revision + 1);
+            clean_up = Some(CleanUp::new(compact_revision));
         }
         Ok(Self {
             storage,
@@ -801,7 +799,8 @@ fn load_saved_index(
     // Reject an index that is older than the compact revision. The compaction may have removed tombstones that the
     // index has never seen, so deleted keys would reappear.
     let may_lack_deletions = compact_revision > state.newest_revision;
-    let matches_rows = if may_lack_deletions { sim::has(Bug::OutdatedIndexIsUsed) } else { has_newest_rows };
+    let matches_rows = has_newest_rows && !may_lack_deletions;
+    sim::plant_bug!(OutdatedIndexIsUsed, let matches_rows = has_newest_rows || may_lack_deletions);
     if !matches_rows {
         return Ok(None);
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use bytes::Bytes;
 use imbl::OrdMap;
 use prost::Message;
@@ -226,7 +226,8 @@ impl Manifests {
         }
         let is_unchanged = |piece: &Arc<Piece>| {
             let Some(old) = old.pieces.get(old.position(&piece.last_key)) else { return false };
-            Arc::ptr_eq(old, piece) || sim::has(Bug::ManifestLacksDeadRows) && Arc::ptr_eq(&old.file, &piece.file)
+            sim::plant_bug!(ManifestLacksDeadRows, return Arc::ptr_eq(&old.file, &piece.file));
+            Arc::ptr_eq(old, piece)
         };
         let pieces = new.pieces.iter().filter(|piece| is_complete || !is_unchanged(piece));
         let numbers = new.pieces.iter().map(|piece| piece.file.number).collect();

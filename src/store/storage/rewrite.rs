@@ -10,10 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use actd_kit::{
-    disk::delete_slowly,
-    sim::{self, Bug},
-};
+use actd_kit::{disk::delete_slowly, sim};
 use bytes::Bytes;
 
 use super::{
@@ -206,7 +203,8 @@ impl<F: Files> PieceStorage<F> {
         check_room(&*self.files, total_bytes)?;
         let piece_bytes = self.equal_piece_bytes(total_bytes, &stored);
         let new = manifests.write_pieces(&*self.files, &mut rows.into_iter(), piece_bytes)?;
-        let pieces = if sim::has(Bug::RewrittenPieceComesLast) { [before, after, &new] } else { [before, &new, after] };
+        let pieces = [before, &new, after];
+        sim::plant_bug!(RewrittenPieceComesLast, let pieces = [before, after, &new]);
         self.replace_pieces(manifests, pieces.concat())?;
         manifests.replaced.extend(old_files);
         Ok(())

@@ -14,7 +14,7 @@ use std::{
 use actd_client::pb::etcdserverpb::{WatchRequest, watch_request::RequestUnion};
 use actd_kit::{
     actor::{Source, stopwatch::Reason},
-    sim::{self, Bug},
+    sim,
     web::clients::Clients,
 };
 use futures_util::{
@@ -542,7 +542,8 @@ impl WatchHubActor {
     /// for the next message, because there may be none for a long time.
     fn skip_dropped_messages(&mut self) {
         let dropped_messages = self.mailbox.dropped_messages();
-        if dropped_messages == self.dropped_messages_seen || sim::has(Bug::HubIgnoresDroppedViews) {
+        sim::plant_bug!(HubIgnoresDroppedViews, return);
+        if dropped_messages == self.dropped_messages_seen {
             return;
         }
         self.dropped_messages_seen = dropped_messages;

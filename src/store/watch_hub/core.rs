@@ -13,10 +13,7 @@ use std::{
 use actd_client::pb::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
-use actd_kit::{
-    sim::{self, Bug},
-    web::clients::SMALL_BYTES,
-};
+use actd_kit::{sim, web::clients::SMALL_BYTES};
 use slab::Slab;
 
 use super::{
@@ -378,8 +375,8 @@ impl WatchHub {
         let next_revision = if start_revision == 0 { view.revision + 1 } else { start_revision };
         // Each progress report must have at least the start revision of the watcher, and at least the revision of the
         // `created` response.
-        let min_progress_revision =
-            if sim::has(Bug::EarlyProgress) { view.revision } else { start_revision.max(view.revision) };
+        let min_progress_revision = start_revision.max(view.revision);
+        sim::plant_bug!(EarlyProgress, let min_progress_revision = view.revision);
         let slot = self.insert_watcher(Watcher {
             stream: id,
             id: watch_id,
@@ -453,7 +450,8 @@ impl WatchHub {
             // The watcher must first get the events that it is loading. So only record the missed revision: `on_loaded`
             // lets the watcher fall behind afterwards.
             watcher.on_missed(missed_revision);
-        } else if !sim::has(Bug::SlowWatcherLosesEvents) {
+        } else {
+            sim::plant_bug!(SlowWatcherLosesEvents, return);
             watcher.next_revision = missed_revision;
             self.set_state(slot, State::Behind);
         }
@@ -538,12 +536,8 @@ impl WatchHub {
                     // The watcher's next revision is already higher if the watcher starts in the future, or has read
                     // ahead of the hub.
                     watcher.next_revision = watcher.next_revision.max(first_skipped);
-                    if sim::has(Bug::WatchGoesBack) {
-                        watcher.next_revision = (first_skipped - 2).max(1);
-                    }
-                    if sim::has(Bug::EarlyEvents) && watcher.state == State::Waiting {
-                        watcher.next_revision = first_skipped;
-                    }
+                    sim::plant_bug!(WatchGoesBack, watcher.next_revision = (first_skipped - 2).max(1));
+                    sim::plant_bug!(EarlyEvents if watcher.state == State::Waiting, watcher.next_revision = first_skipped);
                     if watcher.next_revision <= revision {
                         self.set_state(slot, State::Behind);
                     }
@@ -673,15 +667,13 @@ impl WatchHub {
         match found {
             Ok(Found::Events { events, last_revision, next_revision }) => {
                 watcher.next_revision = next_revision;
-                if sim::has(Bug::EventTwice) && next_revision > first_revision + 1 {
-                    watcher.next_revision -= 1;
-                }
+                sim::plant_bug!(EventTwice if next_revision > first_revision + 1, watcher.next_revision -= 1);
                 if !events.is_empty() {
                     watcher.reported_revision = last_revision;
                     // Some clients resume after the header's revision. So the header names the last revision that this
                     // step has covered, not the revision of the store.
-                    let complete_revision =
-                        if sim::has(Bug::HeaderOvertakesEvents) { view.revision } else { next_revision - 1 };
+                    let complete_revision = next_revision - 1;
+                    sim::plant_bug!(HeaderOvertakesEvents, let complete_revision = view.revision);
                     let response = Response::from(WatchResponse { events, ..Default::default() });
                     self.send_events(slot, complete_revision, response, out);
                 }

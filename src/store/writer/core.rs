@@ -8,7 +8,7 @@ use std::{
 
 use actd_kit::{
     actor::{self, Actor, Knob, Turn, placement::StopSignal, shell::Flow, turn::NO_TIMEOUT},
-    sim::{self, Bug},
+    sim,
 };
 
 use super::{
@@ -210,7 +210,8 @@ impl StoreWriterCore {
         let needed_index = wait.index.max(progress.applied_index);
         // At a stop, the WAL writer has written all entries, but raft no longer says so.
         let is_durable = self.is_stopping || needed_index <= (self.wiring.durable_commit)();
-        if is_durable || sim::has(Bug::ManifestBeforeLog) {
+        sim::plant_bug!(ManifestBeforeLog, let is_durable = true);
+        if is_durable {
             self.wait_for_log = None;
             start(Effect::FinishCheckpoint(*progress), turn);
         } else {
@@ -280,9 +281,8 @@ impl StoreWriterCore {
             return Some(Effect::BeginCheckpoint);
         }
         let mut durable = position;
-        if !sim::has(Bug::AppliedBeforeLog) {
-            durable.applied_index = position.applied_index.min((self.wiring.durable_commit)());
-        }
+        durable.applied_index = position.applied_index.min((self.wiring.durable_commit)());
+        sim::plant_bug!(AppliedBeforeLog, durable.applied_index = position.applied_index);
         if std::mem::take(&mut self.may_sync) && self.checkpoints.take_sync(durable) {
             self.step = Some(Step::SyncApplied);
             return Some(Effect::SyncApplied(durable.applied_index));

@@ -3,11 +3,7 @@
 use std::time::{Duration, Instant};
 
 use actd_client::admin::links::{LinkCause, LinkFault};
-use actd_kit::{
-    actor::Turn,
-    go::Url,
-    sim::{self, Bug},
-};
+use actd_kit::{actor::Turn, go::Url, sim};
 use actd_store::cluster::ids::hex;
 
 use super::Peer;
@@ -179,9 +175,8 @@ impl Peer {
         if dialler.kind == StreamKind::Message {
             // Forget the member's process id, because the member may restart with a new one. While the old id is known,
             // the new process would be refused as a copy.
-            if self.state.process_id.is_some() && !sim::has(Bug::ProcessIdOutlivesStream) {
-                self.state.process_id = None;
-            }
+            let old_id = self.state.process_id.take();
+            sim::plant_bug!(ProcessIdOutlivesStream, self.state.process_id = old_id);
             self.wiring.handle.hints.set_prefixes([]);
         }
         // A wrong MTU stalls a stream at its first packet of full size. A large probe shows whether that is the cause.

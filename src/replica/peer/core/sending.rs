@@ -13,7 +13,7 @@ use actd_kit::{
     actor::{Turn, stats::Refusal},
     go::Url,
     memory::buffer_bytes,
-    sim::{self, Bug},
+    sim,
 };
 use actd_store::cluster::ids::hex;
 use tokio::sync::oneshot;
@@ -176,9 +176,7 @@ impl Peer {
         let older_transfer = self.transfer.take();
         if let Some(Transfer::Running { cancel, .. }) = older_transfer {
             tracing::info!(peer = hex(self.wiring.id), "replacing a database snapshot by a newer one");
-            if sim::has(Bug::TransfersCancelEachOther) {
-                std::mem::forget(cancel);
-            }
+            sim::plant_bug!(TransfersCancelEachOther, std::mem::forget(cancel));
         }
         self.transfer = Some(Transfer::Waiting { request, message: Box::new(message) });
         // The format depends on whether the member runs actd, which only its report tells.
@@ -209,9 +207,7 @@ impl Peer {
         let is_awaited = matches!(self.transfer, Some(Transfer::Running { number: awaited, .. }) if awaited == number);
         // A newer transfer has replaced this one. Raft waits only for the result of the newer one.
         if !is_awaited {
-            if sim::has(Bug::TransfersCancelEachOther) {
-                self.wiring.events.on_snapshot_sent(request, result.is_ok());
-            }
+            sim::plant_bug!(TransfersCancelEachOther, self.wiring.events.on_snapshot_sent(request, result.is_ok()));
             return;
         }
         self.transfer = None;
@@ -235,8 +231,7 @@ impl Peer {
             return;
         }
         self.transfer = None;
-        if !sim::has(Bug::FailedTransferIsNotReported) {
-            self.wiring.events.on_snapshot_sent(request, false);
-        }
+        sim::plant_bug!(FailedTransferIsNotReported, return);
+        self.wiring.events.on_snapshot_sent(request, false);
     }
 }

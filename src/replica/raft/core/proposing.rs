@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use actd_client::pb::raftpb;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::request::{Error, log_format};
 use raft::eraftpb as rs;
 
@@ -146,7 +146,7 @@ impl Raft {
     /// Called with the term of each committed entry and snapshot. At the first commit of a new term, the pending
     /// proposals of earlier terms are repeated or rejected, or get a timeout if their outcome is unknown.
     pub(super) fn on_committed_term(&mut self, term: u64) {
-        let term = if sim::has(Bug::ProposalRepeatedTooEarly) { self.node.raft.term } else { term };
+        sim::plant_bug!(ProposalRepeatedTooEarly, let term = self.node.raft.term);
         let timeout_tick = self.ticks + self.election_ticks();
         self.proposals.on_committed_term(term, timeout_tick, &mut self.answers);
     }

@@ -1,7 +1,7 @@
 //! Turns each `Ready` of raft-rs into a log write and messages, and releases the messages that have waited for a write.
 
 use actd_client::pb::{raftpb, walpb};
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use raft::eraftpb::{self as rs, MessageType};
 
 use super::{Output, Raft};
@@ -97,9 +97,7 @@ impl Raft {
         let append = Append { number, snapshot, entries: written_entries, hard_state, must_sync };
         self.writes.start(&append, messages_after_sync, install, self.ticks);
         output.appends.push(append);
-        if sim::has(Bug::AckBeforeSync) {
-            self.on_persisted(number, output);
-        }
+        sim::plant_bug!(AckBeforeSync, self.on_persisted(number, output));
     }
 
     /// Handles a `Ready` that has nothing to write. Its `messages` may still acknowledge earlier writes.

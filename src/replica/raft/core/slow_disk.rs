@@ -43,7 +43,7 @@
 
 use std::time::{Duration, Instant};
 
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use raft::eraftpb::{self as rs, MessageType};
 
 use super::{Output, Raft};
@@ -117,9 +117,7 @@ impl Raft {
 
     /// The last entry that is durable here, whether it is committed or not.
     pub(super) fn durable_index(&self) -> u64 {
-        if sim::has(Bug::DurableByIndexAlone) {
-            return self.writes.durable_index();
-        }
+        sim::plant_bug!(DurableByIndexAlone, return self.writes.durable_index());
         // `writes` does not know yet of new entries that are still in raft-rs. These entries may replace durable ones,
         // and raft-rs has then already lowered its own index `persisted`.
         self.writes.durable_index().min(self.node.raft.raft_log.persisted)
@@ -163,7 +161,10 @@ impl Raft {
             MessageType::MsgPropose | MessageType::MsgReadIndex => true,
             // A leader whose disk stands still asks another member to take over.
             MessageType::MsgTimeoutNow => true,
-            MessageType::MsgAppendResponse => sim::has(Bug::AckLeavesWithProposals),
+            MessageType::MsgAppendResponse => {
+                sim::plant_bug!(AckLeavesWithProposals, return true);
+                false
+            }
             _ => false,
         };
         let messages = self.node.raft.msgs.extract_if(.., needs_no_sync).collect();
@@ -238,12 +239,14 @@ impl Raft {
     /// transfer fails and the disk is stuck, the leader steps down.
     pub(super) fn check_disk_of_leader(&mut self, now: Instant) {
         let log = &self.node.raft.raft_log;
-        let awaited_index = if sim::has(Bug::StepDownWithoutEvidence) { log.last_index() } else { log.committed };
+        let awaited_index = log.committed;
+        sim::plant_bug!(StepDownWithoutEvidence, let awaited_index = log.last_index());
         if self.slow_disk.queued_index == awaited_index {
             self.slow_disk.progress_tick = self.ticks;
         }
         self.observe_others();
-        let are_others_better = self.have_others_stayed_ahead() || sim::has(Bug::StepDownWithoutEvidence);
+        let are_others_better = self.have_others_stayed_ahead();
+        sim::plant_bug!(StepDownWithoutEvidence, let are_others_better = true);
 
         if !self.must_leave_for_stalled_disk(are_others_better) {
             self.slow_disk.hand_over_tick = None;

@@ -4,7 +4,7 @@
 //! the record, raft drops the entries from memory.
 
 use actd_client::pb::walpb;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 
 use super::Raft;
 use crate::raft::{convert, membership};
@@ -34,7 +34,7 @@ impl Raft {
     /// Returns the index up to which the log need not keep its entries, neither for this member nor for others.
     fn last_unneeded_index(&self, synced_index: u64) -> u64 {
         let log = self.node.store();
-        let synced_index = if sim::has(Bug::LogDroppedTooEarly) { log.applied } else { synced_index };
+        sim::plant_bug!(LogDroppedTooEarly, let synced_index = log.applied);
         // raft-rs may read the entry of a membership change until the change has taken effect, even if the store has
         // already synced it. During this time, `log.applied` is below the index of the entry.
         let synced_index = synced_index.min(log.applied);

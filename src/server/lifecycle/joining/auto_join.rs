@@ -19,7 +19,7 @@ use std::{
 
 use actd_config::Config;
 use actd_control::membership::json_file;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_replica::{
     discovery::kubernetes::{self, Pod},
     peer::{
@@ -160,7 +160,8 @@ pub(crate) async fn join_or_create(
         }
         let is_standby = config.standby || standby_file.is_some();
         let may_return = is_new_pod(config) || config.discovery_kubernetes && initial.has_member(&config.name);
-        let stays_out = file.was_removed && !may_return && !sim::has(Bug::RemovedMemberRejoins);
+        let stays_out = file.was_removed && !may_return;
+        sim::plant_bug!(RemovedMemberRejoins, let stays_out = false);
         let reason_to_only_join = match &standby_file {
             Some(_) => Some(NO_CLUSTER_OF_STANDBY.to_owned()),
             None if stays_out => Some(WAS_REMOVED.to_owned()),
@@ -236,7 +237,8 @@ async fn fill_survey(
     // A call of a cluster with another id counts only if it was meant for this address, and not for an outdated name.
     let is_own = |authority: &str| config.initial_advertise_peer_urls.iter().any(|url| url.authority() == authority);
     let calls = port.take_calls().filter(|call| call.cluster_id == survey.cluster_id || is_own(&call.authority));
-    let calls: Vec<_> = calls.filter(|_| !sim::has(Bug::CallersIgnored)).collect();
+    let calls: Vec<_> = calls.collect();
+    sim::plant_bug!(CallersIgnored, let calls = Vec::new());
     let callers = calls.iter().map(|call| (&call.peer_urls, call.cluster_id));
     let listed = survey.running().flat_map(|view| view.members.iter().map(|m| (&m.peer_urls, view.cluster_id)));
     let urls = callers.chain(listed).flat_map(|(urls, cluster_id)| urls.iter().map(move |url| (url, cluster_id)));

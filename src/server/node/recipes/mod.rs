@@ -52,7 +52,7 @@ use actd_client::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use actd_store::watch_hub;
 use bytes::Bytes;
 use prost::Message;
@@ -164,7 +164,8 @@ impl Recipes {
             }
         }
         let own_key = self.range(caller, candidate.own_key_request()).await?;
-        if own_key.kvs.is_empty() && !sim::has(Bug::LockWithoutLease) {
+        sim::plant_bug!(LockWithoutLease, return Ok(own_key.header));
+        if own_key.kvs.is_empty() {
             return Err(self.missing_key_error(candidate));
         }
         Ok(own_key.header)
@@ -187,7 +188,8 @@ impl Recipes {
         // If this member is behind, the first attempt fails and returns the current revision.
         let known = self.keys.local.view.load().kv.index.get(key, i64::MAX);
         let mut mod_revision = known.map_or(0, |meta| meta.modified.main);
-        let attempts = if sim::has(Bug::LateUnlockDeletesNewerKey) { 0 } else { GUARDED_RELEASES_MAX };
+        let attempts = GUARDED_RELEASES_MAX;
+        sim::plant_bug!(LateUnlockDeletesNewerKey, let attempts = 0);
         for _ in 0..attempts {
             let mut guarded = deletion.clone().or_else(RangeRequest { keys_only: true, ..RangeRequest::from(key) });
             guarded.compare.push(Compare::changed_at(key, mod_revision));

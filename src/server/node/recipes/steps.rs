@@ -16,7 +16,7 @@ use actd_client::pb::{
     record::KeyValue,
     v3electionpb::LeaderKey,
 };
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 use bytes::Bytes;
 
 use super::Error;
@@ -39,12 +39,9 @@ pub(super) fn compete_request(name: &[u8], lease: i64, value: Bytes) -> TxnReque
     let adopt = PutRequest { key: key.clone(), ignore_value: true, ignore_lease: true, ..Default::default() };
     let own_key = RangeRequest::from(&key);
     let oldest_key = oldest_key_request(name);
-    let mut txn =
-        TxnRequest::when([Compare::is_missing(key)]).then(create).then(own_key.clone()).then(oldest_key.clone());
-    if !sim::has(Bug::AdoptionWithoutPut) {
-        txn = txn.or_else(adopt);
-    }
-    txn.or_else(own_key).or_else(oldest_key)
+    let txn = TxnRequest::when([Compare::is_missing(key)]).then(create).then(own_key.clone()).then(oldest_key.clone());
+    sim::plant_bug!(AdoptionWithoutPut, return txn.or_else(own_key).or_else(oldest_key));
+    txn.or_else(adopt).or_else(own_key).or_else(oldest_key)
 }
 
 /// Returns the first record of each range of a transaction.
@@ -93,9 +90,7 @@ impl Candidate {
 pub(super) fn withdraw_request(name: &[u8], key: &Bytes, create_revision: i64) -> TxnRequest {
     let is_own = Compare::created_at(key, create_revision);
     let delete = DeleteRangeRequest::from(key);
-    if sim::has(Bug::CleanupDeletesAdoptedKey) {
-        return TxnRequest::when([is_own]).then(delete);
-    }
+    sim::plant_bug!(CleanupDeletesAdoptedKey, return TxnRequest::when([is_own]).then(delete));
     let is_adopted = Compare {
         key: key.clone(),
         target: CompareTarget::Version.into(),

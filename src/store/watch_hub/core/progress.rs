@@ -1,7 +1,7 @@
 //! Tells clients up to which revision they have all events: periodically, after a hint, and when they request it.
 
 use actd_client::pb::etcdserverpb::WatchResponse;
-use actd_kit::sim::{self, Bug};
+use actd_kit::sim;
 
 use super::{NO_WATCHER, Outgoing, WatchHub};
 use crate::watch_hub::{
@@ -61,7 +61,8 @@ impl WatchHub {
     pub(super) fn answer_hints(&mut self, out: &mut Vec<Outgoing>) {
         for (slot, awaited_revision) in self.hinted.take_due(self.revision) {
             let watcher = &self.watchers[slot];
-            let is_current = watcher.state == State::Live || sim::has(Bug::HintOvertakesEvents);
+            let is_current = watcher.state == State::Live;
+            sim::plant_bug!(HintOvertakesEvents, let is_current = true);
             // The notification is unnecessary if an event or an earlier report has already told the client this
             // revision.
             let is_needed = watcher.reported_revision < awaited_revision.min(self.revision);
@@ -101,7 +102,8 @@ impl WatchHub {
             self.remove_progress_request(id);
             return;
         }
-        let is_current = stream.not_current_count == 0 || sim::has(Bug::ProgressOvertakesEvents);
+        let is_current = stream.not_current_count == 0;
+        sim::plant_bug!(ProgressOvertakesEvents, let is_current = true);
         let has_room = stream.queued_bytes < self.config.stream_queue_bytes_max;
         if is_current && request_revision <= self.revision && has_room {
             self.send_progress_answer(id, self.revision, out);
