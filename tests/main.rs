@@ -9,31 +9,22 @@ mod api;
 #[cfg(feature = "all-tests")]
 mod attacks;
 mod backup;
-mod busy_lists;
 mod clients;
 mod cluster;
-mod cold_reads;
 mod config;
 #[cfg(feature = "all-tests")]
 mod differential;
 mod formats;
 mod http;
 mod interop;
-mod large_events;
-mod large_revisions;
+mod large;
 mod library;
 mod limits;
-mod long_lists;
 mod manual;
-#[cfg(feature = "all-tests")]
-mod memory_limit;
-#[cfg(feature = "all-tests")]
-mod memory_warning;
 mod monitoring;
 #[cfg(feature = "all-tests")]
 mod packages;
 mod recovery;
 mod security;
-mod stalled_lists;
 mod support;
 mod tidy;

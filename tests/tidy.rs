@@ -51,7 +51,7 @@ fn strip_comments_and_tests(text: &str) -> String {
 
 fn is_test(path: &Path) -> bool {
     let name = path.to_string_lossy();
-    ["tests", "model", "simulation", "support", "contract"].iter().any(|word| name.contains(word))
+    ["tests", "examples", "model", "simulation", "support", "contract"].iter().any(|word| name.contains(word))
 }
 
 /// Searches the code of `dirs` for `words`, except in tests and in `excluded_files`. Returns lines of the form
@@ -493,7 +493,7 @@ fn modules_after_crate(code: &str) -> Vec<String> {
 /// The manual and the documentation of the crate show the same first program, which `tests/library/recipes.rs` runs.
 #[test]
 fn the_manual_shows_the_first_steps() {
-    let program = read_file("tests/examples/first_steps.rs");
+    let program = read_file("src/client/examples/first_steps.rs");
     assert!(read_file("config/manual/clients.md").contains(&program));
     assert!(read_file("src/client/lib.rs").replace("//! ", "").replace("//!\n", "\n").contains(&program));
 }
@@ -684,6 +684,8 @@ fn the_client_does_not_depend_on_the_store_or_raft() {
         assert!(!client.contains(name), "{name} is in the client");
     }
     assert!(client.contains("tonic"));
+    let config = tree(&["--package=actd-config"]);
+    assert!(config.contains("actd-kit") && !config.contains("fjall") && !config.contains("raft"), "{config:?}");
 }
 
 #[test]

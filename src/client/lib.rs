@@ -49,7 +49,7 @@
 //! Each call except streams has a `tracing` span with the name of its method. With the feature `metrics`, these calls
 //! also update the metrics `etcd_client_calls_total` and `etcd_client_call_seconds` of the crate `metrics`.
 //!
-//! Locks, elections, transactions and service registrations are compatible with etcd's Go client. `tests/examples` has
+//! Locks, elections, transactions and service registrations are compatible with etcd's Go client. `examples` has
 //! an example program for each task.
 //!
 //! # Coming from the crate `etcd-client`

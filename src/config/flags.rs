@@ -571,7 +571,7 @@ pub static TABLE: &[Group] = &[
                  credentials come from the environment; empty means no backup"),
             flag("backup-key-file", Text(|c| &mut c.backup_key_file), "",
                 "file with a secret of at least 32 bytes that encrypts the backup; keep a copy, because a restore needs it"),
-            flag("backup-keep", Text(|c| &mut c.backup_keep), actd_replica::backup::settings::KeepRule::DEFAULT,
+            flag("backup-keep", Text(|c| &mut c.backup_keep), actd_kit::backup_options::KeepRule::DEFAULT,
                 "retention: which times can be restored; older parts of the backup are deleted"),
             flag("backup-abandoned", Text(|c| &mut c.backup_abandoned), "",
                 "newest series of a backup that you do not want to restore; with --initial-cluster-state=auto, members \

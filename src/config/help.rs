@@ -1,6 +1,6 @@
 //! The output of `--help` and `--version`.
 
-use actd_store::cluster::version::{ACTD_VERSION, ETCD_VERSION};
+use actd_kit::version::{ACTD_VERSION, ETCD_VERSION};
 
 use super::{
     ACTD_BUILD, ACTD_COMMIT,

@@ -20,10 +20,10 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 use actd_client::tls;
 use actd_kit::{
     actor::tuning::Tuning,
+    backup_options::{BackupUrl, KeepRule},
     go::{GoDuration, Url},
     memory::client_memory_max,
 };
-use actd_replica::backup::settings::{BackupUrl, KeepRule};
 pub use file::{parse_limits_file, parse_tuning};
 pub use gates::FeatureGates;
 pub use sources::{Exit, StartupAction, load};

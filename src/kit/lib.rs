@@ -8,10 +8,12 @@
 //! - [`logs`], [`metrics`], [`profile`]: how log lines, metrics and CPU profiles are written. Each crate lists its own
 //!   metrics, but those of the WAL writer are in the server's `telemetry::metrics`.
 //! - [`go`]: durations, URLs and numbers in the formats that etcd inherits from Go.
+//! - [`backup_options`]: the URL of a backup, and the rule for what it keeps.
 //! - [`random`]: random numbers for secrets and ids.
 //! - [`sim`]: switches and hooks for the simulation. They do nothing in a release.
 
 pub mod actor;
+pub mod backup_options;
 pub mod disk;
 pub mod go;
 pub mod logs;
@@ -24,5 +26,6 @@ pub mod metrics;
 pub mod profile;
 pub mod random;
 pub mod sim;
+pub mod version;
 pub mod weak_map;
 pub mod web;

@@ -1,22 +1,22 @@
 //! Tests typical uses of the client library, with actd and with a real etcd: the example programs, barriers, locks, and
 //! the isolation levels of transactions. One test also kills leaders.
 
-#[path = "../examples/bank_transfer.rs"]
+#[path = "../../src/client/examples/bank_transfer.rs"]
 mod bank_transfer;
-#[path = "../examples/config_center.rs"]
+#[path = "../../src/client/examples/config_center.rs"]
 mod config_center;
 #[allow(dead_code, reason = "its `main` connects to a fixed port")]
-#[path = "../examples/first_steps.rs"]
+#[path = "../../src/client/examples/first_steps.rs"]
 mod first_steps;
-#[path = "../examples/leader_election.rs"]
+#[path = "../../src/client/examples/leader_election.rs"]
 mod leader_election;
-#[path = "../examples/lock.rs"]
+#[path = "../../src/client/examples/lock.rs"]
 mod lock;
-#[path = "../examples/notification.rs"]
+#[path = "../../src/client/examples/notification.rs"]
 mod notification;
-#[path = "../examples/service_discovery.rs"]
+#[path = "../../src/client/examples/service_discovery.rs"]
 mod service_discovery;
-#[path = "../examples/work_queue.rs"]
+#[path = "../../src/client/examples/work_queue.rs"]
 mod work_queue;
 
 use std::{

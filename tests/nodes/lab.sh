@@ -64,7 +64,7 @@ make_images() {
 prepare() {
     export ACTD_VERSION ETCD_VERSION SOURCE_DATE_EPOCH=0
     ACTD_VERSION=$(sed -n 's/^version = "\(.*\)"/\1/p' "$repository/Cargo.toml")
-    ETCD_VERSION=$(sed -n 's/^pub const ETCD_VERSION: &str = "\(.*\)";/\1/p' "$repository/src/store/cluster/version.rs")
+    ETCD_VERSION=$(sed -n 's/^pub const ETCD_VERSION: &str = "\(.*\)";/\1/p' "$repository/src/kit/version.rs")
     tag=$ETCD_VERSION-actd$ACTD_VERSION dist=$(realpath -m "${ACTD_DIST:-$LAB/dist}")
     download_tools
     if [[ -z ${ACTD_DIST:-} ]]; then

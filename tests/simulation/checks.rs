@@ -9,12 +9,11 @@ use actd_client::{
     admin::problems::{ACTOR_PAUSED, Severity},
     pb::{raftpb::ConfChange, record::KeyValue},
 };
-use actd_kit::sim::count_branch;
+use actd_kit::{backup_options::BackupUrl, sim::count_branch};
 use actd_replica::backup::{
     Error, catalog,
     catalog::{Goal, Object, Series},
     replay::replay,
-    settings::BackupUrl,
     target::Target,
 };
 use actd_server::node::Node;

@@ -1,6 +1,7 @@
 use std::{sync::Arc, time::Duration};
 
 use actd_client::pb::record::KeyValue;
+use actd_kit::backup_options::{BackupUrl, KeepRule};
 use actd_replica::backup::{
     Error, Position,
     ancestry::Ancestry,
@@ -10,7 +11,7 @@ use actd_replica::backup::{
     record,
     record::{Mark, Record},
     replay::{Replayed, replay},
-    settings::{BackupUrl, KeepRule, ShipperState},
+    settings::ShipperState,
     target::{Target, without_credentials},
     *,
 };

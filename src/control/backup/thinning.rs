@@ -6,11 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use actd_kit::sim;
+use actd_kit::{
+    backup_options::{KeepRule, KeptBases},
+    sim,
+};
 use actd_replica::backup::{
     ancestry::{Ancestry, Lineage},
     catalog::Object,
-    settings::{KeepRule, KeptBases},
 };
 
 /// A summary of a series, because it has too many changes to list them each time.

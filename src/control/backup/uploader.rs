@@ -9,7 +9,7 @@ use std::{
 };
 
 use actd_client::pb::etcdserverpb::AlarmType;
-use actd_kit::{actor::threads::Pacer, sim};
+use actd_kit::{actor::threads::Pacer, backup_options::KeepRule, sim};
 use actd_replica::backup::{
     Error, IDLE_SECONDS, Position,
     ancestry::{Ancestry, Lineage, WrongMember, link_name},
@@ -17,7 +17,6 @@ use actd_replica::backup::{
     current_second,
     object::{Reader, Writer},
     record::Record,
-    settings::KeepRule,
     target::Target,
 };
 use actd_store::{
@@ -581,7 +580,7 @@ impl StoreState {
 
 #[cfg(test)]
 mod tests {
-    use actd_replica::backup::settings::BackupUrl;
+    use actd_kit::backup_options::BackupUrl;
     use actd_store::storage::{FjallStorage, Options};
 
     use super::*;

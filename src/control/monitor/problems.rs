@@ -15,10 +15,10 @@ pub mod failing_owners;
 pub mod failures;
 pub mod leaks;
 mod links;
-pub(crate) mod memory;
 mod observation;
 mod old_revisions;
 pub mod overload;
+pub(crate) mod raft_history;
 pub mod settings;
 pub(crate) mod silence;
 #[cfg(test)]
@@ -29,8 +29,8 @@ use std::time::Duration;
 use actd_client::admin::problems::{Details, Problem, ProblemKind, Severity};
 use actd_kit::logs::timestamp;
 pub use detector::Detector;
-use memory::{IndexHistory, LeaderChanges};
 pub use observation::{MemberObservation, MemoryObservation, Observation};
+use raft_history::{IndexHistory, LeaderChanges};
 
 /// The problems that rules have found, each kind once.
 #[derive(Clone, Debug, Default)]

@@ -16,6 +16,7 @@ use actd_cli::{
     http::{get, parse_json},
 };
 use actd_client::admin::{MemberStatus, keys::RevisionAt, limits::format_bytes};
+use actd_kit::backup_options::BackupUrl;
 use actd_replica::backup::{
     self,
     ancestry::{Ancestry, Lineage},
@@ -23,7 +24,6 @@ use actd_replica::backup::{
     current_second, format_second,
     object::{Key, Reader},
     replay::HashCheck,
-    settings::BackupUrl,
     target::Target,
 };
 use clap::Args;

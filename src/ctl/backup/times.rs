@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use actd_cli::Exit;
-use actd_kit::logs::local_time;
-use actd_replica::backup::{current_second, format_second, settings::parse_seconds};
+use actd_kit::{backup_options::parse_seconds, logs::local_time};
+use actd_replica::backup::{current_second, format_second};
 use time::{
     Date, PrimitiveDateTime, Time, UtcOffset, format_description::well_known::Rfc3339, macros::format_description,
 };

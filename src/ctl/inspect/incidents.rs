@@ -7,8 +7,8 @@ use actd_client::admin::{
     incidents::{Incident, Story, Witness},
     problems::Severity,
 };
-use actd_kit::go::GoDuration;
-use actd_replica::backup::{format_second, settings::parse_seconds};
+use actd_kit::{backup_options::parse_seconds, go::GoDuration};
+use actd_replica::backup::format_second;
 use futures_util::future::join_all;
 
 use crate::{admin::parse_answer, connect::Call};

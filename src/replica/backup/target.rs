@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use actd_kit::{logs::secrets::hide_in_urls, sim};
+use actd_kit::{backup_options::BackupUrl, logs::secrets::hide_in_urls, sim};
 use bytes::{Bytes, BytesMut};
 use futures_util::TryStreamExt;
 use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt, local::LocalFileSystem, path::Path};
@@ -23,7 +23,6 @@ use super::{
     current_second,
     object::Key,
 };
-use crate::backup::settings::BackupUrl;
 
 /// Larger objects are uploaded in parts of this size. S3 allows 10,000 parts, so a base can have 160 GiB.
 const PART_BYTES: usize = 16 << 20;

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use actd_control::monitor::incidents::{Account, Answer, Log, tell};
-use actd_kit::{actor::timers::unix_time, go::GoDuration, logs::secrets, web::Response};
-use actd_replica::{backup::settings::parse_seconds, peer::client};
+use actd_kit::{actor::timers::unix_time, backup_options::parse_seconds, go::GoDuration, logs::secrets, web::Response};
+use actd_replica::peer::client;
 use actd_store::cluster::{Member, ids::hex};
 use futures_util::future::join_all;
 use http::{Request, StatusCode};

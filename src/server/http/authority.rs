@@ -383,7 +383,7 @@ mod tests {
     use super::*;
     use crate::{
         connection::Connection,
-        http::{http_socket::HttpSocket, pings::PingLimiter},
+        http::{frame_inspector::FrameInspector, http_socket::HttpSocket},
     };
 
     /// `http://127.0.0.1:2379` in the Huffman code, as Go sends it.
@@ -573,7 +573,7 @@ mod tests {
             async { Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new())) }
         });
         let connection = Connection::new(actd_kit::web::clients::Client::unlimited(), ());
-        let io = TokioIo::new(HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection, u32::MAX));
+        let io = TokioIo::new(HttpSocket::new(socket, FrameInspector::new(Duration::ZERO), connection, u32::MAX));
         tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(io, service));
 
         client.write_all(&[PREFACE, &SETTINGS].concat()).await.unwrap();

@@ -30,7 +30,7 @@ use tokio::{
 use super::{
     authority::AuthorityFilter,
     data_frames,
-    pings::PingLimiter,
+    frame_inspector::FrameInspector,
     runtime::CONNECTION_WINDOW_BYTES,
     settings_frames::{self, SettingsLimiter},
 };
@@ -59,7 +59,7 @@ fn count_towards_yield(cx: &mut Context<'_>, bytes: usize) {
 pub(crate) struct HttpSocket<S> {
     socket: S,
     authority_filter: AuthorityFilter,
-    pings: PingLimiter,
+    inspector: FrameInspector,
     settings: SettingsLimiter,
     backlog: Backlog,
     /// Runs while the streams are limited, because all calls may wait in the client.
@@ -81,12 +81,12 @@ pub(crate) struct HttpSocket<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
-    pub(crate) fn new(socket: S, pings: PingLimiter, connection: Connection, streams_max: u32) -> Self {
+    pub(crate) fn new(socket: S, inspector: FrameInspector, connection: Connection, streams_max: u32) -> Self {
         let memory = connection.client().hold(0);
         Self {
             socket,
             authority_filter: AuthorityFilter::default(),
-            pings,
+            inspector,
             settings: SettingsLimiter::new(settings_frames::INTERVAL),
             backlog: Backlog::new(Instant::now(), streams_max),
             period_timer: None,
@@ -103,7 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
 
     /// Whether the client has begun the connection with the preface of HTTP/2.
     pub(crate) fn is_http2(&self) -> bool {
-        self.pings.is_http2()
+        self.inspector.is_http2()
     }
 
     /// Returns when the client has sent the calls that are read now.
@@ -118,14 +118,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         let has_waits = client.has_waited();
         self.backlog.begin_turn(has_waits);
         if now >= self.backlog.period_end() {
-            self.backlog.end_period(now, client.sample_load(), self.pings.open_calls() as u32);
+            self.backlog.end_period(now, client.sample_load(), self.inspector.open_calls() as u32);
             let timer = || Box::pin(tokio::time::sleep_until(self.backlog.period_end().into()));
             self.period_timer = self.backlog.is_limited().then(timer);
         }
         if self.period_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
             cx.waker().wake_by_ref();
         }
-        self.pings.has_settings.then(|| self.backlog.next_settings(now, has_waits)).flatten()
+        self.inspector.has_settings.then(|| self.backlog.next_settings(now, has_waits)).flatten()
     }
 
     pub(crate) fn limits_streams(&self) -> bool {
@@ -161,7 +161,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
             return;
         }
         let received = &buf.filled()[start..];
-        let Some(end) = self.pings.find_settings(received).find(|_| !self.settings.admit()) else { return };
+        let Some(end) = self.inspector.find_settings(received).find(|_| !self.settings.admit()) else { return };
         self.settings.delay(&received[end..]);
         buf.set_filled(start + end);
     }
@@ -173,12 +173,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         if received > 0 {
             client.on_received();
         }
-        if self.pings.is_http2() {
-            client.set_calls(self.pings.open_calls());
+        if self.inspector.is_http2() {
+            client.set_calls(self.inspector.open_calls());
         }
         let calls = client.calls();
         let mut bytes = calls * CALL_BYTES;
-        if !self.pings.is_http2() {
+        if !self.inspector.is_http2() {
             let is_receiving_head = calls == 0 && received > 0;
             self.unparsed_bytes = if is_receiving_head { self.unparsed_bytes + received } else { 0 };
             self.longest_head = self.longest_head.max(self.unparsed_bytes).min(HEAD_BYTES_MAX);
@@ -187,12 +187,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
         } else {
             // A client can send a whole window to handlers that do not read, for example while their responses are
             // unread.
-            let difference = self.pings.request_bytes.saturating_sub(self.connection.read_bytes().load(Relaxed));
+            let difference = self.inspector.request_bytes.saturating_sub(self.connection.read_bytes().load(Relaxed));
             // The difference is too high between the end of a handler and the last frame of its response. But only new
             // bytes can add to the unread ones.
             self.unread_bytes = difference.min(self.unread_bytes + received).min(CONNECTION_WINDOW_BYTES as usize);
             bytes += self.unread_bytes;
-            if self.pings.has_partial_headers {
+            if self.inspector.has_partial_headers {
                 bytes += PARTIAL_HEADERS_BYTES;
             }
         }
@@ -220,7 +220,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> HttpSocket<S> {
     /// Stops reading, and sends a GOAWAY frame if the socket accepts it at once.
     fn close(&mut self, cx: &mut Context<'_>) {
         self.is_closed = true;
-        if let Some(frame) = self.pings.goaway_frame() {
+        if let Some(frame) = self.inspector.goaway_frame() {
             let _ = Pin::new(&mut self.socket).poll_write(cx, &frame);
         }
     }
@@ -247,19 +247,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HttpSocket<S> {
         }
         self.limit_settings(buf, filled_before);
         let received = buf.filled().len() - filled_before;
-        let calls_before = self.pings.begun_calls;
+        let calls_before = self.inspector.begun_calls;
         let acknowledged =
-            self.pings.hide_acknowledgements(&mut buf.filled_mut()[filled_before..], self.backlog.unacknowledged());
-        if let Some(offset) = self.pings.first_frame_start(&buf.filled()[filled_before..]) {
+            self.inspector.hide_acknowledgements(&mut buf.filled_mut()[filled_before..], self.backlog.unacknowledged());
+        if let Some(offset) = self.inspector.first_frame_start(&buf.filled()[filled_before..]) {
             let start = filled_before + offset;
             let length = data_frames::join(&mut buf.filled_mut()[start..]);
             buf.set_filled(start + length);
         }
-        if !self.pings.inspect_received(&buf.filled()[filled_before..], Instant::now) {
+        if !self.inspector.inspect_received(&buf.filled()[filled_before..], Instant::now) {
             buf.set_filled(filled_before);
             self.close(cx);
         }
-        let calls = self.pings.begun_calls - calls_before;
+        let calls = self.inspector.begun_calls - calls_before;
         self.backlog.on_read(received, calls, Instant::now);
         self.backlog.on_acknowledged(acknowledged);
         self.count_memory(received);
@@ -280,7 +280,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for HttpSocket<S> {
             self.backlog.on_no_backlog();
         }
         let written = ready!(polled)?;
-        self.pings.inspect_sent(&buf[..written]);
+        self.inspector.inspect_sent(&buf[..written]);
         self.connection.client().on_sent(written);
         self.count_memory(0);
         count_towards_yield(cx, written);

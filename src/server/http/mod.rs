@@ -13,10 +13,10 @@
 mod allow_lists;
 mod authority;
 mod data_frames;
+mod frame_inspector;
 mod frames;
 mod http_socket;
 pub(crate) mod listener;
-mod pings;
 pub(crate) mod runtime;
 mod settings_frames;
 mod step_aside;

@@ -45,7 +45,9 @@ use hyper_util::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::{Code, body::Body};
 
-use super::{HttpState, http_socket::HttpSocket, pings::PingLimiter, step_aside, write_buffer::BufferedSocket};
+use super::{
+    HttpState, frame_inspector::FrameInspector, http_socket::HttpSocket, step_aside, write_buffer::BufferedSocket,
+};
 use crate::{
     admin::metrics,
     api::{Arrival, Handler, Routes, Sent},
@@ -517,8 +519,8 @@ where
         builder.http2().keep_alive_interval(interval).keep_alive_timeout(timeout);
     }
     let client = connection.client().clone();
-    let pings = PingLimiter::new(limits.min_ping_interval);
-    let http_socket = HttpSocket::new(socket, pings, connection.clone(), limits.max_concurrent_streams);
+    let inspector = FrameInspector::new(limits.min_ping_interval);
+    let http_socket = HttpSocket::new(socket, inspector, connection.clone(), limits.max_concurrent_streams);
     let buffered_socket = BufferedSocket::new(http_socket, endpoints == ServedEndpoints::Grpc);
     let request_socket = buffered_socket.clone();
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {

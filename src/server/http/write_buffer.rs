@@ -23,8 +23,8 @@ use actd_kit::web::clients::Client;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
+    frame_inspector::{FrameInspector, stream_limit_frame},
     http_socket::HttpSocket,
-    pings::{PingLimiter, stream_limit_frame},
 };
 use crate::connection::Connection;
 
@@ -67,7 +67,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BufferedSocket<S> {
     /// Puts a socket behind all filters of a client's connection, for tests that run without a server.
     pub fn with_all_filters(socket: S, client: Client) -> Self {
         let connection = Connection::new(client, ());
-        let socket = Self::new(HttpSocket::new(socket, PingLimiter::new(Duration::ZERO), connection, u32::MAX), false);
+        let socket =
+            Self::new(HttpSocket::new(socket, FrameInspector::new(Duration::ZERO), connection, u32::MAX), false);
         socket.release();
         socket
     }

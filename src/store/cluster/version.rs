@@ -2,11 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-/// The etcd version that this server is compatible with and reports to clients.
-pub const ETCD_VERSION: &str = "3.7.5";
-
-/// The release of actd.
-pub const ACTD_VERSION: &str = env!("CARGO_PKG_VERSION");
+pub use actd_kit::version::{ACTD_VERSION, ETCD_VERSION};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {

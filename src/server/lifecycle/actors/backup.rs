@@ -22,14 +22,12 @@ use actd_control::backup::{
     uploader,
     uploader::Uploader,
 };
-use actd_kit::actor::{Environment, Mailbox, Worker, jobs, placement::ActorThreads, threads, timers::unix_time};
+use actd_kit::{
+    actor::{Environment, Mailbox, Worker, jobs, placement::ActorThreads, threads, timers::unix_time},
+    backup_options::KeepRule,
+};
 use actd_replica::{
-    backup::{
-        Error,
-        object::Key,
-        settings::{BackupSettings, KeepRule},
-        target::Target,
-    },
+    backup::{Error, object::Key, settings::BackupSettings, target::Target},
     peer::dial::run_on,
 };
 use actd_store::{apply::View, cluster::Member, storage::layout::RESTORE_DIR};

@@ -22,7 +22,7 @@ use tonic::{Streaming, transport::Endpoint};
 
 use crate::{
     http::proxy::Proxy,
-    long_lists::{gate_metric, get_all, key, put_keys, read_range, start_range, value},
+    large::long_lists::{gate_metric, get_all, key, put_keys, read_range, start_range, value},
     support::{run_successfully, start},
 };
 

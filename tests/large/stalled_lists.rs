@@ -15,7 +15,7 @@ use prost::Message;
 use tonic::Request;
 
 use crate::{
-    long_lists::start_range,
+    large::long_lists::start_range,
     recovery::space::store_mib,
     support::{enable_auth, run_successfully, start},
 };

@@ -1,11 +1,11 @@
-//! Detects clients that ping too often, by gRPC's rules for servers. Also counts the calls in progress, and their
-//! bytes.
+//! Reads the headers of a connection's HTTP/2 frames, for what the library does not report. It counts the calls in
+//! progress and their bytes, and detects clients that ping too often, by gRPC's rules for servers.
 //!
 //! A ping is early if the time since the previous ping is shorter than the minimum interval. While no call is open, the
 //! minimum interval is two hours. The third early ping closes the connection. A response resets the number of early
-//! pings. The HTTP/2 library does not report pings, so this module parses the frame headers in both directions.
+//! pings.
 //!
-//! Neither can the library change its settings later. So this module also has the SETTINGS frames of
+//! The library cannot change its settings later. So this module also has the SETTINGS frames of
 //! [`crate::admission::backlog`], and hides their acknowledgements from the library.
 
 use std::{
@@ -27,8 +27,8 @@ const EARLY_PINGS_MAX: u32 = 2;
 /// Minimum interval between pings while no call is open.
 const IDLE_PING_INTERVAL_MIN: Duration = Duration::from_secs(2 * 3600);
 
-/// Checks the pings on one connection. The module's comment describes the rules.
-pub(crate) struct PingLimiter {
+/// Follows the frames of one connection, in both directions.
+pub(crate) struct FrameInspector {
     min_interval: Duration,
     /// Number of bytes of the HTTP/2 preface that have not arrived. `None` if the connection uses another protocol.
     preface_left: Option<usize>,
@@ -51,7 +51,7 @@ pub(crate) struct PingLimiter {
     pub has_partial_headers: bool,
 }
 
-impl PingLimiter {
+impl FrameInspector {
     pub(crate) fn new(min_interval: Duration) -> Self {
         Self {
             min_interval,
@@ -232,12 +232,12 @@ mod tests {
         bytes
     }
 
-    /// A client whose frames pass through a [`PingLimiter`], and the current time of the test.
-    struct Client(PingLimiter, Instant);
+    /// A client whose frames pass through a [`FrameInspector`], and the current time of the test.
+    struct Client(FrameInspector, Instant);
 
     impl Client {
         fn new() -> Self {
-            let mut client = Self(PingLimiter::new(MIN_INTERVAL), Instant::now());
+            let mut client = Self(FrameInspector::new(MIN_INTERVAL), Instant::now());
             assert!(client.sends(&[PREFACE.to_vec(), frame(4, 0, 0, 18)].concat()));
             client
         }
@@ -263,7 +263,7 @@ mod tests {
     fn the_first_frame_is_found_wherever_a_read_ends() {
         let first = frame(DATA, 0, 1, 20);
         let bytes = [first.clone(), frame(DATA, 0, 1, 3)].concat();
-        assert_eq!(PingLimiter::new(MIN_INTERVAL).first_frame_start(&bytes), None, "the protocol is not known yet");
+        assert_eq!(FrameInspector::new(MIN_INTERVAL).first_frame_start(&bytes), None, "the protocol is not known yet");
         assert_eq!(Client::new().0.first_frame_start(&bytes), Some(0));
         for end in 1..=first.len() {
             let mut client = Client::new();
@@ -345,20 +345,20 @@ mod tests {
 
     #[test]
     fn pings_are_checked_only_on_http2_connections() {
-        let mut pings = PingLimiter::new(MIN_INTERVAL);
+        let mut inspector = FrameInspector::new(MIN_INTERVAL);
         let ping = frame(PING, 0, 0, 8);
-        assert!(pings.inspect_received(b"PRI /health HTTP/1.1\r\n\r\n", Instant::now));
-        assert!((0..10).all(|_| pings.inspect_received(&ping, Instant::now)));
+        assert!(inspector.inspect_received(b"PRI /health HTTP/1.1\r\n\r\n", Instant::now));
+        assert!((0..10).all(|_| inspector.inspect_received(&ping, Instant::now)));
     }
 
     #[test]
     fn goaway_is_sent_between_frames() {
-        let mut pings = PingLimiter::new(MIN_INTERVAL);
+        let mut inspector = FrameInspector::new(MIN_INTERVAL);
         let response = frame(DATA, 0, 1, 100);
-        pings.inspect_sent(&response[..50]);
-        assert_eq!(pings.goaway_frame(), None);
-        pings.inspect_sent(&response[50..]);
-        let goaway_frame = pings.goaway_frame().expect("between two frames");
+        inspector.inspect_sent(&response[..50]);
+        assert_eq!(inspector.goaway_frame(), None);
+        inspector.inspect_sent(&response[50..]);
+        let goaway_frame = inspector.goaway_frame().expect("between two frames");
         let mut frames = StreamParser::default();
         let mut rest = goaway_frame.as_slice();
         assert_eq!(frames.next(&mut rest).map(|head| (head.kind, head.stream)), Some((GOAWAY, 0)));

@@ -18,7 +18,7 @@ use common::{
 use futures_util::future::join_all;
 use tonic::Code;
 
-use crate::{
+use super::{
     large_revisions::{key, put_keys, watch},
     long_lists::{read_range, start_range},
 };
