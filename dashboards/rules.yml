@@ -111,7 +111,7 @@ groups:
           description: Locks of dead clients are held so much longer. Run `actdctl doctor`.
 
   # The problems that members find themselves, with the texts of `actdctl doctor`.
-  # The rest is generated: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current
+  # The rest is generated: cargo update-pages
 
   - name: problems
     rules:

@@ -35,7 +35,7 @@ fn backup_flags(server: &Server) -> String {
 }
 
 #[test]
-#[ignore = "only for a new release"]
+#[ignore = "slow"]
 fn write_the_fixture_of_this_release() {
     let path = archive(actd_store::cluster::version::ACTD_VERSION);
     if std::env::var_os("WRITE_FIXTURE").is_none() {

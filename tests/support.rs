@@ -118,7 +118,7 @@ macro_rules! with_actd_and_etcd {
             }
 
             #[tokio::test($($($runtime)*)?)]
-            #[ignore = "needs etcd"]
+            #[ignore = "needs root or other programs"]
             async fn with_etcd() {
                 super::$test(&common::tool("etcd")).await;
             }

@@ -581,6 +581,18 @@ fn to_do_comments_are_forbidden_and_unwraps_are_allowed_only_in_tests() {
     }
 }
 
+/// The scripts in `.ci` select tests by these reasons, so a test with another one would never run.
+#[test]
+fn each_ignored_test_is_in_a_tier() {
+    let readme = read_file("tests/README.md");
+    for (path, text) in read_sources("tests").into_iter().filter(|(path, _)| !path.starts_with("tests/simulation")) {
+        for attribute in text.lines().map(str::trim).filter(|line| line.starts_with("#[ignore")) {
+            let reason = attribute.split('"').nth(1).unwrap_or("no reason");
+            assert!(readme.contains(&format!("\n| `\"{reason}\"` |")), "{}: {reason} is no tier", path.display());
+        }
+    }
+}
+
 /// A field with the name `message` would replace the text of its log line.
 #[test]
 fn no_log_line_has_a_field_with_the_name_message() {

@@ -462,7 +462,7 @@ async fn record_responses(server: &Server) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn responses_are_those_of_etcd() {
     let etcd = common::tool("etcd");
     let (ours, reference) = (start(), Server::start(&etcd, &[]));
@@ -518,7 +518,7 @@ impl Drop for Etcdctl {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcdctl_and_the_services_share_locks_and_elections() {
     let program = common::tool("etcdctl");
     let server = start();

@@ -304,7 +304,7 @@ fn without_volatile_parts(reply: &Reply) -> Reply {
 const REQUESTS: u64 = 8_000;
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn random_requests_get_the_responses_of_etcd() {
     let etcd = common::tool("etcd");
     let seed = env::var("DIFF_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
@@ -397,7 +397,7 @@ fn value_or_error_code(response: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs root or other programs"]
 fn a_lock_belongs_to_the_first_client_and_expires() {
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/locks/job", server.client_port);
@@ -420,7 +420,7 @@ fn a_lock_belongs_to_the_first_client_and_expires() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs root or other programs"]
 fn a_queue_keeps_the_order_of_its_requests() {
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/queue", server.client_port);
@@ -440,7 +440,7 @@ fn a_queue_keeps_the_order_of_its_requests() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs root or other programs"]
 fn a_service_disappears_when_its_directory_expires() {
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/services/web", server.client_port);
@@ -483,7 +483,7 @@ fn collect_changes(ports: [u16; 3], begin: u64, last: &str) -> Vec<(u64, String)
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs root or other programs"]
 fn waiting_clients_see_each_change_once_when_leaders_are_killed() {
     let program = common::server_under_test();
     let mut members = common::start_cluster(&program, 3);
@@ -614,7 +614,7 @@ fn a_new_member_without_support_for_v2_keys_gets_no_data() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn v2_writes_are_refused_if_a_member_is_etcd() {
     let etcd = common::tool("etcd");
     let program = common::server_under_test();
@@ -682,7 +682,7 @@ fn v2_keys_survive_a_restart_and_are_part_of_backups() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs root or other programs"]
 fn v2_requests_need_a_root_user_while_authentication_is_enabled() {
     let server = start_actd(&[]);
     let url = format!("http://127.0.0.1:{}/v2/keys/a", server.client_port);
@@ -703,7 +703,7 @@ fn v2_requests_need_a_root_user_while_authentication_is_enabled() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_directory_is_listed_only_if_it_fits_into_the_memory_limit() {
     let mut server = Server::prepare_in(&env::temp_dir(), common::actd(), &[V2_FLAG]);
     let _limit = MemoryLimit::prepare(&mut server, 256);

@@ -465,7 +465,7 @@ fn a_client_that_resumes_from_the_header_gets_all_old_events() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn the_proxy_of_etcd_delivers_all_old_events() {
     let server = start(&[]);
     let [port] = common::free_ports();

@@ -90,7 +90,7 @@ async fn overload(server: &Server, has_ended: impl Fn() -> bool) -> Results {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs an idle machine"]
 fn transactions_go_on_and_a_quiet_client_has_no_failure() {
     let _alone = wait_until_alone();
     let seconds = std::env::var("OVERLOAD_SECONDS").map_or(7, |text| text.parse().expect("a number"));

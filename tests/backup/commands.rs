@@ -125,7 +125,7 @@ fn restored_members_keep_logins_and_can_raise_their_revision() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcd_starts_on_a_restored_directory() {
     let etcd = common::tool("etcd");
     // The cluster comes from this etcd, so it still has a version that this etcd can read.

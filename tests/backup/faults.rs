@@ -197,7 +197,7 @@ fn an_encrypted_backup_needs_its_key() {
 
 #[cfg(feature = "cloud")]
 #[test]
-#[ignore = "needs minio"]
+#[ignore = "needs root or other programs"]
 fn wrong_credentials_are_reported_but_not_shown() {
     let (place, _minio) = s3::start();
     let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);

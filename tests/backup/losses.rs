@@ -133,7 +133,7 @@ fn a_directory_restores_a_lost_cluster() {
 
 #[cfg(feature = "cloud")]
 #[test]
-#[ignore = "needs minio"]
+#[ignore = "needs root or other programs"]
 fn a_bucket_restores_a_lost_cluster() {
     let (mut place, _minio) = s3::start();
     place.encrypt_with("k");

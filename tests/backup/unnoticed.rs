@@ -59,7 +59,7 @@ fn verify_goes_on_after_a_series_with_an_older_key() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn no_member_starts_on_a_directory_whose_restore_was_interrupted() {
     let strace = common::tool("strace");
     let place = Place::directory();

@@ -54,7 +54,7 @@ fn build_dir(name: &str) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcdctl_prints_the_same_as_with_etcd() {
     let (script, actual) = run_etcdctl_script("");
     if env::var_os("UPDATE_EXPECTED").is_some() {
@@ -65,7 +65,7 @@ fn etcdctl_prints_the_same_as_with_etcd() {
 
 /// etcdctl 3.4 sends the endpoint URL as the `:authority` of some requests, and the server must accept it.
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcdctl_prints_the_same_with_a_url_as_endpoint() {
     let (script, actual) = run_etcdctl_script("http://");
     assert_same_lines(&script.replace("http://", ""), &actual.replace("http://", ""));
@@ -102,7 +102,7 @@ fn assert_same_lines(script: &str, actual: &str) {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcdctl_check_perf_reports_no_errors() {
     let etcdctl = common::tool("etcdctl");
     let server = start_server();
@@ -349,7 +349,7 @@ fn each_report_of_a_benchmark_has_its_own_plot() {
 }
 
 #[test]
-#[ignore = "needs node"]
+#[ignore = "needs root or other programs"]
 fn node_client_etcd3_works() {
     let (node, npm) = (common::tool("node"), common::tool("npm"));
     let files = ["package.json", "package-lock.json", "script.mjs"];
@@ -364,14 +364,14 @@ fn node_client_etcd3_works() {
 }
 
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs root or other programs"]
 fn python_client_etcd3gw_works() {
     check_client(|| python_script("python"));
 }
 
 /// gRPC's C core, which the clients for Python, C++, Ruby and PHP use, sends its target as the `:authority`.
 #[test]
-#[ignore = "needs python3"]
+#[ignore = "needs root or other programs"]
 fn grpcio_works_with_every_form_of_target() {
     let mut server = Server::prepare_in(&env::temp_dir(), &common::server_under_test(), &[]);
     let socket = server.dir().join("client.sock").display().to_string();
@@ -443,7 +443,7 @@ async fn increase_in_transaction(client: &Client) -> Result<(), Error> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs go"]
+#[ignore = "needs root or other programs"]
 async fn the_go_client_and_ours_share_locks_and_elections() {
     const TURNS: usize = 100;
     let mut build = Command::new(common::tool("go"));

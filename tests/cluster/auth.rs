@@ -176,7 +176,7 @@ async fn read_auth_rows(member: &Member, replace_hashes: bool) -> BTreeMap<(Vec<
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn actd_and_etcd_members_share_users_roles_and_tokens() {
     let etcd = common::tool("etcd");
     let ours = common::server_under_test();

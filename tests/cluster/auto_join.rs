@@ -148,7 +148,7 @@ fn a_cluster_grows_to_five_members_and_shrinks_to_one_without_a_failed_write() {
 
 /// The leader hands over while its successor has not applied the removal of the first member yet.
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn members_leave_one_after_the_other_although_the_last_one_applies_slowly() {
     let strace = common::tool("strace");
     run(|| async {
@@ -336,7 +336,7 @@ fn members_without_certificates_join_as_root() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn a_member_joins_etcd_as_root() {
     run(|| async {
         let etcd = Server::start(&common::tool("etcd"), &[]);

@@ -181,7 +181,7 @@ fn force_new_cluster_removes_all_other_members() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn a_joining_member_gets_its_ids_from_the_running_cluster() {
     // Reference: files.md 9.1, limits.md 17
     let etcd = common::tool("etcd");
@@ -259,7 +259,7 @@ fn a_member_that_lost_its_data_does_not_start() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn the_peer_client_understands_the_responses_of_etcd() {
     // Reference: files.md 7.6, http.md 4.3
     let etcd = common::tool("etcd");
@@ -589,7 +589,7 @@ fn members_find_each_other_through_a_discovery_service() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn members_find_each_other_through_etcd_as_discovery_service() {
     let etcd = common::tool("etcd");
     check_start_through_discovery(Server::start(&etcd, &[]));
@@ -679,7 +679,7 @@ fn configure_discovery_with_password(service: &Server) {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn members_can_authenticate_to_the_discovery_service() {
     let etcd = common::tool("etcd");
     let service = Server::start(&etcd, &[]);
@@ -738,7 +738,7 @@ fn a_discovery_service_can_require_certificates() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcd_as_discovery_service_can_require_certificates() {
     let etcd = common::tool("etcd");
     check_start_through_discovery_with_tls(&etcd);

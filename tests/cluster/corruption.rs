@@ -249,7 +249,7 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn a_member_that_differs_from_members_of_etcd_ends() {
     let etcd = common::tool("etcd");
     let actd = common::server_under_test();

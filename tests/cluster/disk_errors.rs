@@ -96,7 +96,7 @@ async fn expect_end(member: &mut Member, nth: usize) {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
     let strace = common::tool("strace");
     run(|| async {
@@ -154,7 +154,7 @@ fn member_that_cannot_read_its_store_ends_and_misses_no_write() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
     let strace = common::tool("strace");
     run(|| async {
@@ -189,7 +189,7 @@ fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_member_goes_on_if_its_disk_fills_up_during_a_checkpoint() {
     let strace = common::tool("strace");
     run(|| async {
@@ -217,7 +217,7 @@ fn a_member_goes_on_if_its_disk_fills_up_during_a_checkpoint() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn an_error_at_any_sync_of_a_checkpoint_or_a_rewrite_loses_nothing() {
     let strace = common::tool("strace");
     run(|| async {

@@ -112,7 +112,7 @@ fn clients_do_not_notice_a_stop_of_the_leader() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_leader_with_a_slow_disk_hands_over_and_says_why() {
     let strace = common::tool("strace");
     // With the default limit, nobody would wait for this disk, and the leader would stay.

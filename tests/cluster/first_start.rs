@@ -222,7 +222,7 @@ fn an_old_view_gives_no_wiped_member_its_id() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_first_start_completes_although_members_are_killed_at_each_sync() {
     let strace = common::tool("strace");
     /// After the log is created, a start needs this many syncs until the token is deleted and the store exists.
@@ -431,7 +431,7 @@ fn a_majority_that_was_only_cut_off_keeps_its_data_after_a_recovery() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_recovery_completes_although_the_survivor_is_killed() {
     let strace = common::tool("strace");
     run(|| async {

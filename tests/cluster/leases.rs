@@ -148,7 +148,7 @@ fn renewals_of_expired_leases_do_not_delay_other_renewals() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn slow_syncs_of_the_leader_neither_extend_leases_nor_starve_renewals() {
     const SHORT_TTL: i64 = 5;
     let strace = common::tool("strace");

@@ -60,7 +60,7 @@ async fn transfer_leadership(cluster: &Cluster, target: usize) {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn actd_joins_a_cluster_of_etcd() {
     let etcd = common::tool("etcd");
     run(|| async {
@@ -103,7 +103,7 @@ fn actd_joins_a_cluster_of_etcd() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn actd_and_etcd_start_a_cluster_together() {
     // Reference: semantics.md C-36
     // Before the cluster version is set, actd must write only entries that the oldest release in the cluster can read,
@@ -165,7 +165,7 @@ async fn put_until_snapshot_needed(cluster: &Cluster, leader: usize) {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcd_members_can_be_replaced_by_actd_under_load() {
     let etcd = common::tool("etcd");
     run(|| async {

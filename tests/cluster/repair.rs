@@ -315,7 +315,7 @@ fn a_voter_is_not_removed_because_somebody_else_names_its_url() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_member_with_a_full_disk_survives_the_loss_of_another_voter_and_the_advice_repairs_it() {
     let disk = SmallFileSystem::new(200);
     run(|| async {

@@ -225,7 +225,7 @@ fn a_standby_can_join_while_a_voter_is_gone_and_does_not_follow_a_removal_by_an_
 
 /// The others tell such a member that it was removed before it has applied its first list of members.
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_replaced_member_without_data_returns_as_a_standby_although_its_disk_is_slow() {
     let strace = common::tool("strace");
     run(|| async {
@@ -244,7 +244,7 @@ fn a_replaced_member_without_data_returns_as_a_standby_although_its_disk_is_slow
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn only_a_leader_that_runs_actd_replaces_members_that_run_etcd() {
     let etcd = common::tool("etcd");
     run(|| async {
@@ -273,7 +273,7 @@ fn only_a_leader_that_runs_actd_replaces_members_that_run_etcd() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn only_one_standby_joins_by_itself_while_a_member_runs_etcd() {
     let etcd = common::tool("etcd");
     run(|| async {
@@ -288,7 +288,7 @@ fn only_one_standby_joins_by_itself_while_a_member_runs_etcd() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn an_operator_adds_the_standby_of_a_cluster_of_etcd() {
     let etcd = common::tool("etcd");
     run(|| async {

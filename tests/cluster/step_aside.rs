@@ -105,7 +105,7 @@ async fn a_stall_beyond_the_limit_moves_clients_until_the_member_has_caught_up()
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_full_leader_steps_aside_without_the_monitor_and_only_while_the_others_serve() {
     let disk = SmallFileSystem::new(1_000);
     let (mut members, authority) = prepare();

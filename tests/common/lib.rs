@@ -123,7 +123,7 @@ pub fn find_tool(name: &str) -> Option<PathBuf> {
 }
 
 /// Like [`find_tool`], but panics if the program is missing. `cargo test` must pass with only a Rust toolchain, so a
-/// test that calls this needs an attribute such as `#[ignore = "needs etcd"]`.
+/// test that calls this needs an attribute such as `#[ignore = "needs root or other programs"]`.
 #[track_caller]
 pub fn tool(name: &str) -> PathBuf {
     find_tool(name).unwrap_or_else(|| panic!("install `{name}`, or set {}_BIN to its path", name.to_uppercase()))

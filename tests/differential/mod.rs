@@ -49,7 +49,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const DIFFERENCES_MAX: usize = 12;
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn random_requests_get_the_same_responses_as_from_etcd() {
     let reference = common::tool("etcd");
     let subject = common::server_under_test();

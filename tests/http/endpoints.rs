@@ -134,7 +134,7 @@ fn a_build_without_the_profiler_says_how_to_get_one() {
 }
 
 #[test]
-#[ignore = "needs the profiler"]
+#[ignore = "slow"]
 fn pprof_finds_function_names_for_addresses_in_the_url_or_the_body() {
     let server = Server::start(&common::server_under_test(), &["--enable-pprof"]);
     let memory_map = std::fs::read_to_string(format!("/proc/{}/maps", server.pid())).expect("read the memory map");
@@ -154,7 +154,7 @@ fn pprof_finds_function_names_for_addresses_in_the_url_or_the_body() {
 }
 
 #[test]
-#[ignore = "needs go"]
+#[ignore = "needs root or other programs"]
 fn go_tool_pprof_can_read_the_cpu_profile() {
     let program = common::server_under_test();
     let server = Server::start(&program, &["--enable-pprof"]);
@@ -278,7 +278,7 @@ fn each_metric_is_listed_once_with_its_type_and_current_value() {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs root or other programs"]
 fn promtool_accepts_the_metrics() {
     let promtool = common::tool("promtool");
     let server = start();

@@ -211,7 +211,7 @@ fn clients_can_connect_over_a_unix_socket() {
 
 /// Go clients send the path or URL of the unix socket as `:authority`, and the server must accept it.
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn etcdctl_connects_over_a_unix_socket() {
     let etcdctl = common::tool("etcdctl");
     let member = Member::start("unix://client.sock:1", &[]);

@@ -100,7 +100,7 @@ fn the_handshake_of_grpc_waits_until_the_member_has_joined() {
 }
 
 #[test]
-#[ignore = "needs curl"]
+#[ignore = "needs root or other programs"]
 fn a_member_that_has_not_joined_answers_operators_with_tls() {
     let authority = Authority::generate();
     let servers = restart_without_quorum(&authority, &[]);
@@ -117,7 +117,7 @@ fn a_member_that_has_not_joined_answers_operators_with_tls() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_member_answers_during_a_long_import() {
     let (old, mut server) =
         (Server::start(common::actd(), &[]), Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]));

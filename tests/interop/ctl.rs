@@ -195,7 +195,7 @@ fn remove_known_differences(output: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn output_matches_etcdctl_3_4_except_for_known_changes() {
     let old = common::tool("etcdctl");
     let [new_home, old_home] = [(); 2].map(|()| tempfile::tempdir().expect("create a directory"));

@@ -55,7 +55,7 @@ fn start_etcd(data_dir: &Path) -> (Etcd, String) {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn the_log_of_a_real_etcd_can_be_read_and_extended() {
     // Reference: semantics.md D-28
     let home = tempfile::tempdir().unwrap();

@@ -142,7 +142,7 @@ impl Load {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn members_of_etcd_are_replaced_in_place_under_load() {
     let etcd = common::tool("etcd");
     let mut servers = start_cluster(&etcd, MEMBERS);
@@ -165,7 +165,7 @@ async fn members_of_etcd_are_replaced_in_place_under_load() {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn passwords_set_through_actd_are_known_to_members_of_etcd() {
     let etcd = common::tool("etcd");
     let mut servers = start_cluster(&etcd, MEMBERS);
@@ -223,7 +223,7 @@ fn migrate(old_member: &Server, new_members: &mut [Server], name_prefix: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn a_running_cluster_moves_to_actd_and_back() {
     let etcd = common::tool("etcd");
     let prepare = |program: &Path| -> Vec<Server> {
@@ -320,7 +320,7 @@ fn a_migration_waits_for_a_member_that_cannot_take_a_login_yet() {
 
 /// etcd 3.7 tells its status only to users. Older releases tell it to everybody.
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn doctor_logs_in_at_a_member_that_runs_etcd() {
     let servers = start_cluster(&common::tool("etcd"), 1);
     enable_logins(&servers[0]);
@@ -335,7 +335,7 @@ fn doctor_logs_in_at_a_member_that_runs_etcd() {
 
 /// etcd 3.4 has no `/readyz`, so `doctor` asks its `/health`.
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn doctor_runs_the_health_check_of_a_member_that_runs_etcd() {
     let servers = start_cluster(&common::tool("etcd"), 1);
     let output = actdctl(&servers[0]).arg("doctor").output().expect("run the tool");

@@ -106,7 +106,7 @@ fn keys(log: &[Entry]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn a_learner_receives_the_log_of_etcd() {
     let etcd = common::tool("etcd");
     let server = common::Server::start(&etcd, &[]);

@@ -147,7 +147,7 @@ fn run_tool(program: &Path, args: &[&str]) -> String {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn etcd_can_restore_a_snapshot_of_actd() {
     let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
     // etcd 3.4 has no `etcdutl`. Its `etcdctl` leaves the old members in the database, where etcd 3.7 would find them.
@@ -184,7 +184,7 @@ async fn etcd_can_restore_a_snapshot_of_actd() {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn actd_can_import_a_snapshot_and_a_database_of_etcd() {
     let (etcd, etcdctl) = (common::tool("etcd"), common::tool("etcdctl"));
     let mut server = Server::start(&etcd, &[]);
@@ -224,7 +224,7 @@ async fn check_leases_and_writes(server: &Server, newest_revision: i64) {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn actd_starts_on_the_data_of_etcd() {
     let etcd = common::tool("etcd");
     let mut server = Server::start(&etcd, &["--snapshot-count=200"]);
@@ -247,7 +247,7 @@ async fn actd_starts_on_the_data_of_etcd() {
 }
 
 #[tokio::test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn etcd_and_actd_start_on_a_directory_that_actdctl_restored() {
     let etcd = common::tool("etcd");
     let server = Server::start(&actd_program(), &[]);

@@ -69,7 +69,7 @@ async fn a_compaction_ends_a_range_stream_but_no_range() {
 }
 
 #[tokio::test]
-#[ignore = "takes a minute"]
+#[ignore = "slow"]
 async fn a_list_whose_rows_have_expired_can_be_repeated() {
     let (server, mut client) = start_with_keys(&[]).await;
     let kept = start_range(channel(&server).await, &get_all()).await.unwrap();
@@ -134,7 +134,7 @@ async fn slow_lists_leave_memory_for_gets_and_still_finish() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs optimised programs"]
+#[ignore = "slow"]
 async fn a_list_that_has_begun_ends_before_all_others_begin() {
     const LISTS: usize = 100;
     let (server, _) = start_with_keys(&[]).await;

@@ -56,7 +56,7 @@ async fn a_long_list_leaves_the_hot_rows_in_the_cache() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 async fn a_hanging_read_stops_no_other_request_of_its_connection() {
     let (server, mut client) = start_with_cold_rows().await;
     let all = WatchCreateRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
@@ -92,7 +92,7 @@ async fn a_hanging_read_stops_no_other_request_of_its_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 async fn hanging_lists_are_timed_and_stop_no_search() {
     let (server, mut client) = start_with_cold_rows().await;
     run_successfully(&server, "limit gate lists slots=1");
@@ -124,7 +124,7 @@ async fn hanging_lists_are_timed_and_stop_no_search() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 async fn previous_values_are_read_in_batches_and_delivered_in_order() {
     let mut server = start(&[]);
     let mut client = Client::connect(&server).await;

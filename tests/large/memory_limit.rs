@@ -83,7 +83,7 @@ fn assert_too_large((code, text): (Code, String), advice: &str) {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn reads_that_cannot_fit_are_refused_and_the_others_are_served() {
     let mut member = Member::with_objects().await;
     let client = &mut member.client;
@@ -108,7 +108,7 @@ async fn reads_that_cannot_fit_are_refused_and_the_others_are_served() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn writes_that_cannot_fit_are_refused_and_change_nothing() {
     let mut member = Member::start().await;
     let client = &mut member.client;
@@ -129,7 +129,7 @@ async fn writes_that_cannot_fit_are_refused_and_change_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn a_watcher_whose_events_cannot_fit_ends_as_compacted() {
     let mut member = Member::with_objects().await;
     let client = &mut member.client;
@@ -150,7 +150,7 @@ async fn a_watcher_whose_events_cannot_fit_ends_as_compacted() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn a_deletion_that_cannot_fit_is_refused_and_its_advice_works() {
     const KEYS: usize = 400_000;
     let mut member = Member::start().await;
@@ -166,7 +166,7 @@ async fn a_deletion_that_cannot_fit_is_refused_and_its_advice_works() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn a_series_of_deletions_stops_before_the_memory_is_full() {
     const STEP: usize = 10_000;
     let mut member = Member::start().await;
@@ -180,7 +180,7 @@ async fn a_series_of_deletions_stops_before_the_memory_is_full() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn a_deletion_of_long_keys_needs_each_key_only_once_more() {
     let mut member = Member::start().await;
     let client = &mut member.client;
@@ -192,7 +192,7 @@ async fn a_deletion_of_long_keys_needs_each_key_only_once_more() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn members_that_are_short_of_memory_leave_room_for_the_deletions_of_the_others() {
     const KEYS_EACH: usize = 180_000;
     let mut servers = [(); 3].map(|()| Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]));
@@ -227,7 +227,7 @@ async fn members_that_are_short_of_memory_leave_room_for_the_deletions_of_the_ot
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn the_keys_of_a_lease_are_listed_only_if_they_fit() {
     let mut member = Member::start().await;
     let client = &mut member.client;
@@ -242,7 +242,7 @@ async fn the_keys_of_a_lease_are_listed_only_if_they_fit() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn a_member_starts_with_a_deletion_in_its_log() {
     const KEYS: usize = 160_000;
     let mut server = Server::start(common::actd(), &[]);
@@ -257,7 +257,7 @@ async fn a_member_starts_with_a_deletion_in_its_log() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn large_puts_and_compactions_fit_beside_stalled_lists() {
     let mut member = Member::start().await;
     put_keys(&mut member.client, 0..500, &vec![7; OBJECT_BYTES].into(), 0).await;
@@ -275,7 +275,7 @@ async fn large_puts_and_compactions_fit_beside_stalled_lists() {
 }
 
 #[tokio::test]
-#[ignore = "needs optimised programs"]
+#[ignore = "needs root or other programs"]
 async fn a_deletion_needs_at_most_400_bytes_for_each_key() {
     const KEYS: usize = 300_000;
     for has_lease in [false, true] {

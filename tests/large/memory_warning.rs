@@ -191,19 +191,19 @@ async fn survive_all(has_lease: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn members_without_a_warning_survive_the_deletion_of_all_keys() {
     survive_all(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn members_without_a_warning_survive_the_expiry_of_all_keys() {
     survive_all(true).await;
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn the_warning_refuses_no_put_and_its_advice_works() {
     let members = Members::start(1, 128, &[]);
     let server = &members.servers[0];
@@ -227,7 +227,7 @@ async fn the_warning_refuses_no_put_and_its_advice_works() {
 }
 
 #[tokio::test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 async fn a_start_with_leased_keys_needs_no_more_memory_than_the_running_member() {
     let mut members = Members::start(1, 512, &[]);
     let lease = Client::connect(&members.servers[0]).await.grant(600).await;

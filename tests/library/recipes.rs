@@ -356,7 +356,7 @@ async fn transaction_builders_create_valid_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 async fn locks_and_transactions_are_safe_while_leaders_die() {
     for program in [common::server_under_test(), common::tool("etcd")] {
         check_locks_while_leaders_die(&program).await;

@@ -237,7 +237,7 @@ fn changes_through_any_member_reach_all_members() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn writes_through_an_etcd_member_are_counted_but_neither_limited_nor_named() {
     let etcd = common::tool("etcd");
     let actd = common::server_under_test();

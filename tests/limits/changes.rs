@@ -308,7 +308,7 @@ fn without_logins_the_name_in_a_certificate_is_the_author() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn limits_survive_a_snapshot_from_etcd_and_restores() {
     let mut members = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 3);
     members[2].set_program(&common::tool("etcd"));

@@ -283,7 +283,7 @@ fn shedding_ends_with_the_overload_although_other_calls_keep_missing_a_tiny_dead
 }
 
 #[test]
-#[ignore = "needs cc, and an idle machine"]
+#[ignore = "needs an idle machine"]
 fn a_disk_whose_fsync_varies_causes_no_error() {
     let mut server = start(&[]);
     server.terminate();
@@ -300,7 +300,7 @@ fn a_disk_whose_fsync_varies_causes_no_error() {
 }
 
 #[test]
-#[ignore = "needs cc, and an idle machine"]
+#[ignore = "needs an idle machine"]
 fn a_disk_that_is_too_slow_for_some_deadlines_causes_no_rejection() {
     let mut server = start(&[]);
     server.terminate();
@@ -318,7 +318,7 @@ fn a_disk_that_is_too_slow_for_some_deadlines_causes_no_rejection() {
 }
 
 #[test]
-#[ignore = "needs cc, and an idle machine"]
+#[ignore = "needs an idle machine"]
 fn a_disk_that_is_too_slow_for_nearly_all_deadlines_causes_no_rejection() {
     let mut server = start(&[]);
     server.terminate();
@@ -385,7 +385,7 @@ fn writes_that_queue_on_an_overloaded_link_are_shed() {
 }
 
 #[test]
-#[ignore = "needs root and cgroup v1"]
+#[ignore = "needs an idle machine"]
 fn a_connection_without_deadlines_is_slowed_down_and_keeps_its_lease() {
     let server = start(&["--unsafe-no-fsync"]);
     block_on(async {
@@ -426,7 +426,7 @@ fn a_full_gate_does_not_hold_back_the_reads_of_a_connection_without_deadlines() 
 }
 
 #[test]
-#[ignore = "needs root and cgroup v1"]
+#[ignore = "needs an idle machine"]
 fn ten_thousand_waiters_on_a_limited_connection_get_their_turns() {
     let server = start(&["--unsafe-no-fsync"]);
     block_on(async {
@@ -448,7 +448,7 @@ fn ten_thousand_waiters_on_a_limited_connection_get_their_turns() {
 }
 
 #[test]
-#[ignore = "needs go, and an idle machine"]
+#[ignore = "needs an idle machine"]
 fn no_rejection_orphans_the_key_of_a_go_mutex_or_election() {
     let server = start_with_small_capacity();
     let mut go = Command::new(common::tool("go"));

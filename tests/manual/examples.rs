@@ -150,7 +150,7 @@ fn run(steps: &[Step]) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "needs root and etcd"]
+#[ignore = "needs root or other programs"]
 fn all_examples_print_what_the_manual_says() {
     assert!(
         isolated().arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success()),

@@ -1,7 +1,7 @@
 //! Keeps the manual in `config/manual` true: generates its references, runs its examples, and checks its links and
 //! names.
 //!
-//! `UPDATE_EXPECTED=1 cargo test --test integration reference_is_current` writes all generated parts.
+//! `cargo update-pages` writes all generated parts.
 
 mod admin_api;
 mod commands;
@@ -21,8 +21,7 @@ use std::{
 };
 
 /// The line before the generated part of a page, which reaches to the end of the page.
-const GENERATED: &str =
-    "<!-- The rest is generated: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current -->\n";
+const GENERATED: &str = "<!-- The rest is generated: cargo update-pages -->\n";
 
 /// Returns the path of a file of the repository.
 fn repository(path: &str) -> PathBuf {
@@ -112,7 +111,7 @@ fn check_generated_file(name: &str, marker: &str, generated: &str) {
     }
     let (old, new): (BTreeSet<_>, BTreeSet<_>) = (current.lines().collect(), generated.lines().collect());
     panic!(
-        "{name} is out of date. Run: UPDATE_EXPECTED=1 cargo test --test integration reference_is_current\n\
+        "{name} is out of date. Run: cargo update-pages\n\
          only in the page: {:#?}\nmissing in the page: {:#?}",
         old.difference(&new).collect::<Vec<_>>(),
         new.difference(&old).collect::<Vec<_>>()

@@ -26,7 +26,7 @@ fn successes(report: &str) -> Option<u64> {
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs root or other programs"]
 fn the_tour_works_as_it_is_written() {
     let readme = include_str!("../../README.md");
     let tour = readme.split("\n## ").find(|section| section.starts_with("A first tour")).expect("the tour");
@@ -65,7 +65,7 @@ fn the_tour_works_as_it_is_written() {
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs root or other programs"]
 fn the_demo_keeps_to_loopback_and_its_directory_and_its_members_end_with_it() {
     run(r#"
 touch "$TMPDIR/other"
@@ -81,7 +81,7 @@ done"#);
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs root or other programs"]
 fn the_demo_names_a_port_that_is_taken_and_leaves_its_server_alone() {
     let output = run(r#"
 actd 2>server.log &
@@ -92,7 +92,7 @@ if actd demo; then exit 1; fi
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs root or other programs"]
 fn the_demo_writes_nothing_to_a_server_that_takes_the_port_of_a_killed_member() {
     run(r#"
 start_demo
@@ -104,7 +104,7 @@ eventually 'grep "m1 has failed" demo.log && actdctl endpoint health'
 }
 
 #[test]
-#[ignore = "needs namespaces and strace"]
+#[ignore = "needs root or other programs"]
 fn the_demo_leaves_a_server_alone_that_takes_its_ports_while_it_starts() {
     run(r#"
 # This stops the demo after it has found its ports free.
@@ -121,7 +121,7 @@ grep "has failed" demo.log
 }
 
 #[test]
-#[ignore = "needs namespaces"]
+#[ignore = "needs root or other programs"]
 fn the_demo_runs_on_a_disk_that_its_logs_almost_fill() {
     run(r#"
 mount -t tmpfs -o size=200m tmpfs "$TMPDIR"

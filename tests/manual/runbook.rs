@@ -57,7 +57,7 @@ fn check_alerts_of_problems() {
         ];
         rules += &format!("      - alert: {name}\n        {}\n", lines.join("\n        "));
     }
-    check_generated_file("dashboards/rules.yml", "--test integration reference_is_current\n", &rules);
+    check_generated_file("dashboards/rules.yml", "generated: cargo update-pages\n", &rules);
 }
 
 fn alerts() -> Vec<Value> {

@@ -86,7 +86,7 @@ fn each_change_of_the_leader_has_its_cause() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     let mut members = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 3);
     members.iter_mut().for_each(|member| member.add_flags(&["--quota-backend-bytes=2000000"]));

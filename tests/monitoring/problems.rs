@@ -46,7 +46,7 @@ fn expect_no_problems(server: &Server) {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn a_disk_that_becomes_slow_or_does_not_respond() {
     let strace = common::tool("strace");
     let server = start(&[]);
@@ -346,7 +346,7 @@ fn a_peer_certificate_that_is_renewed_without_client_usage_is_reported_if_the_ot
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_data_directory_with_another_owner_is_not_called_deleted() {
     let mut server = Server::prepare_in(&std::env::temp_dir(), common::actd(), &[]);
     // Without these capabilities, permissions also apply to root.

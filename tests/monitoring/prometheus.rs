@@ -66,7 +66,7 @@ fn dashboards() -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs root or other programs"]
 fn alerts_fire_when_they_should() {
     let promtool = common::tool("promtool");
     let output = Command::new(promtool)
@@ -205,7 +205,7 @@ fn wait_until_right(faults: impl Fn() -> Vec<String>) {
 }
 
 #[test]
-#[ignore = "needs prometheus"]
+#[ignore = "needs root or other programs"]
 fn each_panel_shows_the_known_load_of_its_cluster_and_no_alert_fires() {
     // On a disk that others use, slow syncs would rightly cause alerts.
     let dir = tempfile::tempdir_in(common::memory_dir()).expect("create a directory");

@@ -78,7 +78,7 @@ fn members_report_their_errors_times_and_quota() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     let browser = Browser::start(1280);
     let server = start(&[]);
@@ -140,7 +140,7 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn owners_are_ranked_and_budgets_can_be_changed() {
     let browser = Browser::start(1280);
     let server = start(&[]);
@@ -178,7 +178,7 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     let browser = Browser::start(1280);
     let mut members = common::prepare_cluster_in(&common::memory_dir(), &common::server_under_test(), 3);
@@ -231,7 +231,7 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
 
 /// Three clients use three members. One of them fills the store, then the first member dies, then the quorum is lost.
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn a_phone_tells_the_incidents_and_the_culprit_while_the_first_member_is_down() {
     let browser = Browser::start(390);
     let mut members = common::prepare_cluster_in(&common::memory_dir(), &common::server_under_test(), 3);
@@ -348,7 +348,7 @@ fn post(endpoint: &str, path: &str, body: &str) -> TcpStream {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn keys_can_be_browsed_watched_and_changed() {
     let browser = Browser::start(1280);
     let server = start(&[]);
@@ -414,7 +414,7 @@ fn keys_can_be_browsed_watched_and_changed() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn addresses_show_keys_searches_changes_and_leases() {
     let browser = Browser::start(390);
     let server = start(&[]);
@@ -480,7 +480,7 @@ fn kubernetes_pod() -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn a_reload_keeps_the_login() {
     let browser = Browser::start(1280);
     let server = start(&[]);
@@ -504,7 +504,7 @@ fn a_reload_keeps_the_login() {
 }
 
 #[test]
-#[ignore = "needs chromium, certutil and openssl"]
+#[ignore = "needs root or other programs"]
 fn with_mtls_and_rbac_the_certificate_of_the_manual_can_log_in() {
     let dir = tempfile::tempdir().unwrap();
     let manual = std::fs::read_to_string(common::repository().join("config/manual/certificates.md")).unwrap();
@@ -541,7 +541,7 @@ fn with_mtls_and_rbac_the_certificate_of_the_manual_can_log_in() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
     let browser = Browser::start(390);
     let [metrics, _] = common::free_ports();
@@ -556,7 +556,7 @@ fn page_on_the_port_for_metrics_is_read_only_and_shows_no_keys() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "needs root or other programs"]
 fn pages_of_other_servers_can_neither_read_nor_delete_keys() {
     let browser = Browser::start(1280);
     let server = start(&[]);

@@ -69,7 +69,7 @@ fn kinds(objects: &[Value]) -> BTreeSet<&str> {
 }
 
 #[test]
-#[ignore = "needs helm"]
+#[ignore = "too long for each change"]
 fn limits_become_a_file_whose_change_restarts_the_pods() {
     let chart = Chart::pack();
     let [objects, changed] = [1 << 30, 5].map(|bytes| chart.render(&format!("limits.gates.proposals.bytes={bytes}")));
@@ -89,7 +89,7 @@ fn limits_become_a_file_whose_change_restarts_the_pods() {
 }
 
 #[test]
-#[ignore = "needs helm"]
+#[ignore = "too long for each change"]
 fn archive_is_reproducible_and_valid() {
     let chart = Chart::pack();
     let again = pack(&chart.dir.path().join("again"));
@@ -103,7 +103,7 @@ fn archive_is_reproducible_and_valid() {
 }
 
 #[test]
-#[ignore = "needs helm"]
+#[ignore = "too long for each change"]
 fn number_of_members_does_not_change_the_pods() {
     let chart = Chart::pack();
     let [one, three, five] = [1, 3, 5].map(|count| {
@@ -117,7 +117,7 @@ fn number_of_members_does_not_change_the_pods() {
 }
 
 #[test]
-#[ignore = "needs helm"]
+#[ignore = "too long for each change"]
 fn pods_have_only_settings_that_the_server_knows() {
     let chart = Chart::pack();
     let known: BTreeSet<String> = flags::all().map(flags::Flag::env).collect();
@@ -134,7 +134,7 @@ fn pods_have_only_settings_that_the_server_knows() {
 }
 
 #[test]
-#[ignore = "needs helm"]
+#[ignore = "too long for each change"]
 fn values_select_the_objects() {
     let chart = Chart::pack();
     let default = chart.render("");
@@ -169,7 +169,7 @@ fn values_select_the_objects() {
 }
 
 #[test]
-#[ignore = "needs helm"]
+#[ignore = "too long for each change"]
 fn wrong_values_are_refused() {
     let chart = Chart::pack();
     assert!(chart.refusal("replicas=3").contains("'replicas' not allowed"));

@@ -133,7 +133,7 @@ fn add_settings(root: &Path, lines: &str) {
 }
 
 #[test]
-#[ignore = "needs Debian's tools"]
+#[ignore = "too long for each change"]
 fn package_is_reproducible_and_complete() {
     let dir = tempfile::tempdir().expect("create a directory");
     let package = build(built(), "0.1.0", &dir.path().join("first"));
@@ -188,7 +188,7 @@ fn package_is_reproducible_and_complete() {
 }
 
 #[test]
-#[ignore = "needs Debian's tools"]
+#[ignore = "too long for each change"]
 fn package_of_a_static_program_needs_no_library() {
     let dir = tempfile::tempdir().expect("create a directory");
     let source = dir.path().join("main.c");
@@ -199,7 +199,7 @@ fn package_of_a_static_program_needs_no_library() {
 }
 
 #[test]
-#[ignore = "needs Debian's tools"]
+#[ignore = "too long for each change"]
 fn service_starts_as_its_unit_says() {
     let systemd = common::tool("systemd-analyze");
     let dir = tempfile::tempdir().expect("create a directory");
@@ -235,7 +235,7 @@ fn install(root: &Path, package: &Path) {
 }
 
 #[test]
-#[ignore = "only for .ci/check-release"]
+#[ignore = "only for a release"]
 fn for_releases_package_works_in_new_debian_systems() {
     let dir = tempfile::tempdir().expect("create a directory");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("the mode can be set");
@@ -320,7 +320,7 @@ fn replaces_etcd(root: &Path, package: &Path) {
 
 /// `OLDER_DIST` names the directory with the files of the older release, and `OLDER_VERSION` its version.
 #[test]
-#[ignore = "only for .ci/check-release"]
+#[ignore = "only for a release"]
 fn older_release_is_upgraded_and_rolled_back_under_load() {
     let older_version = std::env::var("OLDER_VERSION").expect("OLDER_VERSION is set");
     let older_dir = PathBuf::from(std::env::var_os("OLDER_DIST").expect("OLDER_DIST is set"));

@@ -204,7 +204,7 @@ socket-options: {}
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "too long for each change"]
 fn installations_work_with_our_image() {
     let images = &*IMAGES;
     let mut first_half = installations();
@@ -233,7 +233,7 @@ fn check_installation(images: &Images, installation: Installation) {
 
 /// Pods of the chart bitnami/etcd form a cluster, and join it again after they were removed.
 #[test]
-#[ignore = "needs root"]
+#[ignore = "too long for each change"]
 fn pods_of_the_bitnami_chart_join_and_leave() {
     let images = &*IMAGES;
     let chart = installations().pop().expect("the last installation is the chart");

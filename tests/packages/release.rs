@@ -27,7 +27,7 @@ pub fn output(command: &mut Command) -> String {
 
 /// The default URLs contain the name `localhost`.
 #[test]
-#[ignore = "needs root"]
+#[ignore = "too long for each change"]
 fn server_starts_without_a_hosts_file() {
     let isolated = || {
         let mut command = Command::new("unshare");
@@ -46,7 +46,7 @@ fn server_starts_without_a_hosts_file() {
 }
 
 #[test]
-#[ignore = "needs Debian's tools"]
+#[ignore = "too long for each change"]
 fn archive_has_the_name_and_the_programs_of_etcd() {
     let dir = tempfile::tempdir().expect("create a directory");
     // Real programs take long to compress.

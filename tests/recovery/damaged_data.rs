@@ -403,7 +403,7 @@ fn tear_end(path: &Path) {
 const NO_RESERVE: &str = "--disk-reserve-bytes=-1";
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_member_refuses_writes_before_its_disk_is_full_and_continues_by_itself() {
     let disk = SmallFileSystem::new(1_000);
     let server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
@@ -443,7 +443,7 @@ fn a_member_refuses_writes_before_its_disk_is_full_and_continues_by_itself() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_full_disk_does_not_prevent_the_repair_of_torn_files() {
     let disk = SmallFileSystem::new(200);
     let mut server = Server::start_in(disk.0.path(), &common::server_under_test(), &[NO_RESERVE]);
@@ -472,7 +472,7 @@ fn a_full_disk_does_not_prevent_the_repair_of_torn_files() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root or other programs"]
 fn a_full_disk_ends_the_process_without_losing_acknowledged_writes() {
     let disk = SmallFileSystem::new(150);
     let mut server = Server::start_in(disk.0.path(), &common::server_under_test(), &[NO_RESERVE]);

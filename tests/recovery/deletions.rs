@@ -67,7 +67,7 @@ fn number_of_keys_in(text: &str) -> usize {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_deletion_that_does_not_fit_is_refused_and_smaller_ones_free_the_disk() {
     let disks = [SmallFileSystem::new(DISK_MIB)];
     let server = &start_on(&disks)[0];
@@ -106,7 +106,7 @@ fn a_deletion_that_does_not_fit_is_refused_and_smaller_ones_free_the_disk() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_large_deletion_needs_room_on_a_quorum() {
     let disks = [DISK_MIB; 3].map(SmallFileSystem::new);
     let servers = start_on(&disks);
@@ -128,7 +128,7 @@ fn a_large_deletion_needs_room_on_a_quorum() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_member_goes_on_if_the_end_of_a_lease_does_not_fit() {
     let disks = [SmallFileSystem::new(DISK_MIB)];
     let server = &mut start_on(&disks)[0];
@@ -160,7 +160,7 @@ fn a_member_goes_on_if_the_end_of_a_lease_does_not_fit() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_disk_without_free_inodes_counts_as_full() {
     let disk = SmallFileSystem::new(1_000);
     disk.limit_inodes(500);

@@ -44,7 +44,7 @@ async fn send_requests(client: &mut Client) {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs root or other programs"]
 fn requests_go_on_while_the_engine_is_locked() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(async {

@@ -275,14 +275,14 @@ fn run_rounds(flags: &[&str], rounds: usize) {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn no_acknowledged_write_is_lost() {
     run_rounds(&[], env::var("POWER_LOSS_ROUNDS").map_or(6, |rounds| rounds.parse().expect("a number")));
 }
 
 /// Shows that the test can fail.
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn without_syncs_data_is_lost() {
     let failure =
         catch_unwind(AssertUnwindSafe(|| run_rounds(&["--unsafe-no-fsync"], 12))).expect_err("nothing is lost");

@@ -62,7 +62,7 @@ async fn overwrite(client: &mut Client, prefix: &str, mib: u64) -> i64 {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "keeps the disk busy"]
 fn a_stalled_download_keeps_neither_memory_nor_later_rows() {
     let server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(async {
@@ -86,7 +86,7 @@ fn a_stalled_download_keeps_neither_memory_nor_later_rows() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "keeps the disk busy"]
 fn a_damaged_piece_is_reported_and_other_space_is_still_freed() {
     let mut server = Server::start(&common::server_under_test(), &[]);
     let revision = runtime().block_on(async {
@@ -115,7 +115,7 @@ fn a_damaged_piece_is_reported_and_other_space_is_still_freed() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_full_disk_is_freed_by_a_compaction() {
     let disk = SmallFileSystem::new(700);
     let server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
@@ -138,7 +138,7 @@ fn a_full_disk_is_freed_by_a_compaction() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn old_segments_of_the_log_do_not_fill_a_small_disk() {
     let disk = SmallFileSystem::new(500);
     let server = Server::start_in(disk.0.path(), &common::server_under_test(), &[]);
@@ -155,7 +155,7 @@ fn old_segments_of_the_log_do_not_fill_a_small_disk() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "keeps the disk busy"]
 fn frequent_compactions_do_not_stop_the_freeing_of_space() {
     let server = Server::start(&common::server_under_test(), &[]);
     runtime().block_on(async {
@@ -175,7 +175,7 @@ fn frequent_compactions_do_not_stop_the_freeing_of_space() {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "keeps the disk busy"]
 fn writes_wait_for_slow_checkpoints_instead_of_filling_the_memory() {
     let mut server = Server::prepare_in(&std::env::temp_dir(), &common::server_under_test(), &[]);
     // Only the first piece is slow: it takes about ten seconds.
@@ -194,7 +194,7 @@ fn writes_wait_for_slow_checkpoints_instead_of_filling_the_memory() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_follower_without_room_for_a_snapshot_says_so_and_the_leader_waits() {
     let disk = SmallFileSystem::new(2_000);
     let mut servers = common::prepare_cluster_in(&std::env::temp_dir(), &common::server_under_test(), 3);
@@ -246,7 +246,7 @@ async fn a_member_that_starts_with_a_full_disk_serves_no_old_keys() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "keeps the disk busy"]
 fn a_very_small_disk_accepts_writes_until_it_is_full_and_again_after_a_compaction() {
     for mib in [64, 96] {
         let disk = SmallFileSystem::new(mib);

@@ -149,7 +149,7 @@ fn etcdctl(program: &Path, server: &Server, user: &str, args: &[&str]) -> Result
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn permissions_set_with_etcdctl_are_enforced() {
     let program = common::tool("etcdctl");
     let server = start(&[]);

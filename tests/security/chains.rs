@@ -55,7 +55,7 @@ async fn tool_accepts(server: &Settings) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "needs go"]
+#[ignore = "needs root or other programs"]
 async fn the_same_chains_are_accepted_as_by_go() {
     let dir = tempfile::tempdir().unwrap();
     let source = common::repository().join("tests/security/chains.go");

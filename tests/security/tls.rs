@@ -24,7 +24,7 @@ fn etcdctl(etcdctl: &Path, server: &Server, tls_flags: &[String], command: &str)
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn one_port_serves_clients_with_and_without_tls() {
     let ctl = common::tool("etcdctl");
     let authority = Authority::generate();
@@ -66,7 +66,7 @@ fn http_endpoints_are_served_over_http2_with_tls() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "needs root or other programs"]
 fn clients_are_identified_by_their_certificate() {
     let ctl = common::tool("etcdctl");
     let authority = Authority::generate();

@@ -203,9 +203,13 @@ fn run_and_exit(seed: u64, dir: PathBuf) {
 
 #[test]
 fn no_seed_breaks_a_guarantee() {
-    let first = setting("SIM_SEED").or(setting("SIM_FIRST")).unwrap_or(0);
+    // `cargo seed 7` appends the seed to the arguments. The test harness takes it for the name of a test.
+    let last_arguments = Vec::from_iter(std::env::args().rev().take(2));
+    let given = last_arguments[0].parse().ok().filter(|_| last_arguments[1] == "no_seed_breaks_a_guarantee");
+    let only_seed = given.or(setting("SIM_SEED"));
+    let first = only_seed.or(setting("SIM_FIRST")).unwrap_or(0);
     let default_count = if is_full_run() { LONG_RUN_SEEDS } else { 4 };
-    let count = setting("SIM_SEED").map(|_| 1).or(setting("SIM_SEEDS")).unwrap_or(default_count);
+    let count = only_seed.map(|_| 1).or(setting("SIM_SEEDS")).unwrap_or(default_count);
     let (mut seen, mut failures, mut first_failure) = (BTreeMap::<String, u64>::new(), Vec::new(), None);
     let mut totals = BTreeMap::<_, u64>::new();
     let bug = wanted_bug();

@@ -32,7 +32,7 @@ use crate::{
 };
 
 #[test]
-#[ignore = "needs prometheus, chromium and strace"]
+#[ignore = "too long for each change"]
 fn the_applier_of_a_follower_waits_for_disk_reads() {
     let mut scene = Scene::start(3);
     scene.limit("actor store_writer cache_bytes=16MiB");
@@ -59,7 +59,7 @@ fn the_applier_of_a_follower_waits_for_disk_reads() {
 }
 
 #[test]
-#[ignore = "needs prometheus, chromium, root and cgroup v1"]
+#[ignore = "too long for each change"]
 fn the_memory_of_a_member_is_paged_out() {
     // No other process may use the pages of the program.
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -71,7 +71,7 @@ fn the_memory_of_a_member_is_paged_out() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn leases_with_very_many_keys_expire() {
     let scene = Scene::start(1);
     let client = scene.greedy_client();
@@ -101,7 +101,7 @@ fn leases_with_very_many_keys_expire() {
 }
 
 #[test]
-#[ignore = "needs prometheus, chromium, root and nft"]
+#[ignore = "too long for each change"]
 fn the_download_of_a_snapshot_fills_the_link() {
     let _namespace = Firewall::enter();
     let scene = Scene::start(3);
@@ -127,7 +127,7 @@ fn the_download_of_a_snapshot_fills_the_link() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "needs an idle machine"]
 fn a_finding_and_its_incident_end_with_their_trouble() {
     let scene = Scene::start(1).with_clients();
     let (disk, began) = (&scene.members[LEADER].sync_time, Instant::now());
@@ -146,7 +146,7 @@ fn a_finding_and_its_incident_end_with_their_trouble() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_client_that_uses_all_members_is_one_finding() {
     let scene = Scene::start(3);
     scene.runtime.block_on(fill(scene.server(LEADER), 20_000));
@@ -164,7 +164,7 @@ fn a_client_that_uses_all_members_is_one_finding() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn the_prefix_of_a_sole_client_is_named_but_only_to_those_who_may_see_it() {
     let scene = Scene::start(1);
     scene.runtime.block_on(fill(scene.server(LEADER), 20_000));
@@ -190,7 +190,7 @@ fn the_prefix_of_a_sole_client_is_named_but_only_to_those_who_may_see_it() {
 
 /// The example at the beginning of the tuning guide, with its queries and its command.
 #[test]
-#[ignore = "too long for each change"]
+#[ignore = "needs an idle machine"]
 fn the_worked_example_of_the_tuning_guide() {
     let guide = fs::read_to_string(common::repository().join("config/manual/tuning.md")).unwrap();
     let block =

@@ -15,13 +15,13 @@ use crate::{
 };
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn an_idle_cluster() {
     Scene::start(3).expect_none();
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn puts_gets_and_lists_at_a_fixed_rate() {
     let scene = Scene::start(3);
     scene.runtime.block_on(fill(scene.server(LEADER), 200));
@@ -30,7 +30,7 @@ fn puts_gets_and_lists_at_a_fixed_rate() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "needs an idle machine"]
 fn a_closed_loop_that_keeps_the_log_busy() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 8, 100);
@@ -39,7 +39,7 @@ fn a_closed_loop_that_keeps_the_log_busy() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_closed_loop_through_a_follower_with_a_watcher() {
     let scene = Scene::start(3);
     let create = WatchCreateRequest { key: "key".into(), ..Default::default() };
@@ -50,7 +50,7 @@ fn a_closed_loop_through_a_follower_with_a_watcher() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn limits_that_are_set_but_not_reached() {
     let scene = Scene::start(3);
     scene.limit("actor wal syncs_per_second=1000");
@@ -62,7 +62,7 @@ fn limits_that_are_set_but_not_reached() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_limit_that_is_reached_with_short_waits() {
     let scene = Scene::start(1);
     scene.limit("gate proposals slots=1");
@@ -71,7 +71,7 @@ fn a_limit_that_is_reached_with_short_waits() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn members_that_are_40_ms_apart() {
     let scene = Scene::start_with(3, &[], Some(Link { latency: Duration::from_millis(20), ..Link::default() }));
     for member in [LEADER, FOLLOWER] {
@@ -82,7 +82,7 @@ fn members_that_are_40_ms_apart() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn one_busy_thread_among_eight() {
     let scene = Scene::start_with(1, &["--client-threads=8"], None);
     scene.repeat(LEADER, 4, async |mut client: Client| client.range(get("key")).await.is_ok());

@@ -44,7 +44,7 @@ fn repeat_comparisons(scene: &Scene, keys: usize, callers: usize) {
 }
 
 #[test]
-#[ignore = "needs prometheus, chromium, root and cgroup v1"]
+#[ignore = "too long for each change"]
 fn a_cpu_limit() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 50, 100);
@@ -53,7 +53,7 @@ fn a_cpu_limit() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "needs an idle machine"]
 fn slow_disks() {
     let scene = Scene::start(3);
     scene.members.iter().for_each(|member| member.sync_time.set(SLOW_SYNC));
@@ -62,7 +62,7 @@ fn slow_disks() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_sync_that_hangs() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 4, 100);
@@ -74,7 +74,7 @@ fn a_sync_that_hangs() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_limit_on_syncs() {
     let scene = Scene::start(3);
     scene.limit("actor wal syncs_per_second=10");
@@ -87,7 +87,7 @@ fn a_limit_on_syncs() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
     let scene = Scene::start(3);
     scene.members[FOLLOWER].sync_time.set(SLOW_SYNC);
@@ -99,7 +99,7 @@ fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn writes_that_compare_many_keys() {
     let scene = Scene::start(1);
     repeat_comparisons(&scene, 20_000, 100);
@@ -107,7 +107,7 @@ fn writes_that_compare_many_keys() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_paused_applier() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 4, 100);
@@ -116,7 +116,7 @@ fn a_paused_applier() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_link_that_has_become_slow() {
     let scene = Scene::start_with(3, &[], Some(Link::default()));
     scene.repeat_puts(LEADER, 4, 100);
@@ -127,7 +127,7 @@ fn a_link_that_has_become_slow() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_link_that_carries_too_few_bytes() {
     let scene = Scene::start_with(3, &[], Some(Link::default()));
     let (leader, far) = (&scene.members[LEADER], &scene.members[FOLLOWER]);
@@ -140,7 +140,7 @@ fn a_link_that_carries_too_few_bytes() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_limit_on_unacknowledged_bytes() {
     let scene = Scene::start(3);
     scene.limit("actor peer unacknowledged_bytes=16KiB");
@@ -153,7 +153,7 @@ fn a_limit_on_unacknowledged_bytes() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn writes_of_which_raft_admits_few() {
     let scene = Scene::start(1);
     // Only a few of these writes fit into a millisecond, even on a fast processor. So the gate stays full, while the
@@ -167,7 +167,7 @@ fn writes_of_which_raft_admits_few() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn writes_that_are_shed_before_they_have_waited_long() {
     let scene = Scene::start(1);
     scene.limit("gate proposals slots=1");
@@ -177,7 +177,7 @@ fn writes_that_are_shed_before_they_have_waited_long() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn few_slots_for_the_writes_through_a_follower() {
     let scene = Scene::start(3);
     scene.limit("gate proposals slots=2");
@@ -186,7 +186,7 @@ fn few_slots_for_the_writes_through_a_follower() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn few_bytes_for_writes() {
     let scene = Scene::start(1);
     scene.limit("gate proposals bytes=16KiB");
@@ -195,7 +195,7 @@ fn few_bytes_for_writes() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_slow_log_does_not_hide_the_lists() {
     let scene = Scene::start(1);
     scene.runtime.block_on(fill(scene.server(LEADER), 5_000));
@@ -209,7 +209,7 @@ fn a_slow_log_does_not_hide_the_lists() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn many_logins() {
     let scene = Scene::start_with(1, &["--bcrypt-cost=10"], None);
     scene.limit("gate passwords slots=1");
@@ -228,7 +228,7 @@ fn many_logins() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_budget() {
     let scene = Scene::start(1);
     scene.limit("owner 127.0.0.1 requests_per_second=20");
@@ -237,7 +237,7 @@ fn a_budget() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn watchers_that_replay_many_events() {
     let scene = Scene::start(1);
     knobs::fill(scene.server(LEADER), 200, 100);
@@ -258,7 +258,7 @@ fn watchers_that_replay_many_events() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn leases_that_expire_faster_than_they_are_revoked() {
     let scene = Scene::start(1);
     scene.limit("actor lease_expirer revocations_per_second=10");
@@ -269,7 +269,7 @@ fn leases_that_expire_faster_than_they_are_revoked() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_download_at_its_limit() {
     let scene = Scene::start(1);
     knobs::fill(scene.server(LEADER), 10, 10_000);

@@ -101,7 +101,7 @@ impl Scene {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn all_disks_stall_for_long() {
     let scene = Scene::start(3).with_clients();
     scene.stall_all_disks(millis(1_500), millis(4_000));
@@ -110,7 +110,7 @@ fn all_disks_stall_for_long() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn all_disks_stall_briefly() {
     let scene = Scene::start(3).with_clients();
     scene.stall_all_disks(millis(300), millis(2_000));
@@ -118,7 +118,7 @@ fn all_disks_stall_briefly() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn disks_that_are_a_little_slow_page_nobody() {
     let scene = Scene::start(3).with_clients();
     scene.members.iter().for_each(|member| member.sync_time.set(millis(40)));
@@ -126,7 +126,7 @@ fn disks_that_are_a_little_slow_page_nobody() {
 }
 
 #[test]
-#[ignore = "needs prometheus, chromium, root and nft"]
+#[ignore = "too long for each change"]
 fn packets_between_members_are_lost() {
     let firewall = Firewall::enter();
     let scene = Scene::start(3).with_clients();
@@ -137,7 +137,7 @@ fn packets_between_members_are_lost() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn the_round_trip_between_members_grows() {
     let scene = Scene::start_with(3, &[], Some(Link::default())).with_clients();
     for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))) {
@@ -164,7 +164,7 @@ fn freeze_the_leader(scene: &Scene) {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_member_freezes() {
     let scene = Scene::start(1).with_clients();
     freeze_the_leader(&scene);
@@ -172,7 +172,7 @@ fn a_member_freezes() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "needs an idle machine"]
 fn a_leader_without_clients_freezes() {
     let scene = Scene::start(3);
     light_load(&scene.runtime, scene.server(FOLLOWER), None, 100, 100);
@@ -182,7 +182,7 @@ fn a_leader_without_clients_freezes() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_storm_of_tls_handshakes() {
     let authority = Authority::generate();
     authority.sign("server");
@@ -210,7 +210,7 @@ fn a_storm_of_tls_handshakes() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_client_writes_much() {
     let scene =
         Scene::start_with(3, &["--auto-compaction-mode=revision", "--quota-backend-bytes=-1"], None).with_clients();
@@ -225,7 +225,7 @@ fn a_client_writes_much() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_client_sends_bursts_of_large_transactions() {
     let scene = Scene::start(3).with_clients();
     let client = scene.greedy_client();
@@ -240,7 +240,7 @@ fn a_client_sends_bursts_of_large_transactions() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn a_client_has_a_thin_link() {
     let scene = Scene::start(1).with_clients();
     let server_port = scene.server(LEADER).client_port;
@@ -270,7 +270,7 @@ fn a_client_has_a_thin_link() {
 }
 
 #[test]
-#[ignore = "needs prometheus and chromium"]
+#[ignore = "too long for each change"]
 fn events_are_late() {
     let scene = Scene::start(1).with_clients();
     let create = WatchCreateRequest { key: "/light".into(), ..Default::default() };

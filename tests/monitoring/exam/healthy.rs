@@ -37,7 +37,7 @@ fn doctor(endpoints: &str) -> (Option<i32>, String) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs an idle machine"]
 fn a_standby_and_the_mistakes_of_clients_are_no_warning() {
     let runtime = Runtime::new().unwrap();
     let members = start_cluster(&runtime);
@@ -113,7 +113,7 @@ async fn make_mistakes(channel: Channel, token: String) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "needs an idle machine"]
 fn a_rolling_restart_is_never_critical() {
     let runtime = Runtime::new().unwrap();
     let mut members = start_cluster(&runtime);

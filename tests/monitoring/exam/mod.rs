@@ -57,7 +57,7 @@ fn number(variable: &str) -> Option<usize> {
 }
 
 #[test]
-#[ignore = "needs strace"]
+#[ignore = "needs an idle machine"]
 fn the_diagnosis_is_right_or_silent() {
     let seeds: Vec<usize> = match number("EXAM_DRAWS") {
         Some(draws) => {
