@@ -190,7 +190,7 @@ fn the_prefix_of_a_sole_client_is_named_but_only_to_those_who_may_see_it() {
 
 /// The example at the beginning of the tuning guide, with its queries and its command.
 #[test]
-#[ignore = "needs an idle machine"]
+#[ignore = "too long for each change"]
 fn the_worked_example_of_the_tuning_guide() {
     let guide = fs::read_to_string(common::repository().join("config/manual/tuning.md")).unwrap();
     let block =
