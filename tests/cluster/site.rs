@@ -137,6 +137,8 @@ impl Site {
     pub async fn wait_for_doctor(&self, i: usize, text: &str) -> String {
         eventually_async(async || {
             let printed = self.actdctl(i, &["doctor"], "").unwrap_or_else(|printed| printed);
+            // A long headline continues on the next line.
+            let printed = printed.replace(":\n         ", ": ");
             if printed.contains(text) { Ok(printed) } else { Err(format!("expected {text:?} in: {printed}")) }
         })
         .await
