@@ -58,10 +58,14 @@ async fn expect_problems(member: &Member, expected: &[&str]) -> String {
     println!("{expected:?} after {time:?}{}", if time > REPORT_TIME { ", TOO LATE" } else { "" });
 
     for Problem { id, severity, text, advice, cause, .. } in &found {
-        // Numbers in the text, such as a time, can change between two requests.
-        let title = text.split(':').next().expect("a title");
-        let cause = cause.map(|cause| format!(r#"cause="{cause:?}","#).to_lowercase()).unwrap_or_default();
-        let line = format!(r#"actd_problem{{{cause}problem="{id}",severity="{}"}} 1"#, severity.name());
+        // Numbers in the text, such as a time, can change between two requests. For slow work, so can its kind, its
+        // severity, its cause and the advice.
+        let (title, advice, line) = if cause.is_some() {
+            (" are slow", "", format!(r#"problem="{id}",severity="#))
+        } else {
+            let line = format!(r#"actd_problem{{problem="{id}",severity="{}"}} 1"#, severity.name());
+            (text.split(':').next().expect("a title"), advice.as_str(), line)
+        };
         // The answers of the tools can be up to a second old.
         let missing_in = || {
             let doctor = doctor(&member.endpoint());

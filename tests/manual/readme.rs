@@ -26,7 +26,7 @@ fn successes(report: &str) -> Option<u64> {
 }
 
 #[test]
-#[ignore = "needs root or other programs"]
+#[ignore = "needs an idle machine"]
 fn the_tour_works_as_it_is_written() {
     let readme = include_str!("../../README.md");
     let tour = readme.split("\n## ").find(|section| section.starts_with("A first tour")).expect("the tour");

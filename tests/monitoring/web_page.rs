@@ -178,7 +178,7 @@ fn owners_are_ranked_and_budgets_can_be_changed() {
 }
 
 #[test]
-#[ignore = "needs root or other programs"]
+#[ignore = "needs an idle machine"]
 fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     let browser = Browser::start(1280);
     let mut members = common::prepare_cluster_in(&common::memory_dir(), &common::server_under_test(), 3);
@@ -231,7 +231,7 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
 
 /// Three clients use three members. One of them fills the store, then the first member dies, then the quorum is lost.
 #[test]
-#[ignore = "needs root or other programs"]
+#[ignore = "needs an idle machine"]
 fn a_phone_tells_the_incidents_and_the_culprit_while_the_first_member_is_down() {
     let browser = Browser::start(390);
     let mut members = common::prepare_cluster_in(&common::memory_dir(), &common::server_under_test(), 3);
