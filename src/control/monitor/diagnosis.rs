@@ -89,7 +89,7 @@ enum Path {
     Events,
     Logins,
     Handshakes,
-    /// No request waits for these two: a follower that no quorum needs, and checkpoints of the store.
+    /// Replication to a follower that no quorum needs. No request waits for it, nor for checkpoints.
     Replication,
     Checkpoints,
     /// Calls that wait for their own client.

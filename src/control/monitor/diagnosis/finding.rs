@@ -16,7 +16,7 @@ use super::{
 };
 use crate::monitor::problems::format_time;
 
-/// This bit is set in the strength of a finding with a clear cause. The lower bits are its wait in milliseconds.
+/// A finding's strength is its wait in milliseconds. This bit makes one with a clear cause outrank all others.
 const CLEAR_CAUSE_BIT: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]

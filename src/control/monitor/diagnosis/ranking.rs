@@ -45,7 +45,7 @@ impl Diagnosis {
         parts
     }
 
-    /// Of the series of a part, the worst one counts.
+    /// A part can have several series. It is ranked by the one with the longest waits.
     fn rank(&self, name: &str) -> Option<RankedPart> {
         let recent = self.last_periods(RECENT_PERIODS);
         let seconds = recent.seconds().max(RECENT_PERIODS as f64);

@@ -1,4 +1,4 @@
-//! Plays the seconds of a member, and checks its bottlenecks. [`findings`] checks what it says about them.
+//! Feeds made-up observations to the diagnosis, and checks the bottlenecks. [`findings`] checks the texts.
 
 mod findings;
 

@@ -63,7 +63,7 @@ pub(super) struct Wait {
     pub seconds: f64,
     /// `None` for background work and rate limits.
     pub path: Option<Path>,
-    /// Set if the wait makes its period slow.
+    /// `None` if the wait is too short to make its period count as slow.
     pub severity: Option<Severity>,
     /// The metric counts such a wait for `cpu` instead.
     lacks_cpu: bool,
