@@ -78,7 +78,7 @@ fn each_change_of_the_leader_has_its_cause() {
     wait_for(other, "crash", &format!("from n{killed} to "));
     assert!(story(other).members[killed].error.is_some());
     members[killed].restart();
-    wait_for(&members[killed], "crashed", &format!("n{killed} ended without a clean stop"));
+    wait_for(&members[killed], "crashed", &format!("n{killed} exited without a clean shutdown"));
     let incidents = story(&members[killed]).incidents;
     assert_eq!(incidents.iter().filter(|incident| incident.id == "operator").count(), 1, "{incidents:#?}");
     let text = run_with_all(&members, "doctor");
@@ -114,7 +114,7 @@ fn four_incidents_are_told_after_restarts_with_the_first_endpoint_down() {
     signal(&members[frozen], Signal::STOP);
     eventually("a report", is_missed);
     signal(&members[frozen], Signal::CONT);
-    wait_for(other, "frozen", &format!("n{frozen} stood still"));
+    wait_for(other, "frozen", &format!("n{frozen} was paused"));
 
     block_on(async {
         let mut client = Client::connect(&members[1]).await;

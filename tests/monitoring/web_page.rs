@@ -192,7 +192,7 @@ fn the_tab_actors_names_the_bottleneck_and_tries_the_limit_that_helps() {
     run_successfully(&members[0], "limit gate proposals slots=1");
     let _load = Load::of_puts(&members[1]);
     browser.wait_for_text("#bottleneck", "Writes on n1 are slow");
-    browser.wait_for_text("#bottleneck", "They wait for proposals, whose slots limit somebody has changed");
+    browser.wait_for_text("#bottleneck", "They wait for the proposals gate, whose slots limit was changed");
     browser.wait_for_text("#diagram-title", "of n1");
     browser.wait_for_text("#flow [data-part=proposals]", "▲ bottleneck");
     browser.wait_for_text("#parts .part:first-child", "proposals by slots");

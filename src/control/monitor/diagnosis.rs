@@ -59,7 +59,7 @@ pub use self::{
 use self::{
     evidence::Scene,
     links::Links,
-    period::{Period, Sample, Window},
+    period::{Period, Sample, ThreadTimes, Window},
     waits::Meter,
 };
 use super::problems::Observation;
@@ -68,8 +68,8 @@ use super::problems::Observation;
 pub const VERY_LONG_WAIT: Duration = Duration::from_millis(100);
 /// An episode ends after this time without a slow period.
 pub(crate) const QUIET_TIME: Duration = Duration::from_secs(5);
-/// Periods and ended findings are kept for this time.
-const MEMORY: Duration = Duration::from_secs(60);
+/// Periods and ended findings are kept for this time. A problem that returns within it continues its incident.
+pub(crate) const MEMORY: Duration = Duration::from_secs(60);
 /// The number of periods that count as recent, and that make up the evidence.
 const RECENT_PERIODS: usize = 5;
 const SLOW_PERIODS_MIN: usize = 3;
@@ -185,8 +185,9 @@ impl Diagnosis {
             let requests = evidence.requests(class);
             requests.very_slow_on(class, path) > NOTABLE_SHARE * requests.count
         };
+        // Behind a low limit, too few requests end to be counted, so a long wait that has lasted is enough.
         let is_warning = has_lasted && 2 * very_long_waits.0.len() > evidence.0.len()
-            || Class::ALL.into_iter().any(is_very_slow) && has_too_many(Requests::very_slow_on);
+            || Class::ALL.into_iter().any(is_very_slow) && (has_lasted || has_too_many(Requests::very_slow_on));
         let severity = if is_warning { Severity::Warning } else { Severity::Note };
         let usual = ongoing.map_or_else(|| self.usual_load(path), |trouble| trouble.usual);
         let current = Finding::new(&Scene::new(path, evidence, episode, usual, &self.links, now), severity);
@@ -265,6 +266,17 @@ impl Diagnosis {
     /// Returns whether a CPU limit has throttled this member for most of the last seconds.
     pub(crate) fn is_throttled(&self) -> bool {
         self.last_periods(RECENT_PERIODS).throttled_share() > BOTTLENECK_SHARE
+    }
+
+    /// Returns the part of the last period's slow fsyncs in which the WAL writer has waited for a core, and not for the
+    /// disk. Time that already counts as a pause of the process is left out.
+    pub(crate) fn sync_time_without_core(&self) -> Duration {
+        let lost = |period: &Period| {
+            let ThreadTimes { busy, counts } = period.threads.get("wal").copied().unwrap_or_default();
+            let lacks_core = counts.for_core > busy - counts.running - counts.for_core;
+            if lacks_core { (period.slow_syncs.time.min(counts.for_core) - period.frozen).max(0.0) } else { 0.0 }
+        };
+        Duration::from_secs_f64(self.last_periods(1).sum(lost))
     }
 
     pub(crate) fn expired_leases_per_second(&self) -> f64 {

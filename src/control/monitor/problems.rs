@@ -32,6 +32,21 @@ pub use detector::Detector;
 pub use observation::{MemberObservation, MemoryObservation, Observation};
 use raft_history::{IndexHistory, LeaderChanges};
 
+/// Orders the descriptions of one problem, so that the most telling one is kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Strength {
+    pub has_clear_cause: bool,
+    /// The length of a delay, or another number that grows as the problem gets worse.
+    pub size: u64,
+}
+
+/// A problem that the last observation has found.
+pub(crate) struct Current {
+    pub problem: Problem,
+    pub age: Duration,
+    pub strength: Strength,
+}
+
 /// The problems that rules have found, each kind once.
 #[derive(Clone, Debug, Default)]
 pub struct Found(Vec<(&'static ProblemKind, Details)>);

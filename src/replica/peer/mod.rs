@@ -275,9 +275,9 @@ pub struct DiskRoom {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stalls {
-    /// The total time in which the member's process did not run.
+    /// The total time in which the member's process did not run, or in which a slow fsync was only a wait for a core.
     pub frozen_ms: u64,
-    /// The total time by which the member's syncs of the log have exceeded 25 ms each.
+    /// The total time by which the member's other fsyncs of the WAL have exceeded 25 ms each.
     pub disk_ms: u64,
 }
 

@@ -82,7 +82,7 @@ fn a_limit_on_syncs() {
     let reset = "reset it with `actdctl limit actor wal syncs_per_second=default`";
     scene.expect(
         &on_all_members("wal syncs_per_second"),
-        &["wait for wal, whose syncs_per_second limit somebody has changed", reset],
+        &["wait for the wal actor, whose syncs_per_second limit was changed", reset],
     );
 }
 
@@ -95,7 +95,7 @@ fn the_slow_disk_of_a_follower_does_not_hide_the_gate_of_the_leader() {
     scene.expect(&[(FOLLOWER, "wal disk")], &[DISK]);
     scene.limit("gate proposals slots=1");
     let expected = [(FOLLOWER, "wal disk"), (LEADER, "proposals slots")];
-    scene.expect(&expected, &[DISK, "wait for proposals"]);
+    scene.expect(&expected, &[DISK, "wait for the proposals gate"]);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_link_that_has_become_slow() {
     let (leader, far) = (&scene.members[LEADER], &scene.members[FOLLOWER]);
     scene.network.set_link(leader.id, far.id, Link { latency: Duration::from_millis(150), ..Link::default() });
     let peer = format!("peer-{}", far.name);
-    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {peer}"), LINK]);
+    scene.expect(&[(LEADER, &format!("{peer} link"))], &[&format!("wait for {}", far.name), LINK]);
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub(crate) const VERDICTS: [(&str, &str); 15] = [
     (NO_CORE, "waited for a core"),
     (CLIENT, "to the client"),
     (SLOW_CLIENT, "on average in client"),
-    (LIMIT, "somebody has changed"),
+    (LIMIT, "limit was changed from"),
     (LOGINS, "passwords a second"),
     (HANDSHAKES, "TLS handshakes a second"),
     (LEASES, "leases"),

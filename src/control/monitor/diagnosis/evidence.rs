@@ -12,17 +12,16 @@ use actd_store::request::stages::{Class, Stage};
 
 use super::{
     Amounts, Breakdown, LimitState, Measure, NOTABLE_SHARE, Path, Series, Waits, Work,
-    links::Links,
+    links::{LateRoundTrip, Links},
     period::{PeerTimes, ThreadTimes, Window},
     shares::{REPORTED_PERIODS, largest},
     waits::{LONG_WAIT, SATURATED, Wait},
 };
 use crate::monitor::problems::{MemberObservation, Observation};
 
-/// A thread that runs for this share of the time has much work, even if it also waits for a core.
-const RUNNING_SHARE: f64 = 0.3;
-/// An fsync explains a wait if it takes this share of it. A write waits for the one in progress, and then for its own.
-const SYNC_SHARE_MIN: f64 = 0.3;
+/// Nothing is named for a smaller share of a thread's time, of a wait or of a load. It is less than half, because a
+/// busy thread also waits for a core, and a write waits for the fsync in progress before its own.
+const LARGE_SHARE: f64 = 0.3;
 /// A member that has so many major page faults in each second is short of memory.
 pub(super) const FAULTS_PER_SECOND: f64 = 10.0;
 /// A load is new if it is so many times as high as in the quiet seconds before.
@@ -73,10 +72,12 @@ static PARTS: [PartInfo; 12] = [
     part(&[], "Requests", NO_THREAD, Measure::WrittenBytes),
 ];
 
-/// The rows whose threads all requests need.
-const MAIN_THREADS: usize = 4;
-
 impl PartInfo {
+    /// Returns whether all requests need its thread.
+    fn is_main(&self) -> bool {
+        ["wal", "apply", "raft", "rpc"].contains(&self.thread)
+    }
+
     fn has_thread(&self, name: &str) -> bool {
         !self.thread.is_empty() && (name == self.thread || self.thread == "rpc" && kind_of(name) == "rpc")
     }
@@ -86,9 +87,8 @@ pub fn is_measured_thread(name: &str) -> bool {
     PARTS.iter().any(|part| part.has_thread(name))
 }
 
-/// Returns whether all requests need this thread.
 pub(super) fn is_main_thread(name: &str) -> bool {
-    PARTS[..MAIN_THREADS].iter().any(|part| part.has_thread(name))
+    PARTS.iter().any(|part| part.is_main() && part.has_thread(name))
 }
 
 /// What a part did, as far as the numbers prove it.
@@ -221,25 +221,28 @@ impl<'a> Scene<'a> {
         }
         let KernelCounts { running, for_core, reads, .. } = self.own_thread().map(|it| it.counts).unwrap_or_default();
         let blocked = self.own_thread().map_or(0.0, |thread| thread.blocked);
-        if running >= RUNNING_SHARE && running >= blocked {
+        if running >= LARGE_SHARE && running >= blocked {
             return Some(State::Running);
         }
         let faults = self.major_faults();
         if faults >= FAULTS_PER_SECOND && faults > reads {
             return Some(State::Paging);
         }
+        // Without a core, even little work takes long, so neither its load nor its disk is to blame.
+        if for_core > running.max(blocked).max(LONG_WAIT) && running < LARGE_SHARE / 2.0 {
+            return None;
+        }
         // The time of an fsync proves a slow disk even without the kernel's counters.
         let may_be_blocked = self.own_thread().is_none() || blocked > running.max(for_core);
         let waited = self.symptom.as_ref().map_or(self.waited_seconds, |symptom| symptom.seconds);
         match self.info.thread {
-            "wal" if may_be_blocked && self.sync_time() >= SYNC_SHARE_MIN * waited.min(1.0) => Some(State::Syncing),
+            "wal" if may_be_blocked && self.sync_time() >= LARGE_SHARE * waited.min(1.0) => Some(State::Syncing),
             "store-writer" if may_be_blocked => Some(State::Checkpointing),
             "apply" if may_be_blocked && blocked > LONG_WAIT && reads > 0.0 => Some(State::Reading),
             "reader" if may_be_blocked && (self.part.by == "disk" || blocked > LONG_WAIT) => Some(State::Reading),
             _ if !self.has_new_culprit() => None,
             _ if self.info.measure.is_bytes() => Some(State::Sending),
-            // Little work that mostly waits for a core is no heavy load.
-            _ if running <= blocked || running < for_core.min(RUNNING_SHARE / 2.0) => None,
+            _ if running <= blocked => None,
             _ => Some(if running + for_core >= SATURATED { State::Running } else { State::Burst }),
         }
     }
@@ -266,7 +269,7 @@ impl<'a> Scene<'a> {
             // A process without a core is also late for its timers, which looks like a pause.
             _ if self.part.name == "cpu" => for_core > frozen / 2.0,
             Some(thread) => for_core > thread.counts.running.max(thread.blocked).max(LONG_WAIT),
-            None => for_core >= RUNNING_SHARE,
+            None => for_core >= LARGE_SHARE,
         };
         if lacks_core { Some(State::WithoutCore) } else { (self.part.name == "cpu").then_some(State::Frozen) }
     }
@@ -308,8 +311,7 @@ impl<'a> Scene<'a> {
         PeerTimes { frozen: share(|it| it.frozen), slow_syncs: share(|it| it.slow_syncs), waited_for: 0.0 }
     }
 
-    /// Returns the round trip of the late probes in this episode, and the usual one.
-    pub(super) fn late_round_trip(&self) -> Option<(f64, f64)> {
+    pub(super) fn late_round_trip(&self) -> Option<LateRoundTrip> {
         self.links.get(self.peer()?.id)?.late_round_trip(self.episode.0.first()?.began_at())
     }
 
@@ -321,7 +323,7 @@ impl<'a> Scene<'a> {
         let (key, amounts) = largest(all, self.info.measure)?;
         let share = self.load.share(amounts, self.info.measure);
         // A name beside a small share would look like a blame.
-        (share >= RUNNING_SHARE).then(|| Share { of: key.clone(), share, amounts: *amounts })
+        (share >= LARGE_SHARE).then(|| Share { of: key.clone(), share, amounts: *amounts })
     }
 
     pub(super) fn main_work(&self) -> Option<Share<Work>> {
@@ -444,12 +446,12 @@ fn first_long_wait(path: Path, slow: &Window<'_>) -> Option<Series> {
 }
 
 fn find_thread(part: &'static PartInfo, slow: &Window<'_>) -> Option<Thread> {
-    let rows = if part.thread.is_empty() { &PARTS[..MAIN_THREADS] } else { std::slice::from_ref(part) };
+    let rows = if part.thread.is_empty() { Vec::from_iter(PARTS.iter().filter(|it| it.is_main())) } else { vec![part] };
     let demand = |times: &ThreadTimes| {
         let for_cpu = times.counts.running + times.counts.for_core;
         if part.thread.is_empty() { for_cpu } else { for_cpu.max(times.busy) }
     };
-    let with_info = |(name, times): (String, _)| Some((rows.iter().find(|row| row.has_thread(&name))?, times));
+    let with_info = |(name, times): (String, _)| Some((*rows.iter().find(|row| row.has_thread(&name))?, times));
     let threads = slow.threads().into_iter().filter_map(with_info);
     let (info, ThreadTimes { busy, counts }) = threads.max_by(|a, b| demand(&a.1).total_cmp(&demand(&b.1)))?;
     let frozen = slow.measured().rate(|period| period.frozen);

@@ -13,11 +13,10 @@ use super::{
     LimitState, Measure, NOTABLE_SHARE, Path,
     advice::{self, Advice},
     evidence::{FAULTS_PER_SECOND, Scene, State, Thread},
+    links::LateRoundTrip,
+    waits::GATES,
 };
-use crate::monitor::problems::format_time;
-
-/// A finding's strength is its wait in milliseconds. This bit makes one with a clear cause outrank all others.
-const CLEAR_CAUSE_BIT: u64 = 1 << 32;
+use crate::monitor::problems::{Strength, format_time};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Finding {
@@ -31,7 +30,7 @@ pub(crate) struct Finding {
     /// A sentence with a prefix that only root may see.
     pub for_root: Option<String>,
     /// Of the findings of an episode, the strongest one is kept.
-    pub strength: u64,
+    pub strength: Strength,
 }
 
 impl Finding {
@@ -61,7 +60,7 @@ impl Finding {
             let share = percent(prefix.share);
             format!("{share} of the slow work on {member} was for requests whose first key is below {}", prefix.of)
         });
-        let strength = (seconds * 1e3) as u64 | if advice.cause < Cause::Cores { CLEAR_CAUSE_BIT } else { 0 };
+        let strength = Strength { has_clear_cause: advice.cause < Cause::Cores, size: (seconds * 1e3) as u64 };
         Self { severity, subject: format!("{work} on {member}"), delay, evidence, advice, about, for_root, strength }
     }
 
@@ -103,7 +102,8 @@ fn describe_delay(scene: &Scene<'_>) -> (String, String, f64) {
     }
     let Some(symptom) = &scene.symptom else {
         let delay = if scene.waited_share > BOTTLENECK_SHARE {
-            format!("they wait for {} {} of the time", scene.part.name, percent(scene.waited_share))
+            let part = scene.peer().map_or_else(|| part_words(&scene.part.name), |peer| peer.name.clone());
+            format!("they wait for {part} {} of the time", percent(scene.waited_share))
         } else {
             format!("they take {}", duration(scene.waited_seconds))
         };
@@ -118,6 +118,15 @@ fn describe_delay(scene: &Scene<'_>) -> (String, String, f64) {
         _ => "Requests",
     };
     (work.to_owned(), format!("{} on average in {}", duration(symptom.seconds), symptom.stage.name()), symptom.seconds)
+}
+
+fn part_words(name: &str) -> String {
+    match name {
+        "cpu" => "the CPU".to_owned(),
+        "handshakes" => "their turn".to_owned(),
+        _ if GATES.iter().any(|(gate, _)| *gate == name) => format!("the {name} gate"),
+        _ => format!("the {name} actor"),
+    }
 }
 
 fn describe_slow_requests(scene: &Scene<'_>) -> Option<String> {
@@ -155,12 +164,9 @@ fn describe_part(scene: &Scene<'_>, state: State) -> Vec<String> {
 }
 
 fn describe_limit(scene: &Scene<'_>, LimitState { setting, value, default, change, .. }: &LimitState) -> String {
-    let (name, key, value, default) =
-        (&scene.part.name, &setting.key, setting.format(*value), setting.format(*default));
-    match change {
-        Some(_) => format!("They wait for {name}, whose {key} limit somebody has changed from {default} to {value}."),
-        None => format!("They wait for {name}, whose {key} limit is {value}."),
-    }
+    let (value, default) = (setting.format(*value), setting.format(*default));
+    let state = if change.is_some() { format!("was changed from {default} to {value}") } else { format!("is {value}") };
+    format!("They wait for {}, whose {} limit {state}.", part_words(&scene.part.name), setting.key)
 }
 
 fn describe_thread(Thread { info, counts, blocked }: &Thread) -> String {
@@ -184,15 +190,15 @@ fn describe_peer(scene: &Scene<'_>) -> Vec<String> {
     let Some(peer) = scene.peer() else { return Vec::new() };
     let (name, stalls) = (&peer.name, scene.peer_stalls());
     let mut sentences = Vec::from_iter(match (scene.late_round_trip(), peer.round_trip) {
-        (Some((late, usual)), _) => {
-            Some(format!("Round trips to {name} were late: {} instead of {}.", duration(late), duration(usual)))
+        (Some(LateRoundTrip { average, usual }), _) => {
+            Some(format!("Round trips to {name} were late: {} instead of {}.", duration(average), duration(usual)))
         }
         (None, Some(last)) => {
             Some(format!("They wait for {name}. The last round trip to it took {}.", duration(last.as_secs_f64())))
         }
         (None, None) => None,
     });
-    let mut clauses = Vec::from_iter(peer.speed.log_ms.map(|millis| format!("syncs its WAL in {millis} ms")));
+    let mut clauses = Vec::from_iter(peer.speed.log_ms.map(|millis| format!("needs {millis} ms for a WAL fsync")));
     for (share, words) in [(stalls.slow_syncs, "waited for slow fsyncs"), (stalls.frozen, "did not run")] {
         clauses.extend((share >= 0.005).then(|| format!("{words} for {} of the time", percent(share))));
     }

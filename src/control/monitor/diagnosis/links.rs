@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{MEMORY, waits::LONG_WAIT};
+use super::{MEMORY, VERY_LONG_WAIT, waits::LONG_WAIT};
 use crate::monitor::problems::{MemberObservation, Observation};
 
 /// The usual round trip follows a longer one by so many seconds per second. So a link that has become 60 ms slower is
@@ -17,9 +17,6 @@ use crate::monitor::problems::{MemberObservation, Observation};
 const ROUND_TRIP_DRIFT: f64 = 1e-4;
 /// A lost probe counts as this round trip, in seconds.
 const LOST_PROBE: f64 = 1.0;
-/// One slightly late probe proves nothing. Together, they must be late by so many seconds, which one lost packet is
-/// enough for.
-const LATENESS_MIN: f64 = 0.1;
 
 #[derive(Default)]
 pub(super) struct Links(BTreeMap<u64, Link>);
@@ -35,6 +32,12 @@ pub(super) struct Link {
     last_probe: Probe,
     /// The uptime and the round trip of the recent late probes.
     late_probes: VecDeque<(Duration, f64)>,
+}
+
+/// Both times are in seconds.
+pub(super) struct LateRoundTrip {
+    pub average: f64,
+    pub usual: f64,
 }
 
 /// The counters after a probe was answered.
@@ -54,13 +57,13 @@ impl Probe {
 }
 
 impl Link {
-    /// Returns the average round trip of the late probes since the uptime `since`, and the usual one, if they show that
-    /// the link is slow.
-    pub(super) fn late_round_trip(&self, since: Duration) -> Option<(f64, f64)> {
+    /// Judges the probes since the uptime `since`. One slightly late probe proves nothing, but one lost packet does.
+    pub(super) fn late_round_trip(&self, since: Duration) -> Option<LateRoundTrip> {
         let late =
             Vec::from_iter(self.late_probes.iter().filter(|(uptime, _)| *uptime >= since).map(|(_, time)| *time));
         let (count, sum) = (late.len() as f64, late.iter().sum::<f64>());
-        (sum - count * self.usual >= LATENESS_MIN).then(|| (sum / count, self.usual))
+        let is_slow = sum - count * self.usual >= VERY_LONG_WAIT.as_secs_f64();
+        is_slow.then(|| LateRoundTrip { average: sum / count, usual: self.usual })
     }
 
     fn add_probe(&mut self, round_trip: f64, member: &MemberObservation, now: &Observation) {

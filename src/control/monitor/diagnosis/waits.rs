@@ -34,7 +34,7 @@ pub(super) const SATURATED: f64 = 0.7;
 const SLOW_CHECKPOINT: Duration = Duration::from_secs(2);
 
 /// The gates at which requests of clients wait.
-const GATES: [(&str, Path); 10] = [
+pub(super) const GATES: [(&str, Path); 10] = [
     ("proposals", Path::Writes),
     ("long_writes", Path::Writes),
     ("reads", Path::Writes),

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use actd_client::admin::{incidents::Kind, problems::Severity};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::monitor::problems::Strength;
+
 /// With texts of the usual length, this is 100 kB.
 pub(super) const RECORDS_MAX: usize = 400;
 const TEXT_CHARS_MAX: usize = 400;
@@ -40,7 +42,7 @@ pub struct Record {
     pub(super) is_of_this_process: bool,
     /// How bad the problem was when `text` described it. The worst text stays.
     #[serde(skip)]
-    pub(super) strength: u64,
+    pub(super) strength: Strength,
 }
 
 impl Record {
@@ -61,7 +63,7 @@ impl Record {
             public_text: None,
             old_value: None,
             is_of_this_process: true,
-            strength: 0,
+            strength: Strength::default(),
         }
     }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use actd_client::admin::{
     incidents::Kind,
-    problems::{self as kinds, Names, PROBLEM_KINDS, Problem, ProblemKind, Scope, Severity},
+    problems::{self as kinds, Names, PROBLEM_KINDS, ProblemKind, Scope, Severity},
 };
 use actd_kit::go::GoDuration;
 use actd_replica::raft::{ChangeCause, LeaderChange};
@@ -20,10 +20,11 @@ use super::{
     log::{Header, printable},
     story::cause_id,
 };
-use crate::monitor::{diagnosis::QUIET_TIME, problems::Observation};
+use crate::monitor::{
+    diagnosis::{MEMORY, QUIET_TIME},
+    problems::{Current, Observation},
+};
 
-/// A problem that returns within this time continues its record.
-const RETURN_MS: u64 = 60_000;
 /// A shorter interruption of a problem is not counted.
 const INTERRUPTION_MS: u64 = 3_000;
 /// Observations are a second apart. After this time, the process must have stood still.
@@ -68,7 +69,7 @@ impl Log {
             (false, _) => ("started", Severity::Note, now_ms, "started"),
             (true, true) => ("stopped", Severity::Note, alive_ms, "was stopped, and started again"),
             (true, false) => {
-                let what = "ended without a clean stop (crash, kill or power loss), and started again";
+                let what = "exited without a clean shutdown (crash, kill or power loss), and started again";
                 ("crashed", Severity::Warning, alive_ms, what)
             }
         };
@@ -154,17 +155,16 @@ impl Recorder {
             self.add(Record { member: self.own_id, ..record });
         }
         if passed >= FROZEN_TIME {
-            let text = format!("{name} stood still: its process was frozen, or got no CPU time");
+            let text = format!("{name} was paused: its process was frozen, or got no CPU time");
             let record = Record::new(Kind::Process, "frozen", Severity::Warning, now_ms, &text);
             self.add(Record { member: self.own_id, start_ms: now_ms.saturating_sub(passed_ms), ..record });
         }
     }
 
-    /// `problems` are those that exist now, with the time for which they have existed, and their [`Record::strength`].
-    pub(crate) fn on_problems(&mut self, problems: &[(Problem, (Duration, u64))], now: &Observation) {
+    pub(crate) fn on_problems(&mut self, problems: &[Current], now: &Observation) {
         let now_ms = now.unix_time.as_millis() as u64;
         let mut current = self.problems_of_others(problems, now);
-        for (problem, (age, strength)) in problems {
+        for Current { problem, age, strength } in problems {
             let Some(kind) = problem.kind().filter(|kind| kind.scope != Scope::Summary) else { continue };
             let (member, owner) = if kind.scope == Scope::Cluster {
                 (0, String::new())
@@ -193,9 +193,9 @@ impl Recorder {
 
     /// Returns a record for each member that is away, and for each problem that another member reports, because that
     /// member's own records may get lost.
-    fn problems_of_others(&mut self, problems: &[(Problem, (Duration, u64))], now: &Observation) -> Vec<Record> {
+    fn problems_of_others(&mut self, problems: &[Current], now: &Observation) -> Vec<Record> {
         let now_ms = now.unix_time.as_millis() as u64;
-        let is_away_reported = problems.iter().any(|(problem, _)| problem.id == kinds::MEMBER_AWAY.id);
+        let is_away_reported = problems.iter().any(|current| current.problem.id == kinds::MEMBER_AWAY.id);
         let (known_since, mut found) = (std::mem::take(&mut self.away_since), Vec::new());
         for member in now.members.iter().filter(|member| member.id != self.own_id) {
             let record = |kind: &ProblemKind, start_ms, text: String| Record {
@@ -224,7 +224,7 @@ impl Recorder {
     }
 
     fn continue_problem(&mut self, new: Record) {
-        let is_recent = |old: &Record| old.end_ms.is_none_or(|end| new.start_ms.saturating_sub(end) < RETURN_MS);
+        let is_recent = |old: &Record| old.end_ms.is_none_or(|end| new.start_ms < end + MEMORY.as_millis() as u64);
         let is_continued = |old: &Record| old.is_of_this_process && is_same_problem(old, &new) && is_recent(old);
         let Some(position) = self.log.records.iter().rposition(is_continued) else {
             return self.add(Record { end_ms: None, ..new });

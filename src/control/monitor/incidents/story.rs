@@ -52,11 +52,11 @@ const CAUSES: [(&str, Severity, &str); 13] = [
     ("first", Severity::Note, "no leader was known since its start"),
     ("slow_leader", Severity::Warning, "the former leader was much slower than the others"),
     ("disk_full", Severity::Warning, "the disk of the former leader was almost full"),
-    ("disk_stalled", Severity::Warning, "the disk of the former leader stood still"),
+    ("disk_stalled", Severity::Warning, "the former leader's disk stalled"),
     ("no_quorum", Severity::Warning, "the former leader lost contact with a quorum"),
-    ("crash", Severity::Warning, "the process of the former leader ended without a hand-over"),
+    ("crash", Severity::Warning, "the former leader's process exited without a handover"),
     ("silence", Severity::Warning, "the former leader fell silent"),
-    ("frozen", Severity::Warning, "the process of the former leader stood still"),
+    ("frozen", Severity::Warning, "the former leader's process was paused"),
     ("unknown", Severity::Warning, "the cause is unknown"),
 ];
 

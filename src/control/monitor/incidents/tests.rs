@@ -20,7 +20,7 @@ use actd_store::{
 use super::{log::RECORDS_MAX, *};
 use crate::monitor::{
     files::IncidentsFile,
-    problems::{MemberObservation, Observation},
+    problems::{Current, MemberObservation, Observation, Strength},
 };
 
 const START_MS: u64 = 1_800_000_000_000;
@@ -94,11 +94,11 @@ impl Cluster {
         problems.extend(missing.map(|kind| Problem::new(kind, String::new(), "")));
         let recorder = &mut self.recorders[own_id as usize - 1];
         recorder.on_time(uptime, now_ms);
-        let strength = |problem: &Problem| problem.text.rsplit(' ').next().and_then(|ms| ms.parse().ok()).unwrap_or(0);
-        recorder.on_problems(
-            &problems.iter().map(|problem| (problem.clone(), (Duration::ZERO, strength(problem)))).collect::<Vec<_>>(),
-            &now,
-        );
+        let current = problems.into_iter().map(|problem| {
+            let size = problem.text.rsplit(' ').next().and_then(|ms| ms.parse().ok()).unwrap_or(0);
+            Current { problem, age: Duration::ZERO, strength: Strength { has_clear_cause: true, size } }
+        });
+        recorder.on_problems(&Vec::from_iter(current), &now);
         if let Some(revision) = recorder.on_view(&self.view, true, now_ms)
             && let Some(prefix) = deleted_prefix(&self.view.kv, revision)
         {
@@ -203,7 +203,7 @@ fn a_crash_that_the_others_notice_late_keeps_its_own_time() {
     cluster.pass(5);
     cluster.restart(2);
     let crash =
-        cluster.story(5, true).incidents.into_iter().find(|incident| incident.text.starts_with("m2 ended")).unwrap();
+        cluster.story(5, true).incidents.into_iter().find(|incident| incident.text.starts_with("m2 exited")).unwrap();
     assert!((20_000..=23_000).contains(&(crash.start_ms - START_MS)), "{:?}", cluster.told());
 }
 
@@ -279,7 +279,7 @@ fn the_member_that_knows_best_names_the_cause_of_a_new_leader() {
     cluster.gone.clear();
     cluster.sees_leader(2, (2, 3, 6), Unknown);
     cluster.pass(1);
-    let expected = "The leader changed from m2 to m3: the process of the former leader stood still";
+    let expected = "The leader changed from m2 to m3: the former leader's process was paused";
     assert_eq!(cluster.texts(true)[1], expected);
     let is_change = |incident: &actd_client::admin::incidents::Incident| incident.kind == Kind::Leader;
     assert!(!cluster.story(3_600, true).incidents.iter().any(is_change), "m2 has only learned of it now");

@@ -33,8 +33,8 @@ use actd_client::admin::{
 
 use self::{refusals::RecentRefusals, storage::StoreSize};
 use super::{
-    Found, IndexHistory, LeaderChanges, Observation, failing_owners, failures::Failures, format_time, leaks::Leaks,
-    links::Links, old_revisions::OldRevisions, settings::Settings, silence,
+    Current, Found, IndexHistory, LeaderChanges, Observation, Strength, failing_owners, failures::Failures,
+    format_time, leaks::Leaks, links::Links, old_revisions::OldRevisions, settings::Settings, silence,
 };
 use crate::monitor::diagnosis::{Diagnosis, MANY_LEASES};
 
@@ -58,8 +58,8 @@ pub struct Detector {
     advice: BTreeMap<&'static str, String>,
     /// By the id of a problem, its last severity, if that can be lower than that of its kind.
     severities: BTreeMap<&'static str, Severity>,
-    /// By the id of a problem, a number that says how bad it is now. Only problems that are about a delay have one.
-    strengths: BTreeMap<&'static str, u64>,
+    /// By the id of a problem, its [`Strength::size`], if it has one.
+    sizes: BTreeMap<&'static str, u64>,
     leader: u64,
     /// The uptime at which that leader was first observed.
     leader_since: Duration,
@@ -108,17 +108,17 @@ impl Detector {
         problems
     }
 
-    /// Returns the problems that the last observation has found, each with its age and with how bad it is now.
-    pub(crate) fn current_problems(&self, now: &Observation) -> Vec<(Problem, (Duration, u64))> {
+    pub(crate) fn current_problems(&self, now: &Observation) -> Vec<Current> {
         let of_rules = self.lasting(now).filter(|(_, observed)| observed.last == now.uptime);
         let of_rules = of_rules.map(|(problem, observed)| {
-            let strength = self.strengths.get(problem.id.as_str()).copied().unwrap_or(0);
-            (problem, (now.uptime - observed.first, strength))
+            let size = self.sizes.get(problem.id.as_str()).copied().unwrap_or(0);
+            Current { problem, age: now.uptime - observed.first, strength: Strength { has_clear_cause: true, size } }
         });
-        let findings = self
-            .diagnosis
-            .current()
-            .map(|(finding, began)| (finding.to_problem(now.unix_time, None), (now.uptime - began, finding.strength)));
+        let findings = self.diagnosis.current().map(|(finding, began)| Current {
+            problem: finding.to_problem(now.unix_time, None),
+            age: now.uptime - began,
+            strength: finding.strength,
+        });
         of_rules.chain(findings).collect()
     }
 
@@ -150,7 +150,7 @@ impl Detector {
         self.diagnosis.update(now, is_outage);
         let expired_leases = self.diagnosis.expired_leases_per_second();
         if expired_leases > MANY_LEASES {
-            self.strengths.insert(kinds::MASS_EXPIRY.id, expired_leases as u64);
+            self.sizes.insert(kinds::MASS_EXPIRY.id, expired_leases as u64);
             found.add(&kinds::MASS_EXPIRY, format!("{expired_leases:.0} in a second"));
         }
         let is_member_slow = is_outage || self.diagnosis.are_requests_slow();

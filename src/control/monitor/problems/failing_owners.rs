@@ -5,11 +5,11 @@
 use actd_client::admin::problems::{About, Details};
 use actd_kit::actor::CallError;
 
+use super::failures::FAILED_PERCENT_MIN;
 use crate::accounts::owners::{Report, highest};
 
 /// Fewer recent errors of one owner are not reported.
 const ERRORS_MIN: u64 = 10;
-const ERROR_PERCENT_MIN: u64 = 10;
 const OWNERS_MAX: usize = 3;
 /// The subject of the problem of a connection that may open no further stream.
 const STREAM_LIMIT: &str = "stream_limit";
@@ -22,7 +22,7 @@ fn recent_errors(owner: &Report, kind: CallError) -> u64 {
 fn main_mistake(owner: &Report) -> Option<(CallError, u64)> {
     let kinds = owner.errors.iter().map(|errors| errors.kind).filter(|kind| kind.is_mistake());
     let most = kinds.map(|kind| (kind, recent_errors(owner, kind))).max_by_key(|(_, count)| *count);
-    most.filter(|(_, count)| *count >= ERRORS_MIN && 100 * count >= ERROR_PERCENT_MIN * owner.recent_calls)
+    most.filter(|(_, count)| *count >= ERRORS_MIN && 100 * count >= FAILED_PERCENT_MIN * owner.recent_calls)
 }
 
 fn mistaken(owners: &[Report]) -> impl Iterator<Item = &Report> {

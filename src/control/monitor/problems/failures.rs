@@ -26,7 +26,7 @@ const FREEZE_MIN: Duration = Duration::from_secs(4);
 /// Two freezes within this time are a tenth of it.
 const FREEZE_PERIOD: Duration = Duration::from_secs(60);
 const FAILURES_MIN: u64 = 5;
-const FAILED_PERCENT_MIN: u64 = 10;
+pub(super) const FAILED_PERCENT_MIN: u64 = 10;
 
 /// How a request has ended. The client's own errors have no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

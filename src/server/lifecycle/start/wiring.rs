@@ -282,6 +282,8 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
     let view = handles.view.load();
     let backup = handles.backup.status.load();
     let is_stopping = handles.is_stopping.load(Ordering::Relaxed);
+    let health = handles.monitor.health();
+    let slow_sync_time = handles.metrics.wal_sync_excess.with(&[]).sum();
     MemberReport {
         is_standby: handles.settings.is_standby,
         disk_room: deletions::own_room(&guard, &handles.storage, &view.kv),
@@ -302,13 +304,13 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
             && !raft.is_disk_stalled
             && !is_stopping,
         obstacle: guard.obstacle,
-        is_log_late: handles.monitor.health().is_log_late(),
-        writer: handles.monitor.health().busiest_writer.clone(),
+        is_log_late: health.is_log_late(),
+        writer: health.busiest_writer.clone(),
         stalls: Some(Stalls {
-            frozen_ms: freezes::total(Instant::now()).as_millis() as u64,
-            disk_ms: handles.metrics.wal_sync_excess.with(&[]).sum().as_millis() as u64,
+            frozen_ms: (freezes::total(Instant::now()) + health.sync_time_without_core).as_millis() as u64,
+            disk_ms: slow_sync_time.saturating_sub(health.sync_time_without_core).as_millis() as u64,
         }),
-        ..MemberReport::new(guard.is_disk_full, handles.monitor.health().reported_problems())
+        ..MemberReport::new(guard.is_disk_full, health.reported_problems())
     }
 }
 

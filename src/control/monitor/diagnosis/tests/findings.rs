@@ -216,6 +216,31 @@ fn a_client_is_not_blamed_for_a_thread_that_gets_no_core() {
 }
 
 #[test]
+fn neither_the_disk_nor_a_new_writer_is_blamed_for_a_wal_writer_that_gets_no_core() {
+    let with = |for_core: f64| {
+        let mut run = Run::new();
+        run.play(6, |_| ()).play(12, |now| {
+            writes(now, 100, Stage::Wal, 200);
+            slow_syncs(now, 4, 200);
+            thread(now, "wal").for_core += for_core;
+            load(now, Work::Puts, "uploader", "/a/", &[(Measure::WrittenBytes, 20.0 * MIB)]);
+            victim(now, "web-app", "/demo/");
+        });
+        (run.problems()[0].cause.unwrap(), run.diagnosis.sync_time_without_core().as_millis())
+    };
+    assert_eq!([0.125, 0.5].map(with), [(Cause::Log, 0), (Cause::Cores, 500)]);
+}
+
+#[test]
+fn a_long_wait_at_a_low_limit_is_a_warning_although_few_requests_end() {
+    let found = finding(|now| {
+        wait_at(now, "proposals", "slots");
+        add(now, Class::Write, 1, Stage::Gate, 1_700);
+    });
+    assert_eq!(found.severity, Severity::Warning);
+}
+
+#[test]
 fn a_blocked_applier_is_explained_by_its_reads_or_page_faults_or_not_at_all() {
     let with = |reads: f64, major_faults: f64| {
         finding(move |now| {
@@ -244,7 +269,7 @@ fn a_long_entry_in_progress_is_not_blamed_on_the_clients_before_it() {
         let total = &mut now.counters.breakdown.total;
         *total = total.plus(&Amounts::of(&[(Measure::ApplyTime, 0.9)]));
     });
-    assert_eq!(found.text, "Log entries on a are slow: they wait for apply 100 % of the time");
+    assert_eq!(found.text, "Log entries on a are slow: they wait for the apply actor 100 % of the time");
     assert!(found.severity == Severity::Warning && !format!("{found:?}").contains("web-app"), "{found:?}");
 }
 
@@ -379,7 +404,7 @@ fn a_changed_limit_is_named_with_the_command_that_resets_it() {
     });
     assert_eq!(
         found.evidence,
-        ["They wait for wal, whose syncs_per_second limit somebody has changed from no limit to 10."]
+        ["They wait for the wal actor, whose syncs_per_second limit was changed from no limit to 10."]
     );
     assert!(found.advice.contains("reset it with `actdctl limit actor wal syncs_per_second=default --member=a`."));
     assert_eq!(trial(&found).unwrap(), "actor wal syncs_per_second=unlimited --member=a");

@@ -29,7 +29,7 @@ impl Detector {
             longest_seconds = longest_seconds.max(seconds);
         }
         if !lagging.is_empty() {
-            self.strengths.insert(kinds::MEMBER_BEHIND.id, longest_seconds);
+            self.sizes.insert(kinds::MEMBER_BEHIND.id, longest_seconds);
             found.add_list(&kinds::MEMBER_BEHIND, lagging);
         }
     }
