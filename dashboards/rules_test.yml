@@ -29,7 +29,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#etcdinsufficientmembers
               summary: "actd: No quorum"
-              description: "All writes and linearizable reads fail. Start the missing members. If they are lost forever, run `actdctl recover`."
+              description: "All writes and linearizable reads fail. Start the missing members. If they are permanently lost, run `actdctl recover`."
       - eval_time: 5m
         alertname: etcdNoLeader
         exp_alerts:
@@ -37,7 +37,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#etcdnoleader
               summary: "a: There is no leader"
-              description: "All writes and linearizable reads through this member fail. Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded."
+              description: "All writes and linearizable reads through this member fail. Check that the members can reach each other on their peer ports, and that their disks and CPUs are not overloaded."
   - name: an actor that hangs while its mailbox fills up
     interval: 30s
     input_series:
@@ -51,8 +51,8 @@ tests:
           - exp_labels: {severity: critical, job: actd, instance: a, actor: wal}
             exp_annotations:
               runbook_url: config/manual/runbook.md#actdactorstuck
-              summary: "a: The disk does not respond"
-              description: "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there. Check the disk and the kernel's log. If the other members are healthy, stop this one."
+              summary: "a: The disk is not responding"
+              description: "This member cannot store writes, so the cluster tolerates one fewer failure. If the other members have a quorum, it serves its clients for a while and then sends them to those members. Check the disk and the kernel log. If the other members are healthy, stop this one."
       - eval_time: 10m
         alertname: actdMailboxFull
         exp_alerts:
@@ -73,7 +73,7 @@ tests:
             exp_annotations:
               runbook_url: config/manual/runbook.md#actddiskfull
               summary: "a: The disk is almost full"
-              description: "This member refuses writes. While a quorum of others works, it also gets no new data, and sends its clients there. Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto."
+              description: "This member refuses writes. As long as the other members have a quorum, it also receives no new data and sends its clients to them. Free space on this disk, or enlarge it. The member then resumes automatically. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat. If other voters have space, this member does not receive these changes. In that case, stop it, empty its data directory, and start it with --initial-cluster-state=auto."
   - name: a member whose data differs from that of the others
     interval: 30s
     input_series:

@@ -39,7 +39,7 @@ use self::{
 
 const USAGE: &str = "Usage: actd demo [--noisy]\n\n\
     Starts a cluster of three members on this machine, with a little load. --noisy adds a greedy client.\n\
-    Ctrl-C ends the members, and deletes their data.";
+    Ctrl-C stops the members and deletes their data.";
 /// The name, client port and peer port of each member. Tools find the first one without a flag.
 const MEMBERS: [(&str, u16, u16); 3] = [("m1", 2379, 2380), ("m2", 22379, 22380), ("m3", 32379, 32380)];
 /// The position of the member that leads at the start. The tour kills it, so it must not be m1, which serves the
@@ -112,7 +112,7 @@ async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
     let client = certificates::client(dir, QUIET_CLIENT, &ports)?.with_timeout(Some(START_TIMEOUT));
     let lease = client.lease_grant(LeaseGrantRequest::seconds(i32::MAX.into())).await.context("cannot get a lease")?.id;
     let mut noisy = if is_noisy { Some(NoisyClient::connect(dir, ports[0]).await?) } else { None };
-    print(&format!("Three members run, with their data and logs in {}:\n", dir.display()))?;
+    print(&format!("Three members are running, with their data and logs in {}:\n", dir.display()))?;
     for Member { name, endpoint, process, .. } in &members {
         print(&format!("  {name}  {endpoint:<22}  pid {}", process.id()))?;
     }
@@ -121,7 +121,7 @@ async fn run_cluster(dir: &Path, is_noisy: bool) -> Result<()> {
     if is_noisy {
         print(&format!("The client {NOISY_CLIENT} sends expensive transactions as fast as it can."))?;
     }
-    print("Ctrl-C ends the members, and deletes their data.\n")?;
+    print("Ctrl-C stops the members and deletes their data.\n")?;
 
     let client = client.with_timeout(Some(REQUEST_TIMEOUT));
     loop {
@@ -235,7 +235,7 @@ impl Member {
         let cluster = MEMBERS.map(|(name, _, port)| format!("{name}={}", url(port))).join(",");
         let listen_urls = format!("{endpoint},https://127.0.0.1:{client_port}");
         let log_file = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
-        let mut command = Command::new(std::env::current_exe().context("cannot find this program's file")?);
+        let mut command = Command::new(std::env::current_exe().context("cannot find this program's executable")?);
         command
             .arg0("actd")
             .args(["--name", name, "--initial-cluster", &cluster, "--auto-compaction-retention=1h"])
@@ -264,7 +264,7 @@ impl Member {
         match (self.state, self.process.try_wait()?) {
             (State::Running, Some(status)) if status.signal().is_some() => {
                 self.state = State::KilledAt(Instant::now());
-                print(&format!("{name} was killed. It starts again in {} s.", RESTART_DELAY.as_secs()))
+                print(&format!("{name} was killed. It will restart in {} s.", RESTART_DELAY.as_secs()))
             }
             (State::Running, Some(status)) if status.success() => {
                 self.state = State::Removed;
@@ -272,14 +272,14 @@ impl Member {
             }
             (State::Running, Some(_)) => {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                bail!("{name} has failed. The last line of its log: {}", log.lines().last().unwrap_or_default())
+                bail!("{name} failed. The last line of its log: {}", log.lines().last().unwrap_or_default())
             }
             (State::KilledAt(time), _) if time.elapsed() > RESTART_DELAY => {
                 let started = self.command.spawn();
-                self.process = started
-                    .with_context(|| format!("cannot start {name} again with {:?}", self.command.get_program()))?;
+                self.process =
+                    started.with_context(|| format!("cannot restart {name} with {:?}", self.command.get_program()))?;
                 self.state = State::Running;
-                print(&format!("{name} runs again, with pid {}.", self.process.id()))
+                print(&format!("{name} is running again, with pid {}.", self.process.id()))
             }
             _ => Ok(()),
         }

@@ -35,7 +35,7 @@ fn start_memory_purge() {
         actd_kit::memory::purge(false);
     };
     if let Err(e) = jobs::start_thread("memory purge", purge) {
-        tracing::warn!("free memory is not returned while the server is idle: {e}");
+        tracing::warn!("free memory will not be returned to the OS while the server is idle: {e}");
     }
 }
 
@@ -84,7 +84,7 @@ fn main() -> ExitCode {
     }
     if config::ACTD_BUILD == "debug" {
         log.notice(&Notice::info(
-            "this is a debug build, which is slow; for real use and for measuring, build with --release",
+            "this is a debug build, which is slow; for production and benchmarks, build with --release",
         ));
     }
     // The readable text format shows only settings that differ from their defaults.
@@ -124,7 +124,7 @@ fn main() -> ExitCode {
             let name = args.next().unwrap_or_default();
             // `exec` keeps the process id, so the restart works with and without a service manager.
             let error = program.map_or_else(|e| e, |program| Command::new(program).arg0(name).args(args).exec());
-            eprintln!("cannot start the program again: {error}; start it by hand, with the same settings");
+            eprintln!("cannot restart the process: {error}; start it manually with the same settings");
             ExitCode::FAILURE
         }
         ProcessEnd::Signal(signal) => exit_by_signal(signal),
@@ -218,7 +218,7 @@ async fn run(config: &config::Config, log: &logs::ProcessLog) -> ProcessEnd {
         _ = interrupt.recv() => ProcessEnd::Signal(Signal::INT),
         _ = terminate.recv() => ProcessEnd::Signal(Signal::TERM),
         end = member.end(config) => end.map(ProcessEnd::Member).unwrap_or_else(|e| {
-            log.notice(&Notice::fatal("this member was removed, and cannot go on").with("error", format!("{e:#}")));
+            log.notice(&Notice::fatal("this member was removed and cannot continue").with("error", format!("{e:#}")));
             ProcessEnd::Exit(ExitCode::FAILURE)
         }),
     };

@@ -160,7 +160,7 @@ fn a_file_of_a_newer_release_is_refused_and_nothing_is_changed() {
         let before = list(&dir);
         assert!(!server.run_to_end().success());
         let error = server.log().lines().last().unwrap().to_owned();
-        assert!(error.contains(&format!("{} has format", path.display())) && error.contains("To go back"), "{error}");
+        assert!(error.contains(&format!("{} has format", path.display())) && error.contains("To roll back"), "{error}");
         assert_eq!(list(&dir), before);
         fs::write(&path, content).unwrap();
     }

@@ -75,7 +75,7 @@ pub async fn request(
         Ok((head, body.collect().await.map_err(|e| broken(&e))?.to_bytes()))
     };
     let timeout = timeout.unwrap_or(UNLIMITED);
-    let too_late = |_| Exit::failed(format!("{endpoint}: no answer within {timeout:?}"));
+    let too_late = |_| Exit::failed(format!("{endpoint}: no response within {timeout:?}"));
     let (head, body) = tokio::time::timeout(timeout, exchange).await.map_err(too_late)??;
     if head.status == StatusCode::OK {
         return Ok(http::Response::from_parts(head, body));
@@ -91,7 +91,7 @@ pub async fn request(
     let lines = || String::from_utf8_lossy(&body).trim().lines().map(printable).collect::<Vec<_>>().join("\n");
     let text = text.map_or_else(lines, printable);
     if is_missing_page {
-        return Err(failed(&"this server has no such page; it may be etcd").because(Cause::NoSuchPage));
+        return Err(failed(&"this server does not have this HTTP endpoint; it may be etcd").because(Cause::NoSuchPage));
     }
     let is_not_serving = head.headers.contains_key(NOT_SERVING_HEADER);
     Err(failed(&text).because(is_not_serving.then_some(Cause::NotServing)))

@@ -33,7 +33,7 @@ impl Barrier {
         if self.client.txn(txn).await?.succeeded {
             Ok(())
         } else {
-            Err(Status::already_exists("the barrier is held already").into())
+            Err(Status::already_exists("the barrier is already held").into())
         }
     }
 

@@ -102,7 +102,7 @@ impl Cache {
                 if let Err(error) = result {
                     let error = Some(error.to_string());
                     if error != logged_error {
-                        tracing::warn!("cannot update a cache: {}; trying again", error.as_deref().unwrap_or_default());
+                        tracing::warn!("cannot update a cache: {}; retrying", error.as_deref().unwrap_or_default());
                         logged_error = error;
                     }
                     sleep(pause).await;

@@ -132,7 +132,7 @@ type AnySocket = Box<dyn Socket>;
 /// of a socket's error, so these constants also identify the errors.
 const CLOSED: &str = "the server closed the connection without an answer; check the port and the TLS settings";
 const NEEDS_TLS: &str = "the server requires TLS; use an address that begins with https://";
-const NO_GRPC: &str = "the server does not speak gRPC; use the port for clients";
+const NO_GRPC: &str = "the server does not speak gRPC; use the client port";
 const USES_NO_TLS: &str = "the server does not use TLS, so use an address that begins with http://";
 const UNKNOWN_HOST: &str = "unknown host";
 const REFUSES: &str = "the server refuses clients";

@@ -102,7 +102,7 @@ impl From<Error> for Status {
 /// For [`KeyValue::as_str`](super::KeyValue::as_str).
 impl From<Utf8Error> for Error {
     fn from(error: Utf8Error) -> Self {
-        Self::Other(Status::data_loss(format!("the value is not a text: {error}")))
+        Self::Other(Status::data_loss(format!("the value is not valid text: {error}")))
     }
 }
 

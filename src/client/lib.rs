@@ -488,7 +488,7 @@ impl Client {
                 if may_have_been_sent(&status) && !may_repeat && !may_ask_others {
                     return Err(with_grpc_code(status));
                 }
-                tracing::debug!("a call is repeated after an error: {status}");
+                tracing::debug!("retrying a call after an error: {status}");
                 member.report_failure();
                 failures += 1;
                 {

@@ -133,9 +133,10 @@ pub fn parse_limits_file(text: &str) -> Result<Tuning, Error> {
     let document = parse_document(text)?;
     let mut sections = document.as_object().into_iter().flatten().map(|(section, _)| section);
     match sections.find(|section| !TUNING_SECTIONS.contains(&&*section.to_lowercase())) {
-        Some(section) => {
-            Err(Error::Format(format!("there is no section {section:?}; there are {}", TUNING_SECTIONS.join(", "))))
-        }
+        Some(section) => Err(Error::Format(format!(
+            "there is no section {section:?}; valid sections are {}",
+            TUNING_SECTIONS.join(", ")
+        ))),
         None => tuning_in_document(&document),
     }
 }
@@ -188,7 +189,7 @@ fn set_from_value(flag: &Flag, config: &mut Config, value: &Value) -> Result<(),
     match flag.kind {
         Kind::Text(field_of) | Kind::Choice { field_of, .. } => *field_of(config) = text()?.to_owned(),
         Kind::Bool(field_of) => *field_of(config) = value.as_bool().ok_or_else(|| wrong("true or false"))?,
-        Kind::Uint(field_of) => *field_of(config) = parse_integer(flag, value, "a whole number, not negative")?,
+        Kind::Uint(field_of) => *field_of(config) = parse_integer(flag, value, "a non-negative whole number")?,
         Kind::Uint32(field_of) => {
             *field_of(config) = parse_integer(flag, value, "a whole number from 0 to 4294967295")?
         }

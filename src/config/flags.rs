@@ -256,11 +256,11 @@ pub static TABLE: &[Group] = &[
             flag("wal-dir", Text(|c| &mut c.wal_dir), "",
                 "directory of the write-ahead log, for example on a separate disk; empty means in the data directory"),
             flag("snapshot-count", Uint(|c| &mut c.snapshot_count), "10000",
-                "number of applied entries after which a snapshot is taken; older write-ahead log files can then be deleted"),
+                "number of applied entries after which a snapshot is taken; older WAL files can then be deleted"),
             flag("snapshot-catchup-entries", Uint(|c| &mut c.snapshot_catchup_entries), "5000",
                 "number of applied entries kept in memory for slow followers; a follower that lags further gets a full snapshot"),
             flag("heartbeat-interval", Uint(|c| &mut c.heartbeat_interval_ms), "100",
-                "milliseconds between heartbeats of the leader; set it to about one round trip between members"),
+                "milliseconds between leader heartbeats; set it to about one round trip between members"),
             flag("election-timeout", Uint(|c| &mut c.election_timeout_ms), "1000",
                 "milliseconds without a heartbeat after which a follower starts an election; at least 5 times the \
                  heartbeat interval, at most 50000, and the same on all members. If neither this flag nor \
@@ -283,7 +283,7 @@ pub static TABLE: &[Group] = &[
             flag("memory-mlock", Bool(|c| &mut c.memory_mlock), "false",
                 "lock the pages of the database in memory").no_effect(NO_BBOLT),
             flag("quota-backend-bytes", Int(|c| &mut c.quota_backend_bytes), "0",
-                "size of the store in bytes above which writes are rejected until space is freed; 0 means 2 GiB, a \
+                "size of the store in bytes beyond which writes are rejected until space is freed; 0 means 2 GiB, a \
                  negative value means no limit"),
             flag("backend-bbolt-freelist-type", Text(|c| &mut c.backend_bbolt_freelist_type), "",
                 "type of the free page list in etcd's storage engine: map or array").no_effect(NO_BBOLT),
@@ -294,33 +294,34 @@ pub static TABLE: &[Group] = &[
             flag("max-txn-ops", Uint(|c| &mut c.max_txn_ops), "128",
                 "maximum number of comparisons in a transaction, and of operations in each of its branches"),
             flag("max-txn-keys", Uint(|c| &mut c.max_txn_keys), "2000000",
-                "maximum number of keys that a transaction with writes may visit, because all other writes wait \
-                 meanwhile; a key whose value or lease is compared counts 20 times"),
+                "maximum number of keys that a transaction with writes may visit, because all other writes wait for \
+                 it; a key whose value or lease is compared counts 20 times"),
             flag("max-request-bytes", Uint(|c| &mut c.max_request_bytes), "1572864",
                 "maximum size of a request in bytes; requests above 10 MiB delay all other writes"),
             flag("max-client-memory-bytes", Uint(|c| &mut c.max_client_memory_bytes), "0",
-                "maximum memory for requests in progress and for responses that clients have not read; 0 means a quarter of \
-                 the memory limit (an eighth if that is below 512 MiB), but at most 512 MiB; it must hold four times \
-                 --max-request-bytes plus 1 MiB, and at least 5 MiB"),
+                "maximum memory for requests in progress and for responses that clients have not read; 0 means a \
+                 quarter of the memory limit (an eighth if that is below 512 MiB), but at most 512 MiB; it must be at \
+                 least four times --max-request-bytes plus 1 MiB, and at least 5 MiB"),
             flag("client-threads", Uint(|c| &mut c.client_threads), "0",
-                "number of threads that serve clients; the threads for lists and disk reads follow it; 0 means one for each \
-                 core, at most 8"),
+                "number of threads that serve clients; the number of threads for lists and disk reads scales with it; \
+                 0 means one per core, at most 8"),
             flag("limits-file", Text(|c| &mut c.limits_file), "",
-                "YAML or JSON file with limits of actors, gates, owners and prefixes; read again after SIGHUP; values that \
-                 are set with actdctl limit override it"),
+                "YAML or JSON file with limits for actors, gates, owners and prefixes; reloaded on SIGHUP; values set \
+                 with actdctl limit override it"),
             flag("ignore-stored-limits", Bool(|c| &mut c.ignore_stored_limits), "false",
-                "use none of the values that were set with actdctl limit; they stay stored, and can still be changed"),
+                "ignore the values set with actdctl limit; they remain stored and can still be changed"),
             flag("disk-reserve-bytes", Int(|c| &mut c.disk_reserve_bytes), "0",
-                "free disk space in bytes below which this member accepts no writes, until there is more space again; 0 means \
-                 a tenth of the disk, but 128 to 256 MiB, and at most a third; a negative value means no limit"),
+                "free disk space in bytes below which this member rejects writes until space is freed; 0 means a tenth \
+                 of the disk, but 128 to 256 MiB, and at most a third; a negative value means no limit"),
             flag("max-concurrent-streams", Uint32(|c| &mut c.max_concurrent_streams), "4294967295",
                 "maximum number of concurrent requests and watches on one client connection"),
             flag("grpc-keepalive-min-time", Duration(|c| &mut c.grpc_keepalive_min_time), "5s",
-                "minimum time between pings of a client; a client that pings faster is disconnected; 0 means 5m"),
+                "minimum time between a client's pings; a client that pings faster is disconnected; 0 means 5m"),
             flag("grpc-keepalive-interval", Duration(|c| &mut c.grpc_keepalive_interval), "2h0m0s",
                 "time without traffic after which the server pings a client; 0 disables these pings"),
             flag("grpc-keepalive-timeout", Duration(|c| &mut c.grpc_keepalive_timeout), "20s",
-                "time that a client has to answer a ping of the server before its connection is closed; 0 disables the server's pings"),
+                "time that a client has to answer the server's ping before its connection is closed; 0 disables the \
+                 server's pings"),
             flag("socket-reuse-port", Bool(|c| &mut c.socket_reuse_port), "false",
                 "set SO_REUSEPORT: several processes can listen on the same port").key("socket-options.reuse-port"),
             flag("socket-reuse-address", Bool(|c| &mut c.socket_reuse_address), "false",
@@ -329,13 +330,14 @@ pub static TABLE: &[Group] = &[
             flag("enable-grpc-gateway", Bool(|c| &mut c.enable_grpc_gateway), "true",
                 "serve the API as JSON over HTTP under /v3/"),
             flag("enable-v2", Bool(|c| &mut c.enable_v2), "false",
-                "serve the API of etcd 2 under /v2/; its keys are separate from those of version 3, and every member must run actd"),
+                "serve the etcd v2 API under /v2/; its keys are separate from the v3 keys, and every member must run \
+                 actd"),
             flag("raft-read-timeout", Duration(|c| &mut c.raft_read_timeout), "5s",
-                "read timeout of connections between members; at least 5s").key("").no_effect(FIXED_TIMEOUT),
+                "read timeout for peer connections; at least 5s").key("").no_effect(FIXED_TIMEOUT),
             flag("raft-write-timeout", Duration(|c| &mut c.raft_write_timeout), "5s",
-                "write timeout of connections between members; at least 5s").key("").no_effect(FIXED_TIMEOUT),
+                "write timeout for peer connections; at least 5s").key("").no_effect(FIXED_TIMEOUT),
             flag("feature-gates", FeatureGates, "",
-                "switch features on or off, as in Name=true,Other=false; the names are listed at the end"),
+                "enable or disable features, as in Name=true,Other=false; the names are listed at the end"),
         ],
     },
     Group {
@@ -344,16 +346,16 @@ pub static TABLE: &[Group] = &[
                 already contains data, the --initial-* and --discovery-* flags are ignored.",
         flags: &[
             flag("initial-advertise-peer-urls", Urls(|c| &mut c.initial_advertise_peer_urls), DEFAULT_PEER_URL,
-                "URLs under which other members reach this one; must match its entry in --initial-cluster"),
+                "URLs at which other members reach this one; must match its entry in --initial-cluster"),
             flag("initial-cluster", Text(|c| &mut c.initial_cluster), "default=http://localhost:2380",
                 "all members of a new cluster as name=url pairs, the same list on each; default is this member only"),
             flag("initial-cluster-state", choice(&["new", "existing", "auto"], |c| &mut c.initial_cluster_state), "new",
                 "new starts a new cluster; existing joins one to which this member has already been added; auto joins \
-                 the cluster if it runs, and starts it otherwise"),
+                 the cluster if it is running, and creates it otherwise"),
             flag("initial-cluster-token", Text(|c| &mut c.initial_cluster_token), "etcd-cluster",
                 "name of a new cluster, part of its ID; use a different name for each cluster"),
             flag("advertise-client-urls", Urls(|c| &mut c.advertise_client_urls), DEFAULT_CLIENT_URL,
-                "URLs under which clients reach this member; required if --listen-client-urls is set"),
+                "URLs at which clients reach this member; required if --listen-client-urls is set"),
             flag("discovery-endpoints", YamlList(|c| &mut c.discovery.endpoints), "",
                 "endpoints of the discovery service, an etcd cluster where new members register")
                 .key("discovery-config.client.endpoints"),
@@ -392,9 +394,9 @@ pub static TABLE: &[Group] = &[
                 "password for the discovery service; --discovery-user must then contain only the name")
                 .key("discovery-config.client.auth.password"),
             flag("discovery-kubernetes", Bool(|c| &mut c.discovery_kubernetes), "false",
-                "with --initial-cluster-state=auto: the initial members are the pods that the StatefulSet of this pod \
-                 has at the moment, and dead members beyond its size are removed; --name must be the name of the pod, \
-                 and part of its peer URLs"),
+                "with --initial-cluster-state=auto: the initial members are the current pods of this pod's \
+                 StatefulSet, and dead members beyond its size are removed; --name must be the name of the pod, and \
+                 part of its peer URLs"),
             flag("discovery-srv", Text(|c| &mut c.discovery_srv), "",
                 "domain whose DNS SRV records list the members of a new cluster"),
             flag("discovery-srv-name", Text(|c| &mut c.discovery_srv_name), "",
@@ -402,8 +404,8 @@ pub static TABLE: &[Group] = &[
             flag("discovery-fallback", choice(&["exit", "proxy"], |c| &mut c.discovery_fallback), "exit",
                 "what to do if discovery fails; only exit is supported").key(""),
             flag("initial-snapshot", Text(|c| &mut c.initial_snapshot), "",
-                "file of `snapshot save` with which a new cluster begins, the same for all members; a directory instead \
-                 prevents a new cluster unless it is empty"),
+                "file from `snapshot save` to seed a new cluster with, the same on all members; if this is a \
+                 directory, a new cluster is created only if it is empty"),
             flag("pod-uid", Text(|c| &mut c.pod_uid), "",
                 "with --initial-cluster-state=auto: a removed member joins again if this text has changed since it \
                  last served; for charts that remove each pod that stops"),
@@ -411,15 +413,16 @@ pub static TABLE: &[Group] = &[
                 "join the running cluster as a learner that takes the place of a lost voter; --initial-cluster must \
                  contain at least one of its members"),
             flag("replace-after", Duration(|c| &mut c.replace_after), "10m0s",
-                "time after which this member, as the leader, replaces a voter that does not respond or stores nothing \
-                 by a standby, and removes a dead standby; 0 means never"),
+                "how long this member, as the leader, waits before it replaces an unresponsive or stalled voter with a \
+                 standby, or removes a dead standby; 0 means never"),
             flag("strict-reconfig-check", Bool(|c| &mut c.strict_reconfig_check), "true",
                 "reject membership changes that would leave the cluster without a quorum"),
             flag("pre-vote", Bool(|c| &mut c.pre_vote), "true",
                 "check that an election can be won before starting it; a member that returns after a network partition \
                  then does not disrupt the leader"),
             flag("early-elections", Bool(|c| &mut c.early_elections), "true",
-                "replace a leader that has crashed or is silent before the election timeout; set it on all members"),
+                "replace a leader that has crashed or gone silent, without waiting for the election timeout; set it on \
+                 all members"),
             flag("auto-compaction-retention", Text(|c| &mut c.auto_compaction_retention), "0",
                 "history to keep when compacting automatically: a duration like 10m, a number of hours, or with \
                  --auto-compaction-mode=revision a number of revisions; 0 disables automatic compaction"),
@@ -494,7 +497,7 @@ pub static TABLE: &[Group] = &[
             flag("tls-max-version", Text(|c| &mut c.tls_max_version), "",
                 "maximum TLS version: TLS1.2 or TLS1.3; empty means the newest"),
             flag("trusted-proxies", Words(|c| &mut c.trusted_proxies), "",
-                "IP addresses of proxies whose header X-Forwarded-For is believed, to tell their clients apart"),
+                "IP addresses of proxies whose X-Forwarded-For header is trusted to identify clients"),
             flag("cors", Origins(|c| &mut c.cors), "*",
                 "origins of other web pages that may use this server; * allows all; if the flag is not set, none are allowed"),
             flag("host-whitelist", Words(|c| &mut c.host_whitelist), "*",
@@ -509,12 +512,12 @@ pub static TABLE: &[Group] = &[
                 "type of authentication tokens: simple, or jwt,pub-key=…,priv-key=…,sign-method=…,ttl=…; empty \
                  disables tokens"),
             flag("auth-root-password-file", Text(|c| &mut c.auth_root_password_file), "",
-                "if authentication is disabled at the start: create the user root with the password in this file, and \
+                "if authentication is disabled at startup, create the root user with the password in this file, and \
                  enable authentication before clients are served; without peer certificates, also join as root"),
             flag("bcrypt-cost", Uint(|c| &mut c.bcrypt_cost), "10",
                 "cost of hashing a password with bcrypt, 4 to 31; each step doubles the time"),
             flag("auth-token-ttl", Uint(|c| &mut c.auth_token_ttl_secs), "300",
-                "seconds after its last use until a simple token expires"),
+                "seconds of inactivity after which a simple token expires"),
         ],
     },
     Group {
@@ -522,19 +525,19 @@ pub static TABLE: &[Group] = &[
         about: "Metrics, profiles and warnings about slow requests.",
         flags: &[
             flag("enable-pprof", Bool(|c| &mut c.enable_pprof), "false",
-                "serve a CPU profile for `go tool pprof` and the state of all threads and actors under /debug/pprof/; also \
-                 enabled by --log-level=debug; profiles of Go's runtime, such as heap and trace, do not exist"),
+                "serve a CPU profile for `go tool pprof` and the state of all threads and actors under /debug/pprof/; \
+                 also enabled by --log-level=debug; Go runtime profiles, such as heap and trace, are not available"),
             flag("metrics", Text(|c| &mut c.metrics), "basic",
                 "level of detail: basic, or extensive, which adds latency histograms for each gRPC method"),
             flag("warning-apply-duration", Duration(|c| &mut c.warning_apply_duration), "100ms",
-                "log a warning if applying a request takes longer"),
+                "log a warning if applying a request takes longer than this"),
             flag("warning-unary-request-duration", Duration(|c| &mut c.warning_unary_request_duration), "300ms",
-                "log a warning if answering a unary request takes longer; 0 means 300ms"),
+                "log a warning if answering a unary request takes longer than this; 0 means 300ms"),
         ],
     },
     Group {
         title: "Logging",
-        about: "Where log lines are written, which ones, and in which format.",
+        about: "The destination, level and format of the log.",
         flags: &[
             flag("logger", Text(|c| &mut c.logger), "zap",
                 "only zap is supported, the structured log format of etcd"),
@@ -548,8 +551,8 @@ pub static TABLE: &[Group] = &[
             flag("enable-log-rotation", Bool(|c| &mut c.enable_log_rotation), "false",
                 "rotate the log file; requires exactly one file in --log-outputs"),
             flag("audit-log", Text(|c| &mut c.audit_log), "",
-                "file for a log of logins, refusals, writes and administration, without values; rotated as \
-                 --log-rotation-config-json says; empty means no such log"),
+                "audit log file, which records logins, denied requests, writes and administrative actions, but no \
+                 values; rotated according to --log-rotation-config-json; empty disables the audit log"),
             flag("audit-log-users", Words(|c| &mut c.audit_log_users), "",
                 "users whose requests are in the audit log; empty means all"),
             flag("audit-log-prefixes", Words(|c| &mut c.audit_log_prefixes), "",
@@ -557,14 +560,15 @@ pub static TABLE: &[Group] = &[
             flag("audit-log-hash-keys", Bool(|c| &mut c.audit_log_hash_keys), "false",
                 "write hashes of keys into the audit log instead of the keys"),
             flag("log-rotation-config-json", Text(|c| &mut c.log_rotation_config_json), DEFAULT_LOG_ROTATION,
-                "how to rotate the log file; maxsize: its maximum size in MB; maxage, maxbackups: for how many days, and how \
-                 many, old files are kept (0: no limit); localtime: use the local time in their names; compress: compress them"),
+                "how to rotate the log file; maxsize: its maximum size in MB; maxage, maxbackups: maximum age in days \
+                 and maximum number of old files (0: no limit); localtime: use the local time in their names; \
+                 compress: compress them"),
         ],
     },
     Group {
         title: "Continuous backup",
-        about: "One member copies all changes within a second, for point-in-time restore with actdctl restore. Set the same \
-                values on all members.",
+        about: "One member backs up every change within a second, for point-in-time restore with actdctl restore. Set \
+                the same values on all members.",
         flags: &[
             flag("backup-url", Text(|c| &mut c.backup_url), "",
                 "where to write the backup: file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH; \
@@ -574,8 +578,8 @@ pub static TABLE: &[Group] = &[
             flag("backup-keep", Text(|c| &mut c.backup_keep), actd_kit::backup_options::KeepRule::DEFAULT,
                 "retention: which times can be restored; older parts of the backup are deleted"),
             flag("backup-abandoned", Text(|c| &mut c.backup_abandoned), "",
-                "newest series of a backup that you do not want to restore; with --initial-cluster-state=auto, members \
-                 without data then create a new cluster instead of waiting"),
+                "ID of the newest series in a backup that you do not want to restore; with \
+                 --initial-cluster-state=auto, members without data then create a new cluster instead of waiting"),
         ],
     },
     Group {
@@ -601,11 +605,11 @@ pub static TABLE: &[Group] = &[
             flag("corrupt-check-time", Duration(|c| &mut c.corrupt_check_time), "0s",
                 "time between checks that all members have the same data; 0 disables them"),
             flag("compact-hash-check-time", Duration(|c| &mut c.compact_hash_check_time), "1m0s",
-                "time between comparisons of compaction hashes; needs the feature gate CompactHashCheck"),
+                "time between comparisons of compaction hashes; needs the CompactHashCheck feature gate"),
             flag("compaction-batch-limit", Int(|c| &mut c.compaction_batch_limit), "0",
                 "number of keys that a compaction processes before it yields to other requests; 0 means 200"),
             flag("compaction-sleep-interval", Duration(|c| &mut c.compaction_sleep_interval), "0s",
-                "minimum pause of a compaction after each batch; it is longer while there are writes"),
+                "minimum pause between compaction batches; it is longer while there are writes"),
             flag("watch-progress-notify-interval", Duration(|c| &mut c.watch_progress_notify_interval), "0s",
                 "time between progress notifications to idle watches that requested them; 0 means 10m"),
             flag("downgrade-check-time", Duration(|c| &mut c.downgrade_check_time), "5s",

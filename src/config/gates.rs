@@ -59,7 +59,7 @@ pub static FEATURE_GATES: &[FeatureGate] = &[
         "FastLeaseKeepAlive",
         Stage::Beta,
         true,
-        "the leader renews leases even if it needs more than a second to apply all committed entries",
+        "the leader renews leases even if it takes more than a second to apply all committed entries",
     ),
     gate(
         "InitialCorruptCheck",
@@ -71,15 +71,21 @@ pub static FEATURE_GATES: &[FeatureGate] = &[
         LEASE_CHECKPOINT,
         Stage::Alpha,
         false,
-        "the leader replicates the remaining time of leases; without it, leases get their full time again when the leader changes",
+        "the leader replicates the remaining TTL of leases; without it, leases get their full TTL again when the \
+         leader changes",
     ),
     gate(
         LEASE_CHECKPOINT_PERSIST,
         Stage::Alpha,
         false,
-        "stores the replicated remaining time on disk, so that it survives a restart; needs LeaseCheckpoint",
+        "stores the replicated remaining TTL on disk, so that it survives a restart; needs LeaseCheckpoint",
     ),
-    gate("PriorityRequest", Stage::Alpha, false, "accepts lease revocations when overload rejects other writes"),
+    gate(
+        "PriorityRequest",
+        Stage::Alpha,
+        false,
+        "accepts lease revocations when other writes are rejected because of overload",
+    ),
     gate(
         "SetMemberLocalAddr",
         Stage::Alpha,

@@ -1,4 +1,4 @@
-//! The output of `--help` and `--version`.
+//! The output of `-h`, `--help` and `--version`.
 
 use actd_kit::version::{ACTD_VERSION, ETCD_VERSION};
 
@@ -10,12 +10,43 @@ use super::{
 
 const LINE_WIDTH: usize = 100;
 
+/// The flags that `-h` shows. Their descriptions in the table of all flags are too long for one line.
+const COMMON_FLAGS: [(&str, &str); 9] = [
+    ("--name=NAME", "name of this member, unique in its cluster"),
+    ("--data-dir=DIR", "data directory (default: NAME.etcd)"),
+    ("--listen-client-urls=URLS", "URLs to listen on for clients"),
+    ("--advertise-client-urls=URLS", "URLs at which clients reach this member"),
+    ("--listen-peer-urls=URLS", "URLs to listen on for other members"),
+    ("--initial-advertise-peer-urls=URLS", "URLs at which other members reach this one"),
+    ("--initial-cluster=NAME=URL,...", "all members of a new cluster, with their peer URLs"),
+    ("--initial-cluster-state=STATE", "new, existing, or auto to create or join as needed"),
+    ("--config-file=FILE", "read all settings from a YAML or JSON file instead"),
+];
+
+/// Returns the output of `-h`, which fits on one screen.
+pub(crate) fn summary() -> String {
+    let mut text = String::from("Usage: actd [flags]\n\n");
+    text += "Starts a member of an etcd-compatible cluster. To try a local cluster, run `actd demo`.\n";
+    text += "\nCommon flags:\n";
+    for (flag, meaning) in COMMON_FLAGS {
+        text += &format!("  {flag:<36}{meaning}\n");
+    }
+    text += "\nExamples:\n";
+    text += "  # A single member for clients on this machine, at localhost:2379\n";
+    text += "  actd --name=dev --data-dir=dev.etcd\n";
+    text += "  # A single member for clients on other machines, without TLS\n";
+    text += "  actd --listen-client-urls=http://0.0.0.0:2379 --advertise-client-urls=http://10.0.0.1:2379\n";
+    text += "\nRun `actd --help` to see all flags.\n";
+    text
+}
+
 pub(crate) fn usage() -> String {
     let lines = [
         ("actd [flags]", "Start a member."),
-        ("actd demo [--noisy]", "Start a cluster of three on this machine, to try it. Its data is deleted at the end."),
+        ("actd demo [--noisy]", "Start a three-member demo cluster on this machine. Its data is deleted on exit."),
         ("actd --version", "Print the version."),
-        ("actd -h | --help", "Print all flags with their meaning."),
+        ("actd -h", "Print the common flags and two examples."),
+        ("actd --help", "Print all flags with their descriptions."),
         (
             "actd --config-file=path",
             "Start a member with the settings in a file. All other flags and environment variables are ignored.",

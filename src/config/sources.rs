@@ -80,6 +80,9 @@ pub fn load(
                 return Err(draft.reject(error));
             }
         }
+        Err(EarlyExit::ShortHelp) => {
+            return Ok(StartupAction::Print { stdout: help::summary(), stderr: String::new(), code: 0 });
+        }
         Err(EarlyExit::Help) => {
             return Ok(StartupAction::Print { stdout: help::all_flags(), stderr: help::usage(), code: 0 });
         }
@@ -108,6 +111,7 @@ pub fn load(
 }
 
 enum EarlyExit {
+    ShortHelp,
     Help,
     Invalid(String),
 }
@@ -118,6 +122,7 @@ fn apply_flags(draft: &mut Draft, args: impl Iterator<Item = String>) -> Result<
     loop {
         let ParsedFlag { name, value } = match line.next_flag() {
             NextPart::Flag(given) => given,
+            NextPart::ShortHelp => return Err(EarlyExit::ShortHelp),
             NextPart::Help => return Err(EarlyExit::Help),
             NextPart::Invalid(message) => return Err(EarlyExit::Invalid(message)),
             NextPart::Rest(words) => return Ok(words),

@@ -267,7 +267,7 @@ pub(crate) fn check_supported(config: &Config) -> Result<(), String> {
         return Err("--peer-cert-allowed-cn and --peer-cert-allowed-hostname cannot be set together".into());
     }
     if config.standby && config.initial_cluster.is_empty() {
-        return Err("--standby does not work with discovery; name a member of the cluster in --initial-cluster".into());
+        return Err("--standby does not work with discovery; list a member of the cluster in --initial-cluster".into());
     }
     if config.replace_after < GoDuration::ZERO {
         return Err("--replace-after must not be negative; 0 means never".into());
@@ -294,7 +294,7 @@ pub(crate) fn add_warnings(draft: &mut Draft) {
     let config = &draft.config;
     if config.name == flags::DEFAULT_NAME && config.initial_cluster != config.initial_cluster_of_one() {
         warnings.push(Notice::warn(
-            "this member has the default name; set --name, because each member of a cluster needs its own name",
+            "this member has the default name; set --name, because each member of a cluster needs a unique name",
         ));
     }
     if config.max_request_bytes > REQUEST_BYTES_RECOMMENDED_MAX {
@@ -310,8 +310,8 @@ pub(crate) fn add_warnings(draft: &mut Draft) {
     let is_enabled = |gate| config.feature_gates.enabled(gate);
     if is_enabled(gates::LEASE_CHECKPOINT) && !is_enabled(gates::LEASE_CHECKPOINT_PERSIST) {
         warnings.push(Notice::warn(
-            "feature gate LeaseCheckpoint is enabled without LeaseCheckpointPersist: a restart of all members resets \
-             the remaining time of leases",
+            "the LeaseCheckpoint feature gate is enabled without LeaseCheckpointPersist: a restart of all members \
+             resets the remaining TTL of leases",
         ));
     }
     for (tls, urls, name) in [

@@ -82,7 +82,7 @@ impl Answers<Value> {
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<Answers<T>, Exit> {
         let parse = |(name, value): &(String, Value)| match T::deserialize(value) {
             Ok(answer) => Ok((name.clone(), answer)),
-            Err(e) => Err(Exit::failed(format!("invalid answer of member {name}: {e}"))),
+            Err(e) => Err(Exit::failed(format!("invalid response from member {name}: {e}"))),
         };
         Ok(Answers {
             members: self.members.iter().map(parse).collect::<Result<_, _>>()?,
@@ -99,7 +99,7 @@ pub(crate) fn parse_answer<T: DeserializeOwned>(call: &Call, body: &[u8]) -> Res
 
 /// Returns a line for each missing member.
 pub(crate) fn missing_text(missing: &[MissingMember]) -> String {
-    missing.iter().map(|MissingMember { name, reason }| format!("Cannot ask member {name}: {reason}\n")).collect()
+    missing.iter().map(|MissingMember { name, reason }| format!("Cannot query member {name}: {reason}\n")).collect()
 }
 
 impl Admin {
@@ -158,18 +158,19 @@ impl Admin {
     ) -> Result<Bytes, Exit> {
         let names: Vec<String> = self.report.members.iter().map(name_of).collect();
         let position = names.iter().position(|known| known == name);
-        let position = position
-            .ok_or_else(|| Exit::failed(format!("there is no member {name:?}; there are {}", names.join(", "))))?;
+        let position = position.ok_or_else(|| {
+            Exit::failed(format!("there is no member {name:?}; the members are {}", names.join(", ")))
+        })?;
         if names[position + 1..].iter().any(|known| known == name) {
             return Err(Exit::failed(format!(
-                "several members have the name {name:?}; start each with a --name of its own"
+                "several members have the name {name:?}; start each with a unique --name"
             )));
         }
         if self.report.members[position].is_self {
             return self.request(method, path, body).await;
         }
         let endpoint = self.find_members().await.swap_remove(position);
-        let endpoint = endpoint.map_err(|e| Exit::failed(format!("cannot ask member {name}: {e}")))?;
+        let endpoint = endpoint.map_err(|e| Exit::failed(format!("cannot query member {name}: {e}")))?;
         // A member that applies no entries would never learn of a new token.
         match self.client_with_password() {
             Some(client) => self.send(&endpoint, &client?, (method, path), body).await,
@@ -291,7 +292,7 @@ impl Admin {
                 Some((_, error)) => error.text.clone(),
                 None if member.client_urls.is_empty() => "it has not started yet".to_owned(),
                 None => {
-                    format!("it cannot be asked at {}; add its address to --endpoints", member.client_urls.join(" "))
+                    format!("it cannot be reached at {}; add its address to --endpoints", member.client_urls.join(" "))
                 }
             }
         };

@@ -10,12 +10,11 @@ use crate::{ACTDCTL, connect::GlobalFlags, tool_named};
 
 pub(crate) static COMPLETION: Command = Command::new(
     "completion bash|zsh|fish|powershell",
-    "Prints a script that completes commands in a shell.\n\nFor example: source <(actdctl completion bash)",
+    "Prints a shell completion script\n\nFor example: source <(actdctl completion bash)",
 )
 .local(|| Task::new(completion));
 
-pub(crate) static OPTIONS: Command =
-    Command::new("options", "Lists the options that all commands have").local(|| Task::new(options));
+pub(crate) static OPTIONS: Command = Command::new("options", "Lists the global options").local(|| Task::new(options));
 
 pub(crate) static VERSION: Command = Command::new("version", "Prints the version").local(|| Task::new(version));
 

@@ -28,12 +28,12 @@ pub(crate) struct GlobalFlags {
     cacert: Option<String>,
     /// file with the client's TLS certificate
     cert: Option<String>,
-    /// time limit of short requests
+    /// timeout for short requests
     #[arg(default_value = "5s")]
     command_timeout: GoDuration,
     /// print the values of all global flags
     debug: bool,
-    /// time limit for connecting, and for the login
+    /// timeout for connecting and authenticating
     #[arg(default_value = "2s")]
     pub dial_timeout: GoDuration,
     /// domain whose SRV records list the endpoints
@@ -57,7 +57,7 @@ pub(crate) struct GlobalFlags {
     /// time between pings on an idle connection
     #[arg(default_value = "2s")]
     keepalive_time: GoDuration,
-    /// time limit for the response to a ping
+    /// timeout for the response to a ping
     #[arg(default_value = "6s")]
     keepalive_timeout: GoDuration,
     /// file with the private key of the client's TLS certificate

@@ -81,7 +81,7 @@ static ACTDCTL: Command = Command::new(
             &recover::RECOVER,
         ],
     ),
-    ("Backups and the past", &[&backup::BACKUP, &backup::restore::RESTORE, &past::DIFF, &past::UNDO]),
+    ("Backups and history", &[&backup::BACKUP, &backup::restore::RESTORE, &past::DIFF, &past::UNDO]),
     ("Concurrency", &[&concurrency::LOCK, &concurrency::ELECT]),
     ("Authentication", &[&users::AUTH, &users::USER, &users::ROLE]),
     (

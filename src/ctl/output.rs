@@ -20,7 +20,7 @@ use crate::connect::Call;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct FormatFlag {
-    /// format of the output: fields, json, protobuf, simple, table
+    /// output format: fields, json, protobuf, simple, table
     #[arg(short = 'w', default_value = "simple")]
     write_out: String,
 }

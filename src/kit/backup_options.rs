@@ -29,7 +29,7 @@ impl FromStr for BackupUrl {
             Some((scheme @ ("s3" | "gs" | "az"), rest)) if !rest.is_empty() && !rest.starts_with('/') => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
                 if !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
-                    return Err("the name of a bucket consists of letters, digits, hyphens and dots".to_owned());
+                    return Err("a bucket name may contain only letters, digits, hyphens and dots".to_owned());
                 }
                 let [scheme, bucket, prefix] = [scheme, bucket, prefix.trim_matches('/')].map(str::to_owned);
                 Ok(Self::Cloud { scheme, bucket, prefix })
@@ -79,7 +79,9 @@ impl FromStr for KeepRule {
             match numbers.filter(|(interval, period)| (1..=*period).contains(interval)) {
                 Some((1, period)) => rule.every_second_for = rule.every_second_for.max(period),
                 Some((interval, period)) => rule.bases.push(KeptBases { interval, period }),
-                None => return Err(format!("cannot read {:?}; write for example {:?}", part.trim(), Self::DEFAULT)),
+                None => {
+                    return Err(format!("cannot parse {:?}; expected something like {:?}", part.trim(), Self::DEFAULT));
+                }
             }
         }
         Ok(rule)

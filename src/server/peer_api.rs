@@ -180,7 +180,7 @@ impl MemberEndpoints {
         self.with_cluster_id(match self.node.members.promote(caller, id).await {
             Ok(members) => ok("application/json", members_json_line(&members)),
             Err(e) => refusal(PROMOTION_ERRORS, &e).unwrap_or_else(|| {
-                tracing::warn!(id, "cannot promote a learner as another member requested: {e}");
+                tracing::warn!(id, "cannot promote a learner at another member's request: {e}");
                 web::json(StatusCode::INTERNAL_SERVER_ERROR, r#"{"message":"Internal Server Error"}"#)
             }),
         })

@@ -326,7 +326,7 @@ fn connections_do_not_use_up_the_file_descriptors_for_the_write_ahead_log() {
         let new_client = tokio::time::timeout(TIMEOUT, Client::connect(&server)).await.expect("timed out");
         new_client.clone().kv.put(put(1)).await.expect("a put of a new connection");
     });
-    let logged = server.log().matches("closed those that were idle for the longest time").count();
+    let logged = server.log().matches("closed the ones that had been idle longest").count();
     assert!((1..=10).contains(&logged), "logged {logged} times");
     assert_eq!(
         std::os::unix::process::ExitStatusExt::signal(&server.terminate()),

@@ -628,7 +628,7 @@ fn v2_writes_are_refused_if_a_member_is_etcd() {
     std::thread::scope(|scope| members.iter_mut().for_each(|member| _ = scope.spawn(|| member.restart())));
     let refused = Http::connect(members[1].client_port).put("/v2/keys/a", "value=1");
     assert_eq!(refused.status, 500);
-    assert!(refused.body.contains("v2 keys need a cluster in which every member is actd"), "{refused:?}");
+    assert!(refused.body.contains("v2 keys need a cluster in which every member runs actd"), "{refused:?}");
 }
 
 #[test]
@@ -661,14 +661,14 @@ fn v2_keys_survive_a_restart_and_are_part_of_backups() {
     assert!(tool("migrate-v2 --prefix=/a --dry-run").1.starts_with("Keys that would be copied: 1, with a lease: 1."));
     assert_eq!(tool("put /_hidden other").0, Some(0));
     let (code, text) = tool("migrate-v2");
-    assert!(code == Some(1) && text.contains("/_hidden exists with another value\nCopied keys: 1,"), "{text}");
+    assert!(code == Some(1) && text.contains("/_hidden exists with a different value\nCopied keys: 1,"), "{text}");
     assert_eq!(tool("get /a/b").1, "/a/b\n1\n");
     assert!(tool("lease list").1.contains("found 1 leases"));
 
     let restored = dir.path().join("restored");
     let (code, text) = tool("snapshot restore backup.db --data-dir restored");
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.starts_with("Restored backup.db to the data directory restored of the member default.\n"), "{text}");
+    assert!(text.starts_with("Restored backup.db to the data directory restored of member default.\n"), "{text}");
     assert!(text.ends_with("\n  actd --name=default --data-dir=restored\n"), "{text}");
     let program = common::server_under_test();
     let mut copy = Server::prepare_in(&env::temp_dir(), &program, &[V2_FLAG]);

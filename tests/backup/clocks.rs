@@ -43,7 +43,8 @@ fn while_no_clock_can_be_trusted_changes_are_uploaded_without_their_times() {
     let Some(clock) = clock_of(&mut servers[1]) else { return };
     clock.shift(2);
     common::start_all(&mut servers);
-    let is_reported = |server: &Server| problems(server).contains("the clock of this member differs from the others");
+    let is_reported =
+        |server: &Server| problems(server).contains("this member's clock differs from the other members' clocks");
     eventually("the problem is reported", || servers.iter().any(is_reported));
     (0..2).for_each(|_| _ = next_second());
     put(&servers[0], "key", "earlier");

@@ -55,7 +55,7 @@ fn the_past_is_read_from_the_store_without_a_backup() {
     assert!(text.contains("the store has compacted it, and the cluster has no --backup-url"), "{text}");
     assert!(refused("get /app/a --at=2020-01-01T00:00:00Z").contains("no member knows the revision"));
     assert!(refused("get /app/a --at=2999-01-01T00:00:00Z").contains("is in the future"));
-    assert!(refused("get /app/a --at=noon").contains("cannot read the time"));
+    assert!(refused("get /app/a --at=noon").contains("cannot parse the time"));
 }
 
 #[test]
@@ -85,8 +85,11 @@ fn a_compacted_past_is_read_from_the_backup_and_put_back() {
     tool.stdin.take().expect("a pipe").write_all(b"y\n").expect("answer");
     output.read_to_string(&mut text).expect("read the output");
     assert!(!tool.wait().expect("the tool ends").success());
-    assert!(text.contains("/app/lock is not reverted, because its lease has ended\n"), "{text}");
-    assert!(text.ends_with("/app/b is not reverted, because it was changed meanwhile\nReverted 2 keys.\n"), "{text}");
+    assert!(text.contains("/app/lock was not reverted, because its lease no longer exists\n"), "{text}");
+    assert!(
+        text.ends_with("/app/b was not reverted, because it changed in the meantime\nReverted 2 keys.\n"),
+        "{text}"
+    );
     assert_eq!(run_on(&server, "get / --prefix"), "/app/a\n1\n/app/b\nmine\n/app/same\n3\n/other\n5\n");
 
     // The backup also answers without a cluster.

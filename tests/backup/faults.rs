@@ -27,7 +27,7 @@ fn the_backup_catches_up_after_its_target_was_away() {
     let newest = put(&server, "key", "second");
     run_on(&server, "compaction --physical now");
     eventually("the problem is reported", || {
-        problems(&server).contains("The continuous backup is late: nothing was written for")
+        problems(&server).contains("The continuous backup is behind: nothing was written for")
     });
     assert_eq!(server.metric(r#"actd_problem{problem="backup_late",severity="warning"}"#), Some(1.0));
 
@@ -87,7 +87,7 @@ fn a_member_that_has_lost_its_disk_neither_deletes_nor_hides_its_earlier_data() 
     server.terminate();
     assert!(old_files.iter().all(|file| file.exists()), "objects of the earlier cluster were deleted");
     let text = failure(place.run(&format!("restore --data-dir={}/restored", place.dir.path().display())));
-    assert!(text.contains("created again") && text.contains(&format!("--series={old_series}")), "{text}");
+    assert!(text.contains("recreated") && text.contains(&format!("--series={old_series}")), "{text}");
     assert_eq!(value(&place.restore(&format!("--series={old_series}")), "key"), "old");
 
     let delete = format!("backup delete --series={old_series}");
@@ -238,7 +238,7 @@ fn a_paused_member_gives_no_wrong_times() {
     let is_shipping = |i: usize| {
         i != paused && servers[i].metric("actd_backup_newest_timestamp_seconds") > Some(paused_at as f64 + 3.0)
     };
-    eventually("another member ships", || {
+    eventually("another member now uploads", || {
         let value = values.len().to_string();
         let is_written = actdctl(&format!("put key {value} --endpoints={}", other.endpoint()))
             .output()

@@ -207,7 +207,7 @@ fn a_copy_does_not_delete_the_past_that_it_shares_with_the_original() {
     copy.terminate();
     original.restart();
     put(&original, "key", "newest");
-    eventually("the original writes, too", || original.log().contains("belongs to another history"));
+    eventually("the original writes, too", || original.log().contains("belongs to a different history"));
     copy.add_flags(&[SHORT_RULE]);
     copy.restart();
     write_until_thinned(&copy, &place);

@@ -55,7 +55,7 @@ fn replace_shipper(servers: &mut [Server], is_killed: bool) {
     }
     let ended_at = current_second() as f64;
     let has_uploaded = |server: &Server| server.metric("actd_backup_newest_timestamp_seconds") > Some(ended_at);
-    eventually("another member ships", || {
+    eventually("another member now uploads", || {
         block_on(async { write_something(&client(&servers[(shipper + 1) % 3..][..1])).await });
         servers.iter().any(has_uploaded)
     });

@@ -233,7 +233,7 @@ pub fn shipping_member(servers: &[Server]) -> usize {
 
 pub fn is_shipping(server: &Server) -> bool {
     let log = server.log();
-    log.rfind("this member ships the backup") > log.rfind("another member ships the backup")
+    log.rfind("this member now uploads the backup") > log.rfind("another member now uploads the backup")
 }
 
 #[cfg(feature = "cloud")]

@@ -15,7 +15,7 @@ fn undo_goes_back_to_a_revision_and_counts_its_deletions() {
     let newest = put(&server, "/app/new", "3");
     let undo = format!("undo --prefix=/app/ --revision={good}");
     let from_store = run_on(&server, &format!("{undo} --dry-run"));
-    let summary = format!("This reverts 3 keys to revision {good}: it puts back 1, changes 1, and DELETES 1.\n");
+    let summary = format!("This reverts 3 keys to revision {good}: it restores 1, changes 1, and DELETES 1.\n");
     assert!(from_store.contains(&summary), "{from_store}");
     assert!(refused_by(&server, &format!("{undo} --since=@1")).contains("either --since TIME or --revision"));
     assert!(refused_by(&server, "undo --prefix=/app/ --revision=99").contains("future revision"));
@@ -24,7 +24,7 @@ fn undo_goes_back_to_a_revision_and_counts_its_deletions() {
     place.wait_for_revision(newest);
     assert_eq!(run_on(&server, &format!("{undo} --dry-run")), from_store);
     let text = run_on(&server, &format!("{undo} --only-deleted --yes"));
-    assert!(text.ends_with("it puts back 1, changes 0, and deletes none.\nReverted 1 key.\n"), "{text}");
+    assert!(text.ends_with("it restores 1, changes 0, and deletes none.\nReverted 1 key.\n"), "{text}");
     assert_eq!(run_on(&server, "get /app/ --prefix --print-value-only"), "oops\n1\n3\n");
 
     // The revisions in the backup mean nothing to another cluster.
@@ -32,7 +32,7 @@ fn undo_goes_back_to_a_revision_and_counts_its_deletions() {
     (0..=good).for_each(|_| _ = put(&other, "/app/key", "other"));
     run_on(&other, "compaction now");
     let text = refused_by(&other, &format!("{undo} --yes --backup-url={}", place.url));
-    assert!(text.contains("has no series of this cluster"), "{text}");
+    assert!(text.contains("has no series for this cluster"), "{text}");
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn after_a_compaction_undo_names_the_oldest_time_that_works() {
     let named_time = |since: u64| {
         let text = refused_by(&server, &format!("undo --prefix=/app/ --since=@{since}"));
         assert!(text.contains(&format!("Its oldest revision is {revision}.")), "{text}");
-        text.split_once("The next time that the store has is ").expect("a time").1[..20].to_owned()
+        text.split_once("The next available time in the store is ").expect("a time").1[..20].to_owned()
     };
     let time = named_time(too_old);
     assert_eq!(named_time(too_old - 600), time);
@@ -102,5 +102,5 @@ fn undo_does_not_read_the_backup_of_another_cluster_with_the_same_id() {
     server.restart();
     put(&server, "/app/key", "value");
     let text = refused_by(&server, &format!("undo --prefix=/app/ --since=@{since} --yes --backup-url={}", place.url));
-    assert!(text.contains("has no series of this cluster"), "{text}");
+    assert!(text.contains("has no series for this cluster"), "{text}");
 }

@@ -53,7 +53,7 @@ fn verify_goes_on_after_a_series_with_an_older_key() {
     place.wait_for_revision(put(&server, "key", "value"));
     server.terminate();
     let text = stdout(place.run("backup verify"));
-    assert!(text.contains("is not checked") && text.contains("The other series at"), "{text}");
+    assert!(text.contains("was not checked") && text.contains("The other series at"), "{text}");
     place.encrypt_with("a");
     assert!(failure(place.run("backup verify")).contains("it was encrypted with a different key"));
 }
@@ -187,8 +187,8 @@ fn members_with_other_settings_are_reported_and_write_no_plain_text() {
     let other_key = format!("--backup-key-file={}", elsewhere.key_file.as_ref().expect("a key").display());
     for (flag, text) in [
         (String::from("--backup-key-file="), "n2 has no --backup-key-file"),
-        (other_key, "n2 has another key"),
-        (format!("--backup-url={}", elsewhere.url), "n2 has another --backup-url"),
+        (other_key, "n2 has a different key"),
+        (format!("--backup-url={}", elsewhere.url), "n2 has a different --backup-url"),
     ] {
         servers[2].add_flags(&[flag]);
         servers[2].restart();
@@ -229,8 +229,8 @@ fn a_member_with_a_damaged_table_says_so_and_leaves_the_backup_to_others() {
     eventually("the member reports the damage", || {
         put(writer, "key", "value");
         let text = problems(&servers[damaged]);
-        assert!(!text.contains("backup is late"), "{text}");
-        text.contains("[!]critical") && text.contains("A file of the store is damaged")
+        assert!(!text.contains("backup is behind"), "{text}");
+        text.contains("[!]critical") && text.contains("A store file is damaged")
     });
     let revision = put(writer, "key", "last");
     eventually("another member writes a base, and this one stops shipping", || {
@@ -311,6 +311,6 @@ fn a_separate_directory_on_each_machine_is_a_problem() {
         server.add_flags(&["--backup-url=file:///proc/self/cwd/backup"]);
     }
     common::start_all(&mut servers);
-    let is_reported = |server: &&Server| problems(server).contains("does not see the newest changes in the backup");
+    let is_reported = |server: &&Server| problems(server).contains("cannot see the latest changes in the backup");
     eventually("both other members report it", || servers.iter().filter(is_reported).count() == 2);
 }

@@ -324,7 +324,7 @@ fn a_benchmark_ends_when_one_of_its_watchers_fails() {
     let output = run_command(&mut bench, "", COMMAND_TIMEOUT);
     let text = output_text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("Error: a watcher has failed: ") && text.contains("permission denied"), "{text}");
+    assert!(text.contains("Error: a watcher failed: ") && text.contains("permission denied"), "{text}");
 }
 
 #[test]

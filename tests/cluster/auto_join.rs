@@ -330,7 +330,7 @@ fn members_without_certificates_join_as_root() {
         servers[1].spawn();
         wait_for_log(&servers[1..2], "cannot join or create the cluster yet").await;
         [0, 2, 3, 4].into_iter().for_each(|i| servers[i].spawn());
-        wait_for_log(&servers[1..2], "votes from now on").await;
+        wait_for_log(&servers[1..2], "is now a voter").await;
         wait_for_voters(&root, &names).await;
     });
 }
@@ -344,7 +344,7 @@ fn a_member_joins_etcd_as_root() {
         servers[0].add_flags(&[format!("--initial-cluster=m0=http://127.0.0.1:{}", etcd.peer_port)]);
         require_password(&mut servers);
         servers[0].restart();
-        wait_for_log(&servers, "votes from now on").await;
+        wait_for_log(&servers, "is now a voter").await;
     });
 }
 
@@ -370,7 +370,7 @@ fn only_a_new_cluster_begins_with_the_initial_snapshot() {
         wait_for_log(&servers[..2], "no answer from n2").await;
         servers[2].add_flags(&["--initial-snapshot="]);
         servers[2].spawn();
-        wait_for_log(&servers[..2], "no consent to a new cluster from n2").await;
+        wait_for_log(&servers[..2], "n2 did not agree to create a new cluster").await;
         servers[2].add_flags(&[format!("--initial-snapshot={}", file.display())]);
         servers[2].spawn();
         wait_for_voters(&root, &names).await;
@@ -413,7 +413,7 @@ fn a_pod_that_has_left_creates_no_empty_cluster_after_the_last_member_was_lost()
         servers[1].add_flags(&["--pod-uid=second"]);
         servers.iter_mut().for_each(Server::spawn);
         wait_for_log(&servers[1..], "no member of that cluster responds with data").await;
-        wait_for_log(&servers[..1], "no consent to a new cluster from n1").await;
+        wait_for_log(&servers[..1], "n1 did not agree to create a new cluster").await;
     });
 }
 

@@ -19,7 +19,9 @@ async fn disturb_the_shipper(link: Link) {
     let mut site = Site::start(4, 3, &[&format!("--backup-url={url}")]).await;
     site.members[STANDBY].add_flag("--standby");
     site.members[STANDBY].start();
-    let ships = |log: String| log.rfind("this member ships the backup") > log.rfind("another member ships the backup");
+    let ships = |log: String| {
+        log.rfind("this member now uploads the backup") > log.rfind("another member now uploads the backup")
+    };
     eventually_async(async || {
         site.write(0, 1).await;
         let shipping: Vec<usize> = (0..4).filter(|i| ships(site.members[*i].log())).collect();

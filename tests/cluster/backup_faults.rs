@@ -99,7 +99,7 @@ impl Scene {
 
     /// Returns the shipper, or sometimes any member.
     fn victim(&mut self) -> usize {
-        let ships = |log: String| log.rfind("this member ships") > log.rfind("another member ships");
+        let ships = |log: String| log.rfind("this member now uploads") > log.rfind("another member now uploads");
         let shipper = (0..3).find(|i| ships(self.site.members[*i].log()));
         shipper.filter(|_| self.rng.random_bool(0.7)).unwrap_or_else(|| self.rng.random_range(0..3))
     }
@@ -299,7 +299,7 @@ fn each_second_is_restored_or_refused() {
                     scene.site.members.iter().enumerate().filter(|(i, _)| fault != FrozenProcess || *i != victim);
                 let mut pages =
                     others.filter_map(|(_, member)| common::http_get(member.client_port, "/readyz?verbose"));
-                let was_reported = pages.any(|page| page.contains("The continuous backup is late"));
+                let was_reported = pages.any(|page| page.contains("The continuous backup is behind"));
                 let lost_at = current_second();
                 (0..3).for_each(|i| scene.site.members[i].kill());
                 if matches!(fault, Hole | TargetAway) {

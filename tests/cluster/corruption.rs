@@ -226,7 +226,7 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
             })
             .await
         };
-        let is_shipping = |log: String| log.rfind("this member ships") > log.rfind("another member ships");
+        let is_shipping = |log: String| log.rfind("this member now uploads") > log.rfind("another member now uploads");
         let shipping = || (0..3).filter(|i| is_shipping(cluster.members[*i].log())).collect::<Vec<_>>();
         // Another member may take over during the restart, and write a base before it hands the backup back.
         let mut lost_dirs = (0..).map(|n| dir.path().join(format!("lost-{n}")));
@@ -244,7 +244,7 @@ fn the_backup_does_not_keep_the_data_of_a_wrong_member() {
 
         assert_eq!(write_until_ended(&mut cluster, wrong).await, Some(1));
         wait_for_value("right").await;
-        assert!(read(second).contains("was found to have wrong data"), "{}", read(second));
+        assert!(read(second).contains("was later found to have wrong data"), "{}", read(second));
     });
 }
 

@@ -174,7 +174,7 @@ fn a_failed_rewrite_ends_the_member_only_if_the_engine_has_switched_its_list() {
             let fault = DiskFault::of_file(&strace, member.pid(), Some(&file), ("fsync", "error=EIO"));
             member.client().compact(revision, false).await.expect("the compaction succeeds");
             let _ = member.client().maintenance.defragment(DefragmentRequest::default()).await;
-            let (retry, end) = ("cannot free the disk space", "a retry could destroy the store");
+            let (retry, end) = ("cannot reclaim the disk space", "a retry could destroy the store");
             eventually("the rewrite fails", || [retry, end].iter().any(|text| member.log().contains(text)));
             assert_eq!(member.log().contains(end), must_end, "{failing_file}");
             drop(fault);

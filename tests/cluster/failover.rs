@@ -125,7 +125,7 @@ fn a_leader_with_a_slow_disk_hands_over_and_says_why() {
                 |state| cluster.members.iter().all(|m| super::problems::set_state(m.client_port, "monitor", state));
             assert!(set_monitors("paused"));
             let _fault = DiskFault::start(&strace, cluster.members[leader].pid(), ("fdatasync", "delay_enter=300ms"));
-            await_log_line(cluster, "ms for a sync of its log").await;
+            await_log_line(cluster, "ms for a WAL fsync").await;
             assert!(set_monitors("running"));
             await_log_line(cluster, "leader_was_slow").await;
             assert_ne!(cluster.wait_for_agreement().await.0, leader);
@@ -308,6 +308,6 @@ fn early_elections_can_be_switched_off() {
         cluster.members[leader].relay.abort();
         cluster.members[leader].kill();
         cluster.members[(leader + 1) % 3].client().set("k", "v").await;
-        assert!(!cluster.members.iter().any(|member| member.log().contains("asks for an early election")));
+        assert!(!cluster.members.iter().any(|member| member.log().contains("is requesting an early election")));
     });
 }

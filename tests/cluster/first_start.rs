@@ -98,7 +98,7 @@ fn a_member_from_before_a_restore_does_not_mix_with_the_restored_ones() {
         wipe(&mut site, &[0, 1]);
         [0, 1].into_iter().for_each(|i| site.restore(i, &file));
         start(&mut site, &[0, 1]);
-        site.wait_for_log(0, "still runs with the data from before the restore").await;
+        site.wait_for_log(0, "is still running with the data from before the restore").await;
         site.members[2].kill();
         site.write(0, 5).await;
         site.wait_until_serving(1).await;
@@ -171,7 +171,7 @@ fn an_unrelated_cluster_at_the_address_of_a_lost_member_does_not_join() {
         let own_cluster = format!("--initial-cluster={}", site.members[2].name_and_url());
         site.members[2].add_flag(&own_cluster);
         start(&mut site, &[2]);
-        expect_waiting(&mut site, 2, "a cluster with another id has or had a member at this address").await;
+        expect_waiting(&mut site, 2, "a cluster with a different ID has or had a member at this address").await;
         site.members[2].kill();
         site.members[2].remove_flag(&own_cluster);
         start(&mut site, &[2]);
@@ -482,7 +482,7 @@ fn a_request_of_an_interrupted_recovery_is_not_carried_out_at_the_next_start() {
 
         site.members[0].start();
         eventually_async(async || (!file.exists()).then_some(()).ok_or("the request is still there")).await;
-        assert!(!site.members[0].log().contains("starting again as the only member"));
+        assert!(!site.members[0].log().contains("restarting as the only member"));
         site.network.heal();
         site.wait_for_members(0, "m0 m1 m2").await;
         assert_eq!(site.check().await, [0, 1, 2]);
@@ -502,7 +502,7 @@ fn a_read_of_the_recovery_request_that_hangs_does_not_hold_up_the_stop() {
         let _silent_writer = eventually_async(open_for_writing).await;
         site.members[0].terminate().await;
         let log = site.members[0].log();
-        assert!(log.contains("\"stopped\"") && !log.contains("the stop takes too long"), "{log}");
+        assert!(log.contains("\"stopped\"") && !log.contains("shutdown timed out"), "{log}");
     });
 }
 

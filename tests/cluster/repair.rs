@@ -176,7 +176,7 @@ fn a_member_stays_if_leave_was_killed_without_a_quorum() {
         // m0 still leads for a moment, so it could append its removal to its log.
         site.members[1..].iter_mut().for_each(|member| member.kill());
         let mut leave = site.actdctl_command(0, &["member", "leave"]).spawn().expect("actdctl starts");
-        site.wait_for_log(0, "leaving the cluster, as a client requested").await;
+        site.wait_for_log(0, "leaving the cluster, at a client's request").await;
         leave.kill().and_then(|()| leave.wait()).expect("actdctl ends");
         site.members[1..].iter_mut().for_each(|member| member.start());
         eventually_async(async || {
@@ -331,19 +331,19 @@ fn a_member_with_a_full_disk_survives_the_loss_of_another_voter_and_the_advice_r
         let space = rustix::fs::statvfs(&data_dir).expect("the disk is mounted");
         let ballast = vec![1; (space.f_bavail * space.f_frsize) as usize - 12_000_000];
         fs::write(data_dir.join("ballast"), ballast).expect("the disk has space");
-        site.wait_for_log(2, "The disk has little space left").await;
+        site.wait_for_log(2, "The disk is low on space").await;
         write_bulk(&site, 20, 250_000).await;
         site.wait_for_log(2, "The disk is almost full").await;
         write_bulk(&site, 60, 250_000).await;
 
         // The quorum needs m2 now, but the entries that it lacks do not fit on its disk.
         site.members[1].kill();
-        site.wait_for_log(0, "The disks of too many members are almost full").await;
+        site.wait_for_log(0, "Too many members have almost full disks").await;
         let delete_bulk = async |site: &Site| site.members[0].client().delete(delete_range("bulk/", "bulk0")).await;
         let _ = timeout(Duration::from_secs(4), delete_bulk(&site)).await;
         assert!(!site.members[2].has_ended(), "m2 has filled its disk");
 
-        site.wait_for_doctor(0, "Start members that are missing").await;
+        site.wait_for_doctor(0, "Start any missing members").await;
         site.members[1].start();
         site.wait_for_doctor(0, "stop it, empty its data directory").await;
         eventually_async(async || delete_bulk(&site).await).await;

@@ -255,7 +255,7 @@ fn only_a_leader_that_runs_actd_replaces_members_that_run_etcd() {
         servers[3].spawn();
         let all = client(&servers[2..]);
         wait_for_members(&all, "n0 n1 n2 s?").await;
-        wait_for_problem(&servers[2], "No standby replaces a lost voter while the leader runs etcd").await;
+        wait_for_problem(&servers[2], "Standbys cannot replace lost voters while the leader runs etcd").await;
 
         make_leader(&servers[..3], 2).await;
         servers[1].kill();
@@ -328,7 +328,7 @@ fn a_recovery_uses_the_newest_data_and_the_others_join_again() {
         let refused = actdctl(&servers[0], &["recover", &data_dir], "n1\n").expect_err("a name is missing");
         assert!(refused.contains("nothing was changed, because the names are not n1 n2"), "{refused}");
         let recovered = actdctl(&servers[0], &["recover", &data_dir], "n2, n1\n").expect("the cluster is recovered");
-        assert!(recovered.contains("s has the newest data"), "{recovered}");
+        assert!(recovered.contains("s has the newest remaining data"), "{recovered}");
         wait_for_members(&all, "n0 s").await;
         wait_for_problem(&servers[3], "fewer voters than it should have: 2 of 3 are left").await;
         // The members that were given up still have their data. Only one of them is needed as a voter.

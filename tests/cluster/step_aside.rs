@@ -97,7 +97,7 @@ async fn a_stall_beyond_the_limit_moves_clients_until_the_member_has_caught_up()
     assert_eq!(["/readyz", "/v2/keys/k", "/livez", "/dashboard", "/metrics"].map(status), [503, 503, 200, 200, 200]);
     assert!(response(send_http(sick, "POST /v3/kv/range", r#"{"key":"aw=="}"#)).starts_with("HTTP/1.1 503"));
     assert!(response(send_http(sick, "POST /v3/maintenance/status", "{}")).starts_with("HTTP/1.1 200"));
-    eventually("doctor names it", || doctor(sick, "").contains("A member sends its clients to the others"));
+    eventually("doctor names it", || doctor(sick, "").contains("A member is sending its clients to other members"));
 
     run_successfully(sick, "limit actor wal state=running");
     eventually_async(async || only_there.put(put("k", "back")).await).await;

@@ -110,8 +110,7 @@ fn a_copy_that_starts_while_the_original_is_down_is_reported() {
         for i in [copy, 0, 1] {
             wait_for_problem(&site.members[i], "url_unreachable", true).await;
         }
-        let details =
-            format!("nothing answers at its peer URL: nobody reaches m3 at {}", site.members[original].peer_url());
+        let details = format!("no member can reach m3 at {}", site.members[original].peer_url());
         assert!(site.wait_for_doctor(0, &details).await.starts_with("warning"));
 
         site.members[original].start();

@@ -145,7 +145,7 @@ fn version_and_help_are_printed() {
     assert_eq!(starts, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
     assert!(stdout.starts_with("etcd Version: 3.7.5\n"));
 
-    for arg in ["-h", "--help", "-help"] {
+    for arg in ["--help", "-help"] {
         let Ok(StartupAction::Print { stdout, stderr, code }) = try_load(&["--name=x", arg], &[], None) else {
             panic!("{arg} prints")
         };
@@ -160,6 +160,27 @@ fn version_and_help_are_printed() {
             [""; 0],
             "lines with more than 110 characters"
         );
+    }
+}
+
+#[test]
+fn short_help_fits_on_one_screen() {
+    let Ok(StartupAction::Print { stdout, stderr, code }) = try_load(&["--name=x", "-h"], &[], None) else {
+        panic!("-h prints")
+    };
+    assert_eq!((code, stderr.as_str()), (0, ""));
+    let lines: Vec<&str> = stdout.lines().collect();
+    assert!(lines.len() <= 24 && lines.iter().all(|line| line.chars().count() <= 100), "{stdout}");
+    assert!(lines[0].starts_with("Usage: ") && lines[lines.len() - 1].contains("actd --help"), "{stdout}");
+    for flag in lines.iter().filter_map(|line| line.strip_prefix("  --")) {
+        let name = flag.split('=').next().unwrap_or_default();
+        assert!(actd_config::flags::find(name).is_some(), "--{name} does not exist");
+    }
+    let examples: Vec<&str> = lines.iter().filter_map(|line| line.strip_prefix("  actd ")).collect();
+    assert_eq!(examples.len(), 2, "{stdout}");
+    for example in examples {
+        let args: Vec<&str> = example.split(' ').collect();
+        load_config(&args, &[], None);
     }
 }
 

@@ -29,7 +29,7 @@ test("the sentence has no intended wait and no finding that has ended, but says 
   const members = cluster([waitsFor("budget", 1, true)], [], undefined);
   members[0].problems = [finding("log", { severity: "note", ended: "2027-01-05T12:03:07Z" })];
   assert.deepEqual(say(members), { severity: "", text: "No bottleneck found.", advice: "Nothing is known about b, c." });
-  assert.equal(say([{ name: "a", role: "follower", parts: [part("wal")] }]).text, "Writes wait for a leader.");
+  assert.equal(say([{ name: "a", role: "follower", parts: [part("wal")] }]).text, "Writes are waiting for a leader.");
 });
 
 test("slow requests are named without a bottleneck, and nothing is green beside a warning", () => {

@@ -222,7 +222,7 @@ fn changed_settings_take_effect_without_losing_requests() {
 fn invalid_changes_are_refused_with_the_reason() {
     let server = start(&[]);
     for (path, body, status, text) in [
-        ("/limits", &*actor_change("wall", json!({ "syncs_per_second": 10 })), 400, "of the actor wall; actors have: "),
+        ("/limits", &*actor_change("wall", json!({ "syncs_per_second": 10 })), 400, "for actor wall; actors have: "),
         ("/limits", &actor_change("wal", json!({ "syncs_per_second": -1 })), 400, "must be a whole number"),
         ("/limits", &actor_change("wal", json!({ "speed": 1 })), 400, "no setting \"speed\""),
         ("/limits", &actor_change("wal", json!({})), 400, "nothing to change"),
@@ -231,7 +231,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/limits", &actor_change("monitor", json!({})), 400, "actors have: "),
         ("/limits", r#"{"kind":"gate","name":"proposals","values":{"slots":0}}"#, 400, "slots must be between 1 and "),
         ("/limits", &actor_change("peer-m9", json!({ "unacknowledged_bytes": "1MiB" })), 400, "there is no actor"),
-        ("/actors/wall", r#"{"state":"paused"}"#, 400, "there is no actor \"wall\"; there are "),
+        ("/actors/wall", r#"{"state":"paused"}"#, 400, "there is no actor \"wall\"; valid names are "),
         ("/actors/wal", r#"{"batch":1}"#, 400, "unknown field `batch`"),
         ("/actors/wal", "", 400, "the request is invalid: "),
         ("/actors/wal", "{}", 400, "missing field `state`"),
@@ -239,7 +239,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         ("/actors/lease_expirer", r#"{"state":"paused"}"#, 400, "leases would expire"),
         ("/actors/accounts", r#"{"state":"paused"}"#, 400, "budgets could not be lifted"),
         ("/actors/guard", r#"{"state":"paused"}"#, 400, "before the disk is full"),
-        ("/actors/membership", r#"{"state":"paused"}"#, 400, "outdated answers"),
+        ("/actors/membership", r#"{"state":"paused"}"#, 400, "stale information"),
         ("/gates/proposals", r#"{"slots":1}"#, 404, "change limits at /limits"),
         ("/actors", r#"{"state":"paused"}"#, 404, "at /actors/NAME"),
     ] {
@@ -323,7 +323,7 @@ fn limits_in_the_configuration_file_are_read_again_after_sighup() {
     write("actors: 7\n");
     hangup();
     eventually("the server has not read the invalid file", || {
-        std::fs::read_to_string(&log).expect("read the log").contains("cannot read the limits again")
+        std::fs::read_to_string(&log).expect("read the log").contains("cannot reload the limits")
     });
     write("actors:\n  apply: {compaction_percent: 9}\n");
     hangup();

@@ -50,7 +50,7 @@ fn a_member_that_waits_for_others_says_so_and_keeps_its_clients_waiting() {
     for flags in [&plain[..], &tls] {
         let output = tool(flags, "doctor").wait_with_output().expect("the tool ends");
         let text = String::from_utf8_lossy(&output.stdout);
-        assert!(text.starts_with("critical A member runs, but waits") && text.contains(REASON), "{text}");
+        assert!(text.starts_with("critical A member is running but waiting") && text.contains(REASON), "{text}");
         assert!(!text.contains("network"), "{text}");
     }
     servers[1].restart();
@@ -133,7 +133,7 @@ fn a_member_answers_during_a_long_import() {
         std::time::Duration::from_secs(2),
     );
     server.spawn();
-    let says = |(status, body): (u16, String)| status == 503 && body.contains("it imports the data of etcd");
+    let says = |(status, body): (u16, String)| status == 503 && body.contains("it is importing etcd's data");
     eventually("the reason", || http_response(server.client_port, "/readyz").is_some_and(says));
     assert_eq!(http_get(server.client_port, "/livez").as_deref(), Some("ok\n"));
 }

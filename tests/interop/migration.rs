@@ -160,7 +160,7 @@ async fn members_of_etcd_are_replaced_in_place_under_load() {
     let minor = |version: &str| version.rsplit_once('.').expect("a version").0.to_owned();
     assert_eq!(minor(&servers[0].version()), minor(&old_version));
     let finish = actdctl(&servers[0]).args(["cluster", "finish"]).output().expect("run the tool");
-    assert_eq!(String::from_utf8_lossy(&finish.stdout), "The cluster has the version 3.7.\n", "{finish:?}");
+    assert_eq!(String::from_utf8_lossy(&finish.stdout), "The cluster is at version 3.7.\n", "{finish:?}");
     eventually("another member does not learn the new version", || minor(&servers[1].version()) == "3.7");
 }
 
@@ -330,7 +330,7 @@ fn doctor_logs_in_at_a_member_that_runs_etcd() {
     };
     let (as_root, anonymous) = (doctor(&["--user=root:secret"]), doctor(&[]));
     assert!(as_root.contains("1 of 1 members checked"), "{as_root}");
-    assert!(anonymous.contains("1 of 1 members checked") || anonymous.contains("without a login"), "{anonymous}");
+    assert!(anonymous.contains("1 of 1 members checked") || anonymous.contains("without credentials"), "{anonymous}");
 }
 
 /// etcd 3.4 has no `/readyz`, so `doctor` asks its `/health`.

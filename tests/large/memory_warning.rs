@@ -218,7 +218,7 @@ async fn the_warning_refuses_no_put_and_its_advice_works() {
     eventually("the member warns", || server.metric(WARNING) == Some(1.0));
     let report = doctor(server, "");
     let words = Vec::from_iter(report.split_whitespace()).join(" ");
-    assert!(words.contains("a limit of 192 MiB would suffice; a compaction would lower the need"), "{report}");
+    assert!(words.contains("a limit of 192 MiB would suffice; a compaction would reduce this"), "{report}");
     put_keys(&mut client, key_count..key_count + 1, 30, 0).await;
     assert!(!run_successfully(server, "alarm list").contains("NOSPACE"));
 

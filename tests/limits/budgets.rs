@@ -64,7 +64,7 @@ fn the_default_budget_limits_each_owner_that_has_no_value_of_its_own_except_root
     let answer = run_successfully(&server, "limit owner * requests_per_second=5");
     assert!(answer.contains("Set on") && !answer.contains("Warning"), "{answer}");
     let answer = run_successfully(&server, "limit owner 127.0.0.3 requests_per_second=unlimited");
-    assert!(answer.contains("Warning: 127.0.0.3 has sent no request"), "{answer}");
+    assert!(answer.contains("Warning: 127.0.0.3 has not sent any requests"), "{answer}");
     run_successfully(&server, "limit owner 127.0.0.4 weight=50");
     block_on(async {
         let from = async |n| Client::connect_from(&server, std::net::Ipv4Addr::new(127, 0, 0, n)).await;
@@ -172,7 +172,7 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
     });
     let full =
         |flags| eventually("the problem", || Some(doctor(&server, flags)).filter(|text| text.contains("its budget")));
-    assert!(full("").contains("writes of 127.0.0.1 below /full/ are refused"));
+    assert!(full("").contains("writes from 127.0.0.1 below /full/ are refused"));
     assert_eq!(run_successfully(&server, "alarm list"), "");
     run_successfully(&server, "put /other v");
 
@@ -185,7 +185,7 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
         eventually("alice", || Some(full("--user=alice:pw ")).filter(|text| text.contains("of alice are refused")));
     assert!(!text.contains("/full/"), "{text}");
     eventually("the prefix", || {
-        full("--user=root:pw ").contains("writes of alice below /full/ are refused").then_some(())
+        full("--user=root:pw ").contains("writes from alice below /full/ are refused").then_some(())
     });
     assert!(!common::http_get(server.client_port, "/actors").expect("the overview").contains("/full/"));
     for args in ["--user=alice:pw limit", "--user=alice:pw limit prefix /full/ default", "limit"] {
@@ -252,9 +252,9 @@ fn writes_through_an_etcd_member_are_counted_but_neither_limited_nor_named() {
     // The applier does not refuse this write either.
     eventually("two keys", || (used_of_budget(&members[0], "/a/", "keys") == 2).then_some(()));
     eventually("a note", || {
-        run_successfully(&members[0], "limit").ends_with("Cannot ask member n2: it runs etcd\n").then_some(())
+        run_successfully(&members[0], "limit").ends_with("Cannot query member n2: it runs etcd\n").then_some(())
     });
     eventually("the authors", || (authors(&members[0], "/a/") == ["?", "127.0.0.1"]).then_some(()));
-    let note = "Cannot ask member n2: it runs etcd";
+    let note = "Cannot query member n2: it runs etcd";
     eventually(note, || run_successfully(&members[0], "blame /a/2").contains(note).then_some(()));
 }

@@ -79,13 +79,13 @@ fn the_writer_of_a_full_store_is_named_and_nobody_else() {
         "doctor",
         &["The store is full", "mostly written by 127.0.0.11, most of it below /uploads/"],
     );
-    wait_for_output(&members, "du", &["/uploads/", "Written by 127.0.0.11 (", "Cannot ask member n0: "]);
+    wait_for_output(&members, "du", &["/uploads/", "Written by 127.0.0.11 (", "Cannot query member n0: "]);
     wait_for_output(&members, "du /state/", &["127.0.0.12 (50 %)", "unknown clients (50 %)"]);
-    wait_for_output(&members, "blame /uploads/1", &["127.0.0.11", "Cannot ask member n0: "]);
+    wait_for_output(&members, "blame /uploads/1", &["127.0.0.11", "Cannot query member n0: "]);
 
     // Only n1 knows the culprit.
     members[1].kill();
-    let text = wait_for_output(&members, "du", &["Written by unknown clients (", "Cannot ask member n1: "]);
+    let text = wait_for_output(&members, "du", &["Written by unknown clients (", "Cannot query member n1: "]);
     assert!(!text.contains("127.0.0.11"), "{text}");
 }
 
@@ -123,12 +123,12 @@ fn a_flood_is_found_while_the_first_endpoint_is_frozen() {
         output_with(&members, "top", &["127.0.0.12", "/flood/"])
     });
     assert!(output_with(&members, "doctor", &["most of the load"]).is_err());
-    let missing = "Cannot ask member n0: ";
+    let missing = "Cannot query member n0: ";
     std::thread::scope(|scope| {
         for (args, parts) in [
             ("top", ["2 of 3 members", "no answer", missing]),
             ("actors --all", ["n1 │", "n2 │", missing]),
-            ("actors", ["No work waits long for", "parts of n1, n2", missing]),
+            ("actors", ["There are no long waits in", "parts of n1, n2", missing]),
             ("actors -w json", [r#""name":"n1""#, r#""name":"n2""#, r#""missing_members":[{"name":"n0""#]),
             ("du", ["/flood/", "Written by 127.0.0.12", missing]),
             ("blame /flood/key", ["changed", "127.0.0.12", missing]),
@@ -145,7 +145,7 @@ fn an_address_that_leads_to_another_member_does_not_count() {
     let advertised = format!("--advertise-client-urls={}", members[0].endpoint());
     members[1].add_flags(&[advertised]);
     common::start_all(&mut members);
-    wait_for_output(&members[..1], "top", &["1 of 2 members", "Cannot ask member n1: it cannot be asked at "]);
+    wait_for_output(&members[..1], "top", &["1 of 2 members", "Cannot query member n1: it cannot be reached at "]);
     wait_for_output(&members, "top", &["2 of 2 members"]);
 }
 
@@ -158,7 +158,7 @@ fn doctor_says_which_tls_flags_are_missing() {
     let ca = format!(" --cacert={}", authority.file("ca", "crt").display());
     for (args, advice) in [(format!("doctor{ca}"), "with --cert and --key"), ("doctor".to_owned(), "with --cacert")] {
         let (code, text) = eventually("an answer in time", || {
-            Some(run_with(&[server.tls_endpoint()], &args)).filter(|(_, text)| !text.contains("no answer within"))
+            Some(run_with(&[server.tls_endpoint()], &args)).filter(|(_, text)| !text.contains("no response within"))
         });
         assert!(code == Some(1) && text.contains(advice) && !text.contains("critical"), "{code:?}: {text}");
     }
@@ -242,7 +242,7 @@ fn a_rate_limit_is_named_and_is_no_overload() {
     let text = eventually("both budgets", || {
         Some(doctor(&server, "")).filter(|text| text.contains(of_prefix) && text.contains(of_owner))
     });
-    assert!(text.contains("(last refused: 127.0.0.1)") && !text.contains("Requests of clients are refused"), "{text}");
+    assert!(text.contains("(last refused: 127.0.0.1)") && !text.contains("Client requests are refused"), "{text}");
     eventually("the log", || {
         [of_prefix, of_owner].iter().all(|budget| server.log().contains(&format!("a request: {budget}")))
     });

@@ -59,10 +59,10 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
     let answer = tool("limit gate proposals slots=2000 bytes=32MiB");
     assert_has(
         &answer,
-        &["slots is 2000 (was 4000)", "bytes is 32 MiB (was 8 MiB)", "Set on n1, n2.", "Cannot ask member n0: "],
+        &["slots is 2000 (was 4000)", "bytes is 32 MiB (was 8 MiB)", "Set on n1, n2.", "Cannot query member n0: "],
     );
     tool("limit gate proposals slots=3000 --member=n2");
-    assert_has(&error_of(&members[1], "limit gate proposals slots=1 --member=n0"), &["cannot ask member n0"]);
+    assert_has(&error_of(&members[1], "limit gate proposals slots=1 --member=n0"), &["cannot query member n0"]);
     tool("limit actor watch_hub catch_up_percent=99");
     assert_has(&tool("limit actor verifier state=paused"), &["add --member=NAME"]);
     assert_has(&tool("limit actor verifier state=paused --member=n2"), &["Only on n2"]);
@@ -79,7 +79,7 @@ fn a_limit_set_with_the_first_endpoint_down_reaches_all_and_survives_a_rolling_r
         assert_eq!(knob(member.client_port, "catch_up_percent")["value"], "99");
         assert!(actors.iter().all(|actor| actor["is_paused"] == false), "a pause has stayed");
     }
-    let table = eventually("all members", || Some(tool("limit")).filter(|table| !table.contains("Cannot ask")));
+    let table = eventually("all members", || Some(tool("limit")).filter(|table| !table.contains("Cannot query")));
     assert_has(&table, &["32 MiB", " n0, n1 │", "member n2", " 127.0.0.1:"]);
     assert_has(&tool("limit gate proposals default"), &["slots is 4000 (was 2000)", "n2 keeps its own value of slots"]);
     wait_for_slots(&members, &[DEFAULT_SLOTS, DEFAULT_SLOTS, 3000]);
@@ -142,7 +142,7 @@ fn a_value_for_a_limited_time_takes_itself_back() {
     wait_for_slots(&members[..1], &[50]);
     members[1].restart();
     wait_for_slots(&members, &[50; 2]);
-    let end = "slots of the gate proposals is 50 (was 70), by the end of --for";
+    let end = "slots of gate proposals is 50 (was 70), by the end of --for";
     eventually("the incident", || get_json(&members[0], "/incidents").to_string().contains(end));
 }
 
@@ -182,10 +182,7 @@ fn a_file_beside_flags_is_overridden_by_stored_values_unless_these_are_ignored()
     write("gates: {proposals: {slots: 1, bytes: 2MiB}, peer_control: {slots: 1}}\nactors: {apply: {state: paused}}");
     server.restart();
     assert_eq!(gate_limits(&server), json!({ "slots": 1, "bytes": 2 << 20 }));
-    assert_has(
-        &run_successfully(&server, "limit"),
-        &["\"slots\" of the gate peer_control", "\"state\" of the actor apply"],
-    );
+    assert_has(&run_successfully(&server, "limit"), &["\"slots\" for gate peer_control", "\"state\" for actor apply"]);
     run_successfully(&server, "limit gate proposals slots=2");
     write("gates: {proposals: {slots: 3}}");
     kill_process(Pid::from_raw(server.pid() as i32).expect("a process id"), Signal::HUP).expect("the process runs");
@@ -209,7 +206,7 @@ fn mistakes_are_refused_and_a_damaged_file_is_kept() {
     for (args, error) in [
         ("gate peer_control slots=1", "gates have: proposals slots"),
         ("gate proposals slots=5 bytes=lots", "must be a size, such as 64MiB"),
-        ("gate proposals slots=5 --member=m9", "there is no member \"m9\"; there are m0"),
+        ("gate proposals slots=5 --member=m9", "there is no member \"m9\"; the members are m0"),
         ("gate proposals slots=5 --member=", "there is no member \"\""),
         ("gate proposals slots=5 --for=10", "--for must be a duration"),
         ("gate proposal default", "gates have: proposals slots"),
@@ -251,7 +248,7 @@ fn with_authentication_a_change_reaches_members_without_certificates() {
     };
     run_successfully(&members[0], &change("root:pw", 6));
     for user in ["root:wrong", "alice:pw"] {
-        assert_has(&error_of(&members[0], &change(user, 7)), &["log in as a user with the role root"]);
+        assert_has(&error_of(&members[0], &change(user, 7)), &["log in as a user with the root role"]);
     }
     assert_eq!(slots(&members[0]), 6);
 }
@@ -280,7 +277,7 @@ fn the_changes_of_a_deleted_administrator_on_a_cut_off_member_do_not_last() {
     for (member, key) in members.iter().zip(1..) {
         eventually("a put", || run(member, &format!("--user=root:pw put /{key} v")).status.success());
     }
-    assert!(members[0].log().contains("took back a change of limits"));
+    assert!(members[0].log().contains("reverted a limit change"));
 }
 
 #[test]

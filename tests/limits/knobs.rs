@@ -55,7 +55,7 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
         let is_shown = table.lines().any(|line| line.contains(" wal │") && line.contains("syncs_per_second=10"));
         if is_shown { Ok(table) } else { Err(table) }
     });
-    assert!(!table.contains("verifier") && table.contains("No work waits long for"), "{table}");
+    assert!(!table.contains("verifier") && table.contains("There are no long waits in"), "{table}");
     let all = run_successfully(&server, "actors --all");
     assert!(all.lines().any(|line| line.contains("wal syncs_per_second") && line.contains(" s/s")), "{all}");
     assert!(all.contains("verifier") && all.contains("gate lists slots"), "{all}");
@@ -198,7 +198,7 @@ fn expired_leases_that_pile_up_are_a_problem() {
     for count in (100..=600).step_by(100) {
         eventually("revocations", || revoked() >= f64::from(count));
     }
-    let problem = "revocations_per_second of the actor lease_expirer is 10";
+    let problem = "revocations_per_second of actor lease_expirer is 10";
     eventually(problem, || String::from_utf8_lossy(&run(&server, "doctor").stdout).contains(problem));
     assert!(revoked() <= 10.0 * (began.elapsed().as_secs_f64() + 5.0));
     assert!(knob(server.client_port, "revocations_per_second")["waited"].as_f64() > Some(0.5));

@@ -185,7 +185,8 @@ fn doctor_and_the_metrics_name_the_owner_until_shedding_is_turned_off() {
         let operator = spawn_blocking(move || {
             let text = eventually("doctor sees the overload", || {
                 let text = doctor(&server, "");
-                if text.contains("Load shedding rejects calls: 127.0.0.1 sends") { Ok(text) } else { Err(text) }
+                let is_seen = text.contains("Load shedding is rejecting calls:") && text.contains("127.0.0.1 sends");
+                if is_seen { Ok(text) } else { Err(text) }
             });
             assert!(!text.contains("actdctl limit owner"), "a rate limit would help nobody else: {text}");
             assert!(server.metric(r#"actd_owner_refusals_total{owner="127.0.0.1"}"#) > Some(0.0));

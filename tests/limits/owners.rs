@@ -130,7 +130,7 @@ fn blame_asks_all_members_and_says_what_none_knows() {
         let table = String::from_utf8_lossy(&run(&members[0], "blame /a").stdout).into_owned();
         table.contains("127.0.0.12").then_some(table)
     });
-    assert!(table.contains("?: no member knows") && table.contains("Cannot ask member n1: "), "{table}");
+    assert!(table.contains("?: no member knows") && table.contains("Cannot query member n1: "), "{table}");
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn doctor_names_the_owners_and_prefixes_behind_many_watchers_and_lists() {
                 break text;
             }
         };
-        assert!(text.contains("127.0.0.2 lists ") && text.contains(" keys a second, mostly below /pods/"), "{text}");
+        assert!(text.contains("127.0.0.2 lists ") && text.contains(" keys per second, mostly below /pods/"), "{text}");
         assert!(text.contains("127.0.0.1 has 10000 watchers, mostly below /locks/"), "{text}");
         let watchers = r#"actd_prefix_watchers{prefix="/locks/"}"#;
         eventually("the watchers of the prefix", || server.metric(watchers) == Some(10_000.0));

@@ -37,7 +37,7 @@ fn the_tour_works_as_it_is_written() {
         "\nstill here\n",
         "An operator has paused an actor",
         "m3 was killed",
-        "m3 runs again",
+        "m3 is running again",
         "to the client batch-job",
         "Try: `actdctl limit owner batch-job requests_per_second=",
         "slow to apply",

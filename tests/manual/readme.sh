@@ -51,7 +51,7 @@ kill() {
 # After the long pause, the reader sees that the killed member is back.
 sleep() {
     command sleep "$1"
-    [[ $1 != 25 ]] || eventually 'grep "runs again" demo.log && actdctl endpoint health --cluster'
+    [[ $1 != 25 ]] || eventually 'grep "is running again" demo.log && actdctl endpoint health --cluster'
 }
 
 actdctl() {

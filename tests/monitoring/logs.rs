@@ -133,11 +133,11 @@ fn terminal_shows_elections_in_plain_words() {
         assert!(!log.contains("WARN") && !log.contains("ERROR"), "a normal start causes a warning: {log}");
     }
     let leader = logs.iter().position(|log| log.contains(ELECTED)).expect("a leader was elected");
-    assert!(logs[leader].contains("this member starts an election"), "{}", logs[leader]);
+    assert!(logs[leader].contains("this member is starting an election"), "{}", logs[leader]);
     drop((members.remove(leader), logs.remove(leader)));
     for (member, log) in members.iter().zip(logs) {
         assert!(log.contains("another member is the new leader"), "{log}");
-        member.wait_for_output("the cluster has no leader, so writes wait for an election");
+        member.wait_for_output("the cluster has no leader, so writes are waiting for an election");
     }
     eventually("a new leader", || members.iter().find(|member| member.output().contains(ELECTED)));
 }

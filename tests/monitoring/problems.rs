@@ -78,7 +78,7 @@ fn a_disk_that_becomes_slow_or_does_not_respond() {
         expect_no_problems(&server);
         let hanging = SlowSyncs::start(&strace, &server, 8_000_000);
         let text = expect_problem(&server, "disk_hangs");
-        assert!(text.contains("a write of the log has not ended"), "{text}");
+        assert!(text.contains("a WAL write has been stuck"), "{text}");
         drop(hanging);
         expect_no_problems(&server);
     });
@@ -96,7 +96,7 @@ fn a_store_that_reaches_its_quota() {
         expect_problem(&server, "store_fills");
         while client.put(put("/jobs/last", value.clone())).await.is_ok() {}
         let text = expect_problem(&server, "store_full");
-        assert!(text.starts_with("The store is full (alarm NOSPACE): 4."), "{text}");
+        assert!(text.starts_with("The store is full (NOSPACE alarm): 4."), "{text}");
         assert!(text.ends_with("mostly written by 127.0.0.1, most of it below /jobs/"), "{text}");
 
         // An operator follows the advice.
@@ -149,7 +149,8 @@ fn refused_clients() {
         }
     });
     // The first report may have counted only some of the refusals.
-    let text = "Clients are denied access: etcdserver: user name is empty (10 in the last minute); most denied calls are of 127.0.0.1";
+    let text = "Clients are denied access: etcdserver: user name is empty (10 in the last minute); most denied calls \
+         are from 127.0.0.1";
     wait_for_problems(&server, text, |found| {
         found.iter().any(|problem| problem.id == "access_denied" && problem.text == text)
     });
@@ -340,7 +341,7 @@ fn a_peer_certificate_that_is_renewed_without_client_usage_is_reported_if_the_ot
     ["n0", "n1"].into_iter().for_each(|name| authority.sign_only_for_server(name));
     std::fs::remove_file(file("limits", "yml")).unwrap();
     let problem = expect_subjects(&servers[0], "next_start_fails", &["certificate"]);
-    assert!(problem.text.contains("n0.crt lacks the usage clientAuth"), "{problem:?}");
+    assert!(problem.text.contains("n0.crt does not allow clientAuth"), "{problem:?}");
     assert!(problem.advice.contains("clientAuth"), "{problem:?}");
     expect_subjects(&servers[1], "next_start_fails", &["limits"]);
 }
@@ -384,7 +385,7 @@ fn from_the_start_of_authentication_only_root_sees_prefixes_addresses_and_failed
         });
     };
     fail_until_root_sees("--user=mallory:pw get key", r#"the last failed login of 127.0.0.1 was as "mallory""#);
-    fail_until_root_sees("--user=alice:pw get key", "the last failed call of alice came from 127.0.0.1:");
+    fail_until_root_sees("--user=alice:pw get key", "the last failed call from alice came from 127.0.0.1:");
     for page in pages().into_iter().chain([doctor(&server, "")]) {
         assert!(["secret", "mallory", "came from"].iter().all(|hidden| !page.contains(hidden)), "{page}");
     }

@@ -159,7 +159,7 @@ fn the_log_has_all_members_and_names_the_one_that_was_waited_for() {
     assert!(text.contains("n0  127.0.0.1  Put waits  OK") && text.contains("(waiting for n1)"), "{text}");
     assert!(!text.contains("secret-value"), "{text}");
     members[0].kill();
-    eventually("n0 is missing", || run_successfully(&members[1], "slowlog").contains("Cannot ask member n0"));
+    eventually("n0 is missing", || run_successfully(&members[1], "slowlog").contains("Cannot query member n0"));
     assert!(!run(&members[1], "slowlog --limit=0").status.success());
 }
 

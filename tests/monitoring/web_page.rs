@@ -100,7 +100,7 @@ fn the_page_updates_itself_and_sends_changed_limits_to_the_server() {
     browser.wait_for_text("#limit-note", "All limits have their defaults.");
     browser.click("#flow [data-part=wal]");
     browser.click("#part-wal [data-name=syncs_per_second] button");
-    browser.wait_for_text("dialog", "Syncs of the log.");
+    browser.wait_for_text("dialog", "The rate of WAL fsyncs.");
     submit(&browser, &[("syncs_per_second", "many")]);
     browser.wait_for_text("dialog .error", "many");
     submit(&browser, &[("syncs_per_second", "30"), ("for", "10m")]);
@@ -383,7 +383,7 @@ fn keys_can_be_browsed_watched_and_changed() {
         // Another client changes the key before the edited text is saved. The text stays, but cannot replace the newer
         // value.
         client.set("/app/web/1", "faster").await;
-        browser.wait_for("document.querySelector('#detail').innerText.includes('Somebody else has changed the key')");
+        browser.wait_for("document.querySelector('#detail').innerText.includes('Someone else changed the key')");
         assert_eq!(browser.run("return document.querySelector('textarea').value"), json!("edited"));
         browser.click("#tree [title='/app/web/2']");
         browser.wait_for("document.querySelector('textarea').value === 'x'");
@@ -406,7 +406,7 @@ fn keys_can_be_browsed_watched_and_changed() {
         // The folders stay open. The deleted value can be put back.
         browser.wait_for("!document.querySelector(\"#tree [title='/app/web/1']\")");
         browser.wait_for("document.querySelector(\"#tree [title='/app/web/2']\")?.offsetParent");
-        browser.click("#detail [aria-label^='Put back']");
+        browser.click("#detail [aria-label^='Restore']");
         browser.click("dialog .main");
         browser.wait_for("document.querySelector('textarea')?.value === 'edited'");
     });
@@ -460,7 +460,7 @@ fn addresses_show_keys_searches_changes_and_leases() {
         // The link shows the last value of the deleted key.
         browser.click("#changes-table a");
         browser.wait_for("document.querySelector('#detail').innerText.includes('was deleted')");
-        browser.wait_for("document.querySelector(\"#detail [aria-label^='Put back']\")");
+        browser.wait_for("document.querySelector(\"#detail [aria-label^='Restore']\")");
 
         open("leases");
         browser.wait_for("document.querySelector('#lease-table a')?.innerText === '/locks/a'");

@@ -106,7 +106,7 @@ fn a_database_of_etcd_without_its_log_is_refused_but_not_deleted() {
     let snap = dir.path().join("member/snap");
     fs::create_dir_all(&snap).expect("create a directory");
     fs::write(snap.join("db"), b"some database").expect("a file");
-    expect_start_failure(dir.path(), &["member/snap/db", "its log is missing"]);
+    expect_start_failure(dir.path(), &["member/snap/db", "its WAL is missing"]);
     assert_eq!(fs::read(snap.join("db")).expect("the file still exists"), b"some database");
 }
 
@@ -117,7 +117,7 @@ fn a_member_without_its_log_or_store_does_not_start() {
     // The log is missing, so the member creates a new one. The store then contains entries that are not in the log.
     let kept = data.join("kept-wal");
     fs::rename(data.join("member/wal"), &kept).expect("move the directory");
-    expect_start_failure(&data, &["the log was lost or replaced"]);
+    expect_start_failure(&data, &["the WAL was lost or replaced"]);
     fs::rename(&kept, data.join("member/wal")).expect("move the directory");
     // The store is missing. The log begins after a checkpoint, so it cannot replace the store.
     let kept = data.join("kept-store");
@@ -332,7 +332,7 @@ fn an_export_after_a_crash_notices_v2_keys_that_are_in_no_checkpoint() {
     let mut export = Command::new(common::actdctl());
     export.arg("export").arg(server.dir().join("exported")).arg("--data-dir").arg(server.data_dir());
     let error = String::from_utf8(export.output().expect("actdctl runs").stderr).expect("a text");
-    assert!(error.contains("it contains keys of the v2 API"), "{error}");
+    assert!(error.contains("it contains v2 keys"), "{error}");
 }
 
 #[test]

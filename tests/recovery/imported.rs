@@ -69,7 +69,7 @@ fn an_interrupted_import_begins_again() {
     // The last step fails, when the store is complete.
     let obstacle = server.data_dir().join("member/store/CURRENT.new");
     fs::create_dir_all(&obstacle).unwrap();
-    expect_start_failure(&server.data_dir(), &["importing the data of etcd", "CURRENT"]);
+    expect_start_failure(&server.data_dir(), &["importing etcd's data", "CURRENT"]);
     fs::remove_dir(obstacle).unwrap();
     server.restart();
     assert_eq!(count_keys(&server), 10);

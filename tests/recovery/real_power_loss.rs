@@ -287,6 +287,6 @@ fn without_syncs_data_is_lost() {
     let failure =
         catch_unwind(AssertUnwindSafe(|| run_rounds(&["--unsafe-no-fsync"], 12))).expect_err("nothing is lost");
     let text = failure.downcast_ref::<String>().expect("a text");
-    let signs = ["lacks the write", "has gone back", "the log was lost", "the write-ahead log is", "future revision"];
+    let signs = ["lacks the write", "has gone back", "the WAL was lost", "the write-ahead log is", "future revision"];
     assert!(signs.iter().any(|sign| text.contains(sign)), "{text}");
 }

@@ -67,7 +67,7 @@ async fn only_the_damaged_blocks_are_lost_and_the_result_is_a_new_cluster() {
     flip_bit(&server, "newest row");
     assert!(export(&server, &[]).unwrap_err().contains("--skip-damaged"));
     let text = export(&server, &["--skip-damaged"]).unwrap();
-    assert!(text.contains("Lost revisions: 2 to 4, 6 to 7.") && text.contains("be missing, or be back"), "{text}");
+    assert!(text.contains("Lost revisions: 2 to 4, 6 to 7.") && text.contains("be missing, or reappear"), "{text}");
 
     restart_on_export(&mut server);
     let mut client = Client::connect(&server).await;
@@ -98,7 +98,7 @@ async fn a_key_whose_lease_has_ended_does_not_come_back() {
     server.kill();
     flip_bit(&server, "beside the tombstone");
     let text = export(&server, &["--skip-damaged"]).unwrap();
-    assert!(text.contains("their lease has ended: 1."), "{text}");
+    assert!(text.contains("their lease no longer exists: 1."), "{text}");
     restart_on_export(&mut server);
     assert_eq!(keys(&Client::connect(&server).await.range(get_all()).await.unwrap()), ["held"]);
 }
@@ -134,7 +134,7 @@ async fn check_damaged_log(damage: fn(&mut [u8]), lost_count: usize) {
     assert!(refusal.contains("--skip-damaged"), "{refusal}");
     let first_lost = old.raft_applied_index as usize - 29;
     assert!(text.contains(&format!("Lost log entries: {first_lost} to {}.", first_lost + lost_count - 1)), "{text}");
-    assert!(text.contains("another result"), "{text}");
+    assert!(text.contains("a different result"), "{text}");
     assert!(fs::read(&segment).unwrap() == content, "the damaged log was changed");
 
     restart_on_export(&mut server);

@@ -167,5 +167,5 @@ fn a_read_of_a_certificate_that_hangs_does_not_hold_up_the_stop() {
     let open_for_writing = || rustix::fs::open(&file, OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty());
     let _silent_writer = common::eventually("the server reads the file", open_for_writing);
     server.terminate();
-    assert!(!server.log().contains("thread does not respond"), "{}", server.stderr_tail());
+    assert!(!server.log().contains("thread is not responding"), "{}", server.stderr_tail());
 }

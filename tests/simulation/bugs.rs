@@ -15,9 +15,15 @@ const WRONG_STATE: &[&str] = &[
     "differ in their hash",
     "members have different data",
 ];
-const LOST_ENTRIES: &[&str] =
-    &["differs from the applied entry", "entries were lost", "the log ends at", "log is damaged", "write is lost"];
-const AHEAD_OF_LOG: &[&str] = &["but the log ends at", "which this member has applied, is lost"];
+const LOST_ENTRIES: &[&str] = &[
+    "differs from the applied entry",
+    "entries were lost",
+    "the log ends at",
+    "the WAL ends at",
+    "log is damaged",
+    "write is lost",
+];
+const AHEAD_OF_LOG: &[&str] = &["but the log ends at", "but the WAL ends at", "which this member has applied, is lost"];
 const SECOND_CLUSTER: &[&str] = &["a second cluster", "differs from the applied entry"];
 const WRONG_EVENTS: &[&str] = &["a watch of"];
 const WRONG_BACKUP: &[&str] = &["the backup has wrong data"];
@@ -35,11 +41,17 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (
         DurableByIndexAlone,
         Reads,
-        &["differs from the applied entry", "has wrong", "the log ends at", "found data inconsistency"],
+        &[
+            "differs from the applied entry",
+            "has wrong",
+            "the log ends at",
+            "the WAL ends at",
+            "found data inconsistency",
+        ],
     ),
     (NoSync, Disks, LOST_ENTRIES),
     (FailedReadRefusesWrite, Disks, WRONG_STATE),
-    (LogDroppedTooEarly, Compaction, &["the log begins after"]),
+    (LogDroppedTooEarly, Compaction, &["the WAL begins after"]),
     (DataWithoutAppliedIndex, Compaction, WRONG_STATE),
     (RevisionGoesDown, Compaction, &["has wrong revisions"]),
     (ResumedCompactionLosesRows, Compaction, &["has wrong keys", "was not compacted", "cannot read its keys"]),
@@ -53,7 +65,7 @@ pub const BUGS: &[(Bug, Focus, &[&str])] = &[
     (EntriesAppliedTwice, Snapshots, &["out of range", "gap in the committed log"]),
     (InstallKeepsOldStore, Snapshots, &["cannot read its keys"]),
     (SnapshotLacksCompaction, Snapshots, &["has wrong revisions", "goes back"]),
-    (StartForgetsSnapshot, Snapshots, &["the store is older than its log"]),
+    (StartForgetsSnapshot, Snapshots, &["the store is older than its WAL"]),
     (TransfersCancelEachOther, Snapshots, &["no slow transfer ends"]),
     (FailedTransferIsNotReported, Snapshots, &["does not become healthy", "no slow transfer ends"]),
     (ProcessIdOutlivesStream, Links, &["does not serve again"]),

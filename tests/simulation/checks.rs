@@ -172,7 +172,7 @@ impl World {
     /// The network changes no byte. So a wrong checksum means that a transfer has continued at a wrong position. Raft
     /// would hide this by sending another snapshot.
     pub fn check_snapshots(&mut self) {
-        let is_damaged = lock(&LINES).iter().any(|line| line.text.contains("changed during transmission"));
+        let is_damaged = lock(&LINES).iter().any(|line| line.text.contains("corrupted in transit"));
         assert!(!is_damaged, "a snapshot has arrived damaged");
         let mut has_continued = BTreeSet::new();
         for Line { machine, text, .. } in lock(&LINES).iter() {

@@ -61,13 +61,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const REQUIRED_LOG_TEXTS: &[&str] = &[
     "a member has lost its data",
     "promoted the standby",
-    "starting again as a standby",
+    "restarting as a standby",
     "recovered the cluster with this member only",
     "this data directory is a copy",
     "has a backup of an earlier cluster",
     "has no quorum, so it cannot add this member",
-    "another member ships the backup",
-    "changes are missing in the backup",
+    "another member now uploads the backup",
+    "changes are missing from the backup",
     "which the StatefulSet no longer has",
     "it was removed from its cluster",
 ];

@@ -80,8 +80,8 @@ impl LinkCause {
     pub fn advice(self) -> &'static str {
         match self {
             Self::Certificate => {
-                "Replace the peer certificate. It must be valid now, be signed by --peer-trusted-ca-file, have the usages \
-                 serverAuth and clientAuth, and name the host of its member's peer URL."
+                "Replace the peer certificate. It must be valid now, be signed by --peer-trusted-ca-file, allow \
+                 serverAuth and clientAuth, and include the host of its member's peer URL."
             }
             Self::LargeMessages => {
                 "Check the MTU of all interfaces and tunnels between these members, for example with `ping -M do -s 1472`, \
@@ -143,7 +143,7 @@ impl LinkFault {
 impl fmt::Display for LinkFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.cause {
-            LinkCause::LargeMessages => "small packets pass and large ones do not; check the MTU",
+            LinkCause::LargeMessages => "small packets get through but large ones do not; check the MTU",
             LinkCause::Certificate | LinkCause::OtherProcess | LinkCause::Other if !self.reason.is_empty() => {
                 &self.reason
             }

@@ -395,98 +395,119 @@ problems! {
     CLUSTER_SPLIT, Critical, "cluster_split", "actdClusterSplit",
         scope: Cluster, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "Two clusters with different data have the same ID",
-        "Clients get different data, depending on the member that they use. Each side serves while it has a quorum.",
-        "Decide which side you keep. Stop all members of the other side, move their data directories away, and start them with --initial-cluster-state=auto. config/manual/disasters.md has the details.";
+        "Clients get different data, depending on which member they use. Each side keeps serving as long as it has a \
+         quorum.",
+        "Decide which side to keep. Stop all members of the other side, move their data directories away, and start \
+         them with --initial-cluster-state=auto. See config/manual/disasters.md for details.";
     ENTRIES_LOST, Critical, "entries_lost", "actdEntriesLost",
         scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The cluster has lost committed log entries that a member still has",
-        "The other members lack acknowledged writes. This member keeps its data, but serves no writes and no linearizable reads.",
-        "Copy its data directory. To go on with the data of the others, remove this member and add it again with an empty directory. To go on with its data, stop all others, start it once with --force-new-cluster, and add them with empty directories.";
+        "The other members are missing acknowledged writes. This member keeps its data, but serves no writes and no \
+         linearizable reads.",
+        "Back up its data directory. To continue with the other members' data, remove this member and add it again \
+         with an empty directory. To continue with this member's data, stop all the others, start it once with \
+         --force-new-cluster, and add them back with empty directories.";
     TOO_FEW_PODS, Critical, "too_few_pods", "actdTooFewPods",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
-        "The StatefulSet was made too small for a quorum",
+        "The StatefulSet was scaled down too far for a quorum",
         "All writes and linearizable reads fail.",
-        "Scale it back to this size. When all pods are ready, it can shrink again.";
+        "Scale it back up to this size. When all pods are ready, you can scale it down again.";
     NO_QUORUM, Critical, "no_quorum", "etcdInsufficientMembers",
         scope: Cluster, names: Nothing, course: Steady, delay: AfterStart(1), below: [Itself],
         "No quorum",
         "All writes and linearizable reads fail.",
-        "Start the missing members. If they are lost forever, run `actdctl recover`.";
+        "Start the missing members. If they are permanently lost, run `actdctl recover`.";
     NO_LEADER, Critical, "no_leader", "etcdNoLeader",
         scope: Cluster, names: Anything, course: Steady, delay: AfterStart(1), below: [Kind(&NO_QUORUM)],
         "There is no leader",
         "All writes and linearizable reads through this member fail.",
-        "Check that the members reach each other on their peer ports, and that their disks and CPUs are not overloaded.";
+        "Check that the members can reach each other on their peer ports, and that their disks and CPUs are not \
+         overloaded.";
     DIFFERENT_REVISIONS, Critical, "different_revisions", "actdDifferentRevisions",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "Members have different revisions after the same log entry",
-        "Their data differs, so answers depend on the member that a client asks.",
-        "Compare the keys of the members; the majority can be the wrong side. Save a snapshot of a member with the right data, and restore it on all members.";
+        "Their data differs, so clients get different results from different members.",
+        "Compare the members' keys; the majority may be the side that is wrong. Save a snapshot from a member with the \
+         correct data, and restore it on all members.";
     WRONG_ADDRESS, Critical, "wrong_address", "actdWrongAddress",
         scope: Cluster, names: Anything, course: Steady, delay: Seconds(3), below: [],
         "Another process answers at the peer URL of a member",
-        "If one of the two runs on a copy of the data directory of the other, acknowledged writes can be lost.",
+        "If one of the two runs on a copy of the other's data directory, acknowledged writes can be lost.",
         "If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it. Then remove the member, and add it again with an empty data directory.";
     CORRUPT, Critical, "corrupt", "actdCorruptAlarm",
         scope: Cluster, names: Anything, course: Steady, delay: Seconds(0), below: [],
-        "The data of the members differs (alarm CORRUPT)",
-        "All changes of keys and leases fail.",
-        "Find the wrong member with `actdctl endpoint hashkv --cluster` and replace it. Then run `actdctl alarm disarm`.";
+        "Data differs between members (CORRUPT alarm)",
+        "All writes to keys and leases fail.",
+        "Find the corrupt member with `actdctl endpoint hashkv --cluster` and replace it. Then run `actdctl alarm \
+         disarm`.";
     STORE_FULL, Critical, "store_full", "actdStoreFull",
         scope: Cluster, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Itself],
-        "The store is full (alarm NOSPACE)",
+        "The store is full (NOSPACE alarm)",
         "Puts fail. Reads and deletions work.",
-        "See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes. Then run `actdctl alarm disarm`.";
+        "Run `actdctl du` to see what uses the space. Delete keys and run `actdctl compaction now`, or raise \
+         --quota-backend-bytes. Then run `actdctl alarm disarm`.";
     SPACE_ALARM_LEFT, Critical, "space_alarm_left", "actdSpaceAlarmLeft",
         scope: Cluster, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
-        "The store has space again, but the alarm NOSPACE is still active",
+        "The store has space again, but the NOSPACE alarm is still active",
         "Puts fail. Reads and deletions work.",
         "Run `actdctl alarm disarm`.";
     DISK_FULL, Critical, "disk_full", "actdDiskFull",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "The disk is almost full",
-        "This member refuses writes. While a quorum of others works, it also gets no new data, and sends its clients there.",
-        "Free space on this disk, or enlarge it. The member then continues by itself. If its own data fills the disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat both. If other voters have space, this member does not get these changes: then stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
+        "This member refuses writes. As long as the other members have a quorum, it also receives no new data and \
+         sends its clients to them.",
+        "Free space on this disk, or enlarge it. The member then resumes automatically. If its own data fills the \
+         disk, delete as many keys as there is room for, run `actdctl compaction now`, and repeat. If other voters \
+         have space, this member does not receive these changes. In that case, stop it, empty its data directory, and \
+         start it with --initial-cluster-state=auto.";
     DISKS_FULL, Critical, "disks_full", "actdDisksFull",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
-        "The disks of too many members are almost full",
+        "Too many members have almost full disks",
         "Puts fail on all members. Reads and small deletions work as long as these disks have room for the WAL.",
-        "Start members that are missing, free space on these disks, enlarge them, or delete keys and run `actdctl compaction now`. Writes then go on by themselves.";
+        "Start any missing members, free space on these disks, enlarge them, or delete keys and run `actdctl \
+         compaction now`. Writes then resume automatically.";
     DISK_HANGS, Critical, "disk_hangs", "actdActorStuck",
         scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
-        "The disk does not respond",
-        "This member stores nothing, so the cluster has one disk less to spare. If the others have a quorum, its clients are served for a while, and then sent there.",
-        "Check the disk and the kernel's log. If the other members are healthy, stop this one.";
+        "The disk is not responding",
+        "This member cannot store writes, so the cluster tolerates one fewer failure. If the other members have a \
+         quorum, it serves its clients for a while and then sends them to those members.",
+        "Check the disk and the kernel log. If the other members are healthy, stop this one.";
     STORE_DAMAGED, Critical, "store_damaged", "actdStoreDamaged",
         scope: ToldToOthers, names: Anything, course: Steady, delay: Seconds(0), below: [],
-        "A file of the store is damaged",
-        "Reads of some keys fail on this member. It writes no bases of the continuous backup, and leaves the backup to others.",
+        "A store file is damaged",
+        "Reads of some keys fail on this member. It writes no base backups and leaves the continuous backup to other \
+         members.",
         "Check the disk. If the other members have a quorum, move the data directory away, and start this member with --initial-cluster-state=auto. Otherwise restore a backup. Without one, `actdctl export --skip-damaged` saves what is left.";
     NO_ROOM_FOR_SNAPSHOT, Critical, "no_room_for_snapshot", "actdNoRoomForSnapshot",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "This member has no room for a snapshot from the leader",
-        "It cannot catch up, so its answers are old or time out. The other members work.",
-        "Free space on its disk, or enlarge it. If its own data fills the disk and all other voters work, stop it, empty its data directory, and start it with --initial-cluster-state=auto.";
+        "It cannot catch up, so its responses are stale or time out. The other members are not affected.",
+        "Free space on its disk, or enlarge it. If its own data fills the disk and all other voters are healthy, stop \
+         it, empty its data directory, and start it with --initial-cluster-state=auto.";
     WRITES_PAUSED, Critical, "writes_paused", "actdWritesPaused",
         scope: ToldToOthers, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor that all writes need",
-        "With `wal`, it is like a disk that hangs, which the other members can make up for. Otherwise writes wait, and fail after their timeout.",
+        "Pausing `wal` is like a stalled disk, which the other members can compensate for. With any other actor, \
+         writes wait until they time out.",
         "Resume it with `actdctl limit actor NAME state=running --member=MEMBER`.";
     CERTIFICATE_EXPIRED, Critical, "certificate_expired", "actdCertificateExpired",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A TLS certificate has expired",
-        "Clients or members that check it cannot connect.",
+        "Clients or members that verify it cannot connect.",
         "Replace the file. New connections use the new certificate without a restart.";
     CANNOT_ACCEPT, Critical, "cannot_accept", "actdCannotAccept",
         scope: ToldToOthers, names: Anything, course: Steady, delay: Seconds(2), below: [],
         "A member cannot accept connections",
-        "New connections of clients and members wait or fail. Open ones still work.",
-        "If too many files are open, raise the limit of the process (LimitNOFILE) or of the machine (fs.file-max). Otherwise check the machine's memory.";
+        "New client and peer connections hang or fail. Existing connections still work.",
+        "If too many files are open, raise the limit for the process (LimitNOFILE) or the system (fs.file-max). \
+         Otherwise check the machine's memory.";
     OVERLOADED, Critical, "overloaded", "actdOverloaded",
         scope: ToldToOthers, names: Anything, course: Intermittent, delay: Seconds(2), below: [],
-        "Load shedding rejects calls",
-        "The member cannot answer all calls in time, so it rejects some with the error too many requests. The other calls are served.",
-        "`actdctl doctor` says what the calls wait for. The client whose calls are rejected need not be the cause.";
+        "Load shedding is rejecting calls",
+        "The member cannot answer all calls in time, so it rejects some with a `too many requests` error. The other \
+         calls are served.",
+        "`actdctl doctor` shows what the calls are waiting for. The client whose calls are rejected is not necessarily \
+         the cause.";
     REQUESTS_FAIL, Critical, "requests_fail", "actdRequestsFail",
         scope: ToldToOthers, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Requests fail",
@@ -494,219 +515,242 @@ problems! {
         "Fix the other problems first. If there are none, look at the member's log and at `actdctl top`, and move its clients to other members.";
     STEPPED_ASIDE, Warning, "stepped_aside", "actdSteppedAside",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
-        "A member sends its clients to the others",
-        "Clients that know other members use those. Clients that know only this member cannot connect.",
+        "A member is sending its clients to other members",
+        "Clients that have other endpoints fail over to them. Clients that have only this endpoint cannot connect.",
         "Repair its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`.";
     LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
         scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
-        "Members run, but do not reach each other",
-        "A member serves only while it has a link to the leader. One more fault can stop all writes.",
+        "Members are running but cannot reach each other",
+        "A member serves only while it is connected to the leader. One more fault can stop all writes.",
         "Check the routes and the firewalls between the peer ports of these members.";
     PEERS_REFUSED, Warning, "peers_refused", "actdPeersRefused",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The peer port refuses a certificate, and a member is not connected",
         "A member with this certificate cannot connect to this one.",
-        "Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, have the usage clientAuth, and name the address from which the member connects.";
+        "Replace the peer certificate of that member. It must be signed by --peer-trusted-ca-file, allow clientAuth, \
+         and include the address from which the member connects.";
     MEMBER_CRASHES, Warning, "member_crashes", "actdMemberCrashes",
         scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
-        "A member crashes again and again",
-        "Each time, its clients must reconnect, and the cluster has one member less.",
-        "Read the last lines of its log before each start. If they show no error, it was killed: check its memory limit, its liveness probe and the kernel's log.";
+        "A member crashes repeatedly",
+        "Each time, its clients must reconnect, and the cluster is one member short.",
+        "Read the last lines of its log before each start. If they show no error, it was killed: check its memory \
+         limit, its liveness probe and the kernel log.";
     DISK_SLOW, Warning, "disk_slow", "etcdHighFsyncDurations",
         scope: ToldToOthers, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [],
         "The disk is slow",
         "Writes wait for it unless a quorum of other members is faster. If one of those fails, all writes become slow.",
-        "Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another one.";
+        "Use a local SSD, and keep other programs off this disk. --wal-dir moves the write-ahead log (WAL) to another \
+         disk.";
     SLOW_REQUESTS, Warning, "slow_requests", "actdSlowRequests",
         scope: ToldToOthers, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [],
         "Requests are slow",
-        "Requests wait more than 25 ms in one stage. From 100 ms on, this is a warning.",
-        "`actdctl doctor` says where they wait, what that part did meanwhile, and for whom.";
+        "Requests wait more than 25 ms in one stage. At 100 ms or more, this becomes a warning.",
+        "`actdctl doctor` shows where they wait, what that component was busy with, and for which clients.";
     MEMBER_TROUBLE, Warning, "member_trouble", "",
         scope: Summary, names: Anything, course: Intermittent, delay: Seconds(0), below: [],
         "Another member has a problem",
-        "If that member leads the cluster, clients of all members may notice it.",
-        "Look at the dashboard of that member, or run `actdctl doctor`.";
+        "If that member is the leader, clients of all members may notice it.",
+        "Look at that member's dashboard, or run `actdctl doctor`.";
     MEMBER_AWAY, Warning, "member_away", "etcdMembersDown",
         scope: Summary, names: Anything, course: Steady, delay: AfterStart(2), below: [Kind(&NO_QUORUM)],
         "Not all members are connected",
-        "Clients notice nothing while more than half of the members are connected.",
+        "Clients are not affected as long as more than half of the members are connected.",
         "Start the missing members, or check the network between the peer ports. If a member is lost, start it with an empty data directory and --initial-cluster-state=auto. If its address changes, remove the old member first.";
     URL_UNREACHABLE, Warning, "url_unreachable", "actdUrlUnreachable",
         scope: Cluster, names: Anything, course: Steady, delay: Seconds(3), below: [],
-        "A member runs, but nothing answers at its peer URL",
-        "Clients notice little, because the member connects to the others. But if it runs on a copy of a data directory and the original starts, too, acknowledged writes can be lost.",
-        "Check the firewall before its peer port, and that --listen-peer-urls has the same port and scheme (http or https). If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it.";
+        "A member is up, but its peer URL does not respond",
+        "Clients are barely affected, because the member connects to the others. But if it runs on a copy of a data \
+         directory and the original also starts, acknowledged writes can be lost.",
+        "Check the firewall in front of its peer port, and that --listen-peer-urls has the same port and scheme (http \
+         or https). If the member has moved, run `actdctl member update` with its new URL. If it is a copy, stop it.";
     VOTER_MISSING, Warning, "voter_missing", "actdVoterMissing",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(5), below: [],
         "The cluster has fewer voters than it should have",
-        "Clients notice nothing, but the cluster survives fewer failures.",
-        "Start a new member with --standby. It votes as soon as it has all data.";
+        "Clients are not affected, but the cluster tolerates fewer failures.",
+        "Start a new member with --standby. It becomes a voter as soon as it has caught up.";
     MEMBER_BEHIND, Warning, "member_behind", "actdMemberBehind",
         scope: Cluster, names: Nothing, course: Intermittent, delay: Seconds(0), below: [Delays],
         "A member is behind the others",
-        "Serializable reads and watches on this member are late. If another member fails, writes may wait for it.",
+        "Serializable reads and watches on this member lag behind. If another member fails, writes may wait for it.",
         "Compare its disk, CPU and network with those of the other members.";
     MEMBER_DISK_FULL, Warning, "member_disk_full", "actdMemberDiskFull",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
-        "The disk of another member is almost full",
-        "That member refuses writes. The other members work.",
-        "Free space on the disk of that member, or enlarge it.";
+        "Another member's disk is almost full",
+        "That member refuses writes. The other members are not affected.",
+        "Free space on that member's disk, or enlarge it.";
     STORE_FILLS, Warning, "store_fills", "etcdDatabaseQuotaLowSpace",
         scope: Cluster, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Itself, Kind(&STORE_FULL)],
         "The store is almost full",
-        "Clients notice nothing yet. When the quota is reached, puts fail.",
-        "See what fills it with `actdctl du`. Delete keys and run `actdctl compaction now`, or raise --quota-backend-bytes.";
+        "Clients are not affected yet. When the quota is reached, puts fail.",
+        "Run `actdctl du` to see what uses the space. Delete keys and run `actdctl compaction now`, or raise \
+         --quota-backend-bytes.";
     MEMORY_SHORT, Warning, "memory_short", "actdMemoryShort",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself],
         "The memory limit is too low for the data",
-        "Clients notice little yet. But a large deletion, a lease expiry or a snapshot could get this member killed, and again at each restart.",
-        "Raise the memory limit of all members, one after the other. If a compaction would help, run `actdctl compaction now`. Otherwise you can delete keys in small ranges, and then compact.";
+        "Clients are barely affected so far, but a large deletion, a lease expiry or a snapshot could get this member \
+         OOM-killed, and again after every restart.",
+        "Raise the memory limit of all members, one at a time. If a compaction would help, run `actdctl compaction \
+         now`. Otherwise you can delete keys in small ranges, and then compact.";
     DISK_FILLS, Warning, "disk_fills", "actdDiskFills",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
-        "The disk has little space left",
-        "Clients notice nothing yet. When it is almost full, this member refuses writes.",
+        "The disk is low on space",
+        "Clients are not affected yet. When the disk is almost full, this member refuses writes.",
         "Free space on this disk, or enlarge it.";
     SPACE_NOT_FREED, Warning, "space_not_freed", "actdSpaceNotFreed",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
-        "The disk space of deleted data cannot be freed",
-        "Clients notice nothing yet. But the store needs more disk space than its data.",
-        "If the disk is full, free some space on it. Otherwise check the disk. The member tries again by itself.";
+        "Disk space used by deleted data cannot be reclaimed",
+        "Clients are not affected yet, but the store uses more disk space than its data needs.",
+        "If the disk is full, free some space on it. Otherwise check the disk. The member retries automatically.";
     BACKUP_LATE, Warning, "backup_late", "actdBackupLate",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Kind(&NO_QUORUM)],
-        "The continuous backup is late",
-        "Clients notice nothing. But if all members were lost now, the newest writes would be lost, too.",
-        "Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has space, and accepts the credentials. The backup then catches up by itself.";
+        "The continuous backup is behind",
+        "Clients are not affected, but if all members were lost now, the latest writes would be lost, too.",
+        "Unless the member itself has a problem, check that the backup location (--backup-url) is reachable, has \
+         space, and accepts the credentials. The backup then catches up automatically.";
     BACKUP_SHARED, Warning, "backup_shared", "actdBackupShared",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "Another cluster writes to the same backup",
-        "Clients notice nothing, and the data of both is kept apart. But a restore must ask which of them is meant.",
-        "Stop the other cluster, or give it another --backup-url. `actdctl backup list` shows its series, and `actdctl backup delete` deletes it.";
+        "Clients are not affected, and the two clusters' data is kept separate. However, you must choose one of them \
+         when you restore.",
+        "Stop the other cluster, or give it a different --backup-url. `actdctl backup list` shows its series, and \
+         `actdctl backup delete` deletes it.";
     BACKUP_NOT_VISIBLE, Warning, "backup_not_visible", "actdBackupNotVisible",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [],
-        "This member does not see the newest changes in the backup",
-        "Clients notice nothing. But a restore on this machine fails, or gets old data.",
-        "Let --backup-url lead to the same place on all machines: a bucket, or a shared file system. Until then, restore on the machine of the member that ships.";
+        "This member cannot see the latest changes in the backup",
+        "Clients are not affected, but a restore on this machine would fail or return stale data.",
+        "Point --backup-url to the same location on all machines: a bucket or a shared file system. Until then, \
+         restore on the machine of the member that uploads the backup.";
     BACKUP_SETTINGS_DIFFER, Warning, "backup_settings_differ", "actdBackupSettingsDiffer",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
-        "The members have different settings for the continuous backup",
-        "Clients notice nothing. But when another member takes over, the backup stops, or continues in another place or with another key.",
+        "Members have different settings for the continuous backup",
+        "Clients are not affected, but when another member takes over, the backup stops, or continues in a different \
+         location or with a different key.",
         "Start all members with the same --backup-url and the same key in --backup-key-file.";
     REQUESTS_REFUSED, Warning, "requests_refused", "actdRequestsRefused",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Slowness],
-        "Requests of clients are refused",
+        "Client requests are refused",
         "These clients get errors.",
-        "The server log and the client's error have the reason.";
+        "The server log and the client's error give the reason.";
     LIMIT_TOO_LOW, Warning, "limit_too_low", "actdLimitTooLow",
         scope: Member, names: Anything, course: Steady, delay: Seconds(60), below: [],
-        "Work has waited for a limit for over a minute",
-        "This work is late. If it arrives faster than the limit allows, it gets later and later.",
-        "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors --all` shows its use.";
+        "A limit has delayed work for over a minute",
+        "This work is delayed. If it arrives faster than the limit allows, the backlog keeps growing.",
+        "If this is not intended, raise the limit with `actdctl limit actor`. `actdctl actors --all` shows how much of \
+         it is in use.";
     WATCHERS_BEHIND, Warning, "watchers_behind", "actdWatchLag",
         scope: Member, names: MoreForRoot, course: Intermittent, delay: Seconds(0), below: [Slowness],
         "Watchers are behind",
-        "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other clients notice nothing.",
-        "If a client reads too slowly, check this client and its network. Otherwise its watcher is catching up, and `actdctl actors` shows whether a limit slows this down.";
+        "Their clients get events late. If a compaction removes these events first, the watch is canceled. Other \
+         clients are not affected.",
+        "If a client reads too slowly, check that client and its network. Otherwise its watcher is catching up, and \
+         `actdctl actors` shows whether a limit is slowing it down.";
     LEADER_UNSTABLE, Warning, "leader_unstable", "etcdHighNumberOfLeaderChanges",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "The leader changes often",
         "At each change, writes wait for up to two seconds.",
-        "Check the disks, the CPUs and the network of the members that lost the leadership.";
+        "Check the disks, CPUs and network of the members that lost leadership.";
     CERTIFICATE_EXPIRES, Warning, "certificate_expires", "actdCertificateExpires",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A TLS certificate expires within 30 days",
-        "Clients notice nothing yet. Afterwards, clients or members that check it cannot connect.",
+        "Clients are not affected yet. Once it expires, clients or members that verify it cannot connect.",
         "Replace the file. New connections use the new certificate without a restart.";
     NEXT_START_FAILS, Warning, "next_start_fails", "actdNextStartFails",
         scope: Member, names: Anything, course: Steady, delay: Seconds(0), below: [Itself],
         "The next start would fail",
-        "Clients notice nothing yet. But after a restart, this member would not run, would be cut off from the others, or would have no data.",
-        "Put the right files back, with their owner and permissions, before you restart it. A peer certificate needs the usage clientAuth, unless --peer-client-cert-file names one that has it. For limits, SIGHUP logs what is wrong. If the data is gone, save a snapshot now; then replace the member.";
+        "Clients are not affected yet, but after a restart this member would fail to start, would be cut off from the \
+         others, or would have no data.",
+        "Restore the correct files, with their owner and permissions, before you restart it. A peer certificate must \
+         allow clientAuth, unless --peer-client-cert-file names one that does. For the limits file, send SIGHUP to log \
+         what is wrong. If the data is gone, save a snapshot now; then replace the member.";
     ACTOR_PAUSED, Warning, "actor_paused", "actdActorPaused",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "An operator has paused an actor",
-        "The work of this actor waits.",
+        "This actor does no work until it is resumed.",
         "Resume it with `actdctl limit actor NAME state=running --member=MEMBER`.";
     DIFFERENT_RELEASES, Warning, "different_releases", "actdDifferentReleases",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "Members run different releases of actd",
-        "Clients notice nothing. But do not run a cluster like this for long.",
-        "Update the other members, too.";
+        "Clients are not affected, but do not run mixed releases for long.",
+        "Upgrade the remaining members.";
     SETTINGS_STAY_DIFFERENT, Warning, "settings_stay_different", "actdSettingsStayDifferent",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself],
         "Members have had different settings for over ten minutes",
-        "A request can succeed on one member and fail on another. The lowest quota stops the puts of all, and different timeouts cause needless elections.",
+        "A request can succeed on one member and fail on another. The lowest quota stops puts on all members, and \
+         different timeouts cause unnecessary elections.",
         "Start all members with the same values.";
     PREFIX_FULL, Note, "prefix_full", "actdPrefixFull",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
         "A prefix has reached its budget",
-        "Puts below this prefix fail. All other keys work.",
-        "`actdctl limit` shows and changes its quota. Or delete keys and run `actdctl compaction now`.";
+        "Puts below this prefix fail. Other keys are not affected.",
+        "Use `actdctl limit` to see or raise its quota, or delete keys and run `actdctl compaction now`.";
     BUDGET_REACHED, Note, "budget_reached", "actdBudgetReached",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [],
-        "A budget refuses requests",
-        "Requests above this rate wait or fail, as an operator has decided. This is no overload.",
-        "If this is not intended, make the client send less, or raise its rate limit with `actdctl limit`.";
+        "A budget is rejecting requests",
+        "Requests above this rate wait or fail, as configured by an operator. The cluster is not overloaded.",
+        "If this is not intended, reduce the client's request rate, or raise its rate limit with `actdctl limit`.";
     ACCESS_DENIED, Note, "access_denied", "actdAccessDenied",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness, Itself],
         "Clients are denied access",
-        "These clients get errors. Other clients notice nothing.",
+        "These clients get errors. Other clients are not affected.",
         "Check their passwords, roles and certificates. If only some members refuse their tokens, give all members the same key in --auth-token.";
     CALLS_FAIL, Note, "calls_fail", "",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(2), below: [Slowness, Itself],
-        "Calls of a client fail",
-        "This client does not work well. Other clients notice nothing.",
+        "A client's calls are failing",
+        "This client is not working properly. Other clients are not affected.",
         "Check the client: its endpoints, the size of its requests, the revision that it asks for, its timeout, and how many watches it keeps open.";
     SETTINGS_DIFFER, Note, "settings_differ", "",
         scope: Cluster, names: Nothing, course: Steady, delay: Seconds(0), below: [Itself, Kind(&SETTINGS_STAY_DIFFERENT)],
         "Members have different settings",
-        "What the cluster does depends on which member is asked, and on which one leads.",
-        "Nothing, while you restart the members with new values. Otherwise start all of them with the same ones.";
+        "The cluster's behavior depends on which member receives a request and which one is the leader.",
+        "No action is needed during a rolling restart with new values. Otherwise start all members with the same \
+         values.";
     CLIENT_URL_SHARED, Note, "client_url_shared", "",
         scope: Cluster, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "Members advertise the same client URL",
-        "Clients and tools that use the member list do not reach each of these members.",
+        "Clients and tools that use the member list cannot reach all of these members.",
         "Give each member its own address in --advertise-client-urls.";
     POSSIBLE_LEAK, Note, "possible_leak", "",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Itself],
-        "A client may leak leases, watchers or connections",
-        "Clients notice nothing yet. Each of them needs memory.",
-        "Nothing, if this growth is intended. Otherwise make the client close what it no longer needs.";
+        "A client may be leaking leases, watchers or connections",
+        "Clients are not affected yet, but each lease, watcher and connection uses memory.",
+        "No action is needed if this growth is intended. Otherwise make the client close what it no longer needs.";
     LEADER_RUNS_ETCD, Note, "leader_runs_etcd", "",
         scope: Member, names: Anything, course: Steady, delay: Seconds(5), below: [],
-        "No standby replaces a lost voter while the leader runs etcd",
-        "Clients notice nothing.",
-        "Make a member that runs actd the leader, with `actdctl move-leader`.";
+        "Standbys cannot replace lost voters while the leader runs etcd",
+        "Clients are not affected.",
+        "Transfer leadership to a member that runs actd, with `actdctl move-leader`.";
     MEMBER_REPLACED, Note, "member_replaced", "",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "A member was replaced in the last day",
-        "Clients notice nothing.",
-        "Nothing, if it is back. Otherwise repair its machine and start it again. It joins as a standby. If it runs etcd, add it with `actdctl member add`.";
+        "Clients are not affected.",
+        "No action is needed if it is back. Otherwise repair its machine and start it again. It joins as a standby. If \
+         it runs etcd, add it with `actdctl member add`.";
     LEADER_WAS_SLOW, Note, "leader_was_slow", "",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [Delays],
-        "A slow leader has handed over in the last hour",
-        "Requests were slow for some seconds. Those through the former leader stay slow until the cause is gone.",
+        "A slow leader transferred leadership in the last hour",
+        "Requests were slow for a few seconds. Requests through the former leader stay slow until the cause is fixed.",
         "Check the disk or the network of the former leader.";
     LEADER_CHANGED, Note, "leader_changed", "",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [Kind(&NO_QUORUM), Itself],
-        "The leader has changed in the last hour",
-        "At the change, writes waited for the new leader.",
-        "Nothing, if this was a single event.";
+        "The leader changed in the last hour",
+        "Writes waited until the new leader was elected.",
+        "No action is needed if this happened only once.";
     MEMBER_JOINS, Note, "member_joins", "",
         scope: Summary, names: Anything, course: Steady, delay: Seconds(0), below: [],
         "A learner was added, but has not started yet",
-        "Clients notice nothing.",
+        "Clients are not affected.",
         "Start it. If it is not needed, remove it with `actdctl member remove`.";
     MASS_EXPIRY, Note, "mass_expiry", "",
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [Slowness],
-        "Many leases expire at once",
+        "Many leases are expiring at once",
         "Their keys are deleted.",
-        "Nothing, if this is intended. Otherwise find out why their clients have stopped renewing them.";
+        "No action is needed if this is intended. Otherwise find out why their clients have stopped renewing them.";
     HEAVY_READS, Note, "heavy_reads", "",
         scope: Member, names: MoreForRoot, course: Steady, delay: Seconds(0), below: [Slowness],
-        "One owner has very many lists or watchers",
+        "One owner has a very large number of lists or watchers",
         "Other clients still get their share, but may be slower.",
-        "Nothing, if this is intended. Otherwise change the client, or rate-limit it with `actdctl limit owner`.";
+        "No action is needed if this is intended. Otherwise change the client, or rate-limit it with `actdctl limit \
+         owner`.";
 }
 
 #[cfg(test)]

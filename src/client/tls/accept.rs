@@ -188,7 +188,9 @@ impl Acceptor {
             _ if self.listener_kind == ListenerKind::Grpc && connection.alpn_protocol() != Some(b"h2") => {
                 Err(io::Error::other("the client did not ask for HTTP/2 (ALPN h2), which gRPC needs"))
             }
-            Some(None) => Err(refusal(CertificateFault::Invalid, "tls: the client's certificate has damaged names")),
+            Some(None) => {
+                Err(refusal(CertificateFault::Invalid, "tls: the client's certificate contains malformed names"))
+            }
             Some(Some(identity)) if self.checks_address => match client_address {
                 Some(address) => {
                     address::check(identity, address.ip()).await.map_err(|e| refusal(CertificateFault::WrongName, &e))

@@ -96,7 +96,7 @@ impl Reloader {
         }
         self.has_timed_out.store(false, Relaxed);
         if timeout(READ_TIMEOUT, self.read()).await.is_err() && !self.has_timed_out.swap(true, Relaxed) {
-            tracing::warn!("reading the TLS files hangs, the previous ones stay in use; check their file system");
+            tracing::warn!("reading the TLS files is stuck, so the previous ones stay in use; check their file system");
         }
     }
 
@@ -115,7 +115,7 @@ impl Reloader {
             drop((last_read, done));
         });
         if let Err(e) = started {
-            tracing::warn!("cannot start a thread to reload TLS files, the previous ones stay in use: {e}");
+            tracing::warn!("cannot start a thread to reload TLS files, so the previous ones stay in use: {e}");
         }
         let _ = is_done.await;
     }
@@ -193,7 +193,7 @@ impl<T: Send + Sync> Reload for FileBacked<T> {
                 let files: Vec<_> = self.files.iter().map(|file| file.path.as_str()).collect();
                 tracing::info!(files = files.join(", "), "reloaded TLS files");
             }
-            Err(e) => tracing::warn!("cannot reload TLS files, the previous ones stay in use: {e}"),
+            Err(e) => tracing::warn!("cannot reload TLS files, so the previous ones stay in use: {e}"),
         }
     }
 }
@@ -248,7 +248,7 @@ impl CertificateAndKey {
                 let certificate = Certificate::parse(&chain[0])
                     .ok_or_else(|| cert_file.unusable_file_error("its first certificate is damaged"))?;
                 if key.public_key().is_some_and(|public_key| public_key.as_ref() != certificate.public_key) {
-                    let reason = format!("it does not belong to the certificate {}", cert_file.path);
+                    let reason = format!("it does not match the certificate {}", cert_file.path);
                     return Err(key_file.unusable_file_error(reason));
                 }
                 Ok(CertifiedKey::new(chain, key))

@@ -330,7 +330,7 @@ impl AccountsCore {
     fn on_read(&mut self, count: usize, view: &View, turn: &mut Turn<Self>) {
         self.update_limits("the check of its author", None, turn, |limits| {
             for Login { user, .. } in limits.local.check_authors(count, &view.auth) {
-                tracing::warn!(user, "took back a change of limits, because its author's login was no longer valid");
+                tracing::warn!(user, "reverted a limit change: the user's token is no longer valid");
             }
         });
         self.unsaved.get_or_insert_default();
@@ -452,9 +452,7 @@ impl Actor for AccountsCore {
         match message {
             Message::ChangeOwnLimits(login, records, reply) => self.change_own_limits(login, records, reply, turn),
             Message::ClusterLimits(reply) => self.use_cluster_limits(reply, turn),
-            Message::FileRead(file) => {
-                self.update_limits("the file with limits", None, turn, |limits| limits.file = file)
-            }
+            Message::FileRead(file) => self.update_limits("the limits file", None, turn, |limits| limits.file = file),
             Message::FindAuthors(search) => self.searches.push_back(search),
             Message::Tick => self.on_tick(turn),
             Message::Read(count, view) => {
@@ -466,13 +464,13 @@ impl Actor for AccountsCore {
             Message::AuthorsSaved(result) => {
                 self.authors.is_busy = false;
                 if let Some(e) = self.authors.first_error(result) {
-                    tracing::warn!("cannot save who has changed keys, so `actdctl blame` will not know it: {e}");
+                    tracing::warn!("cannot record who changed keys, so `actdctl blame` will not show it: {e}");
                 }
             }
             Message::AuditWritten(result) => {
                 turn.after(AUDIT_PAUSE, Message::AuditPauseEnded);
                 if let Some(e) = self.audit.first_error(result) {
-                    tracing::error!("cannot write the audit log, so events are missing: {e}");
+                    tracing::error!("cannot write the audit log, so events will be missing: {e}");
                 }
             }
             Message::AuditPauseEnded => self.audit.is_busy = false,

@@ -63,7 +63,7 @@ const REFUSALS_MAX: usize = 10_000;
 /// Limit on the changes of limits that wait in the mailbox, and on those that wait for the disk or for a quorum.
 const UPDATES_MAX: usize = 100;
 const TOO_MANY_UPDATES: &str =
-    "too many changes of limits are waiting; check the disk of this member and the quorum, and try again";
+    "too many limit changes are pending; check this member's disk and the quorum, and try again";
 
 /// The access of requests to the actor.
 pub struct Accounts {

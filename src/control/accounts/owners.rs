@@ -454,7 +454,7 @@ pub fn heavy_reads(reports: &[Report], shows_keys: bool) -> Vec<Details> {
         Details::new(format!("{} {load}{below}", owner.name)).owner(Some(&owner.name)).prefix(prefix)
     };
     let lists = main_cause(reports, |report| report.per_second.rows_read, HEAVY_ROWS_PER_SECOND).map(|owner| {
-        describe(owner, format!("lists {:.0} keys a second", owner.per_second.rows_read), &owner.listed_prefix)
+        describe(owner, format!("lists {:.0} keys per second", owner.per_second.rows_read), &owner.listed_prefix)
             .subject("lists")
     });
     let watchers = main_cause(reports, |report| report.totals.watchers, HEAVY_WATCHERS).map(|owner| {
@@ -599,12 +599,12 @@ mod tests {
         (0..9).for_each(|_| a.usage.listed_prefix.add(b"/pods/", b"/pods0"));
         b.usage.watchers.store(30_000, Relaxed);
         let reports_under_load = owners.reports(start + Duration::from_secs(10));
-        let expected = ["a lists 500000 keys a second, mostly below /pods/", "b has 30000 watchers"];
+        let expected = ["a lists 500000 keys per second, mostly below /pods/", "b has 30000 watchers"];
         assert_eq!(
             Vec::from_iter(heavy_reads(&reports_under_load, true).into_iter().map(|found| found.text)),
             expected
         );
-        assert_eq!(heavy_reads(&reports_under_load, false)[0].text, "a lists 500000 keys a second");
+        assert_eq!(heavy_reads(&reports_under_load, false)[0].text, "a lists 500000 keys per second");
         let b = reports.iter().find(|report| report.name == "b").unwrap();
         assert_eq!((b.per_second.requests, b.per_second.watchers), (4.0, 3.0));
     }

@@ -183,9 +183,9 @@ impl Backup {
         let is_shipping = self.shipper.is_shipping;
         if self.wiring.own.is_recording.swap(is_shipping, Relaxed) != is_shipping {
             if is_shipping {
-                tracing::info!(url = self.wiring.state.url, "this member ships the backup")
+                tracing::info!(url = self.wiring.state.url, "this member now uploads the backup")
             } else {
-                tracing::info!("another member ships the backup from now on")
+                tracing::info!("another member now uploads the backup")
             }
         }
         let found = if is_shipping {
@@ -218,7 +218,10 @@ impl Backup {
         if let Some(seconds) = self.shipper.delay.map(|delay| delay.as_secs()) {
             return Some(match self.upload_error.as_deref() {
                 None if self.wiring.host.clock_state() == ClockState::Wrong => {
-                    format!("it has no times for {seconds} s, because the clock of this member differs from the others")
+                    format!(
+                        "it has had no timestamps for {seconds} s, because this member's clock differs from the \
+                         other members' clocks"
+                    )
                 }
                 None if !self.is_current => {
                     format!(
@@ -229,10 +232,10 @@ impl Backup {
             });
         }
         if let Some(error) = &self.base_error {
-            return Some(format!("cannot write a base or delete old objects: {error}"));
+            return Some(format!("cannot write a base backup or delete old objects: {error}"));
         }
         let time = self.without_base_since.map(|since| now - since).filter(|time| *time >= DELAY_MAX)?;
-        Some(format!("its first base is not complete after {} s", time.as_secs()))
+        Some(format!("its first base backup is not complete after {} s", time.as_secs()))
     }
 
     fn is_stopping(&self) -> bool {

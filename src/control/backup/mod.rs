@@ -99,7 +99,7 @@ impl BackupState {
     pub fn mark_as_wrong(&self, identity: u64, member_id: u64) {
         let wrong = ancestry::WrongMember::new(identity, member_id, current_second());
         if let Some(Err(e)) = self.target.as_ref().map(|target| target.add_to_ancestry(&wrong.name())) {
-            tracing::error!("cannot record in the backup that the data of this member is wrong: {e}");
+            tracing::error!("cannot record in the backup that this member's data is corrupt: {e}");
         }
     }
 }

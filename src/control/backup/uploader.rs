@@ -158,9 +158,9 @@ impl Uploader {
         ends.retain(|end| own.contains(end.to));
         let newest = ends.into_iter().max_by_key(|end| (end.to_second, end.series));
         let reason = match newest.map(|newest| (newest, member.read_head(&newest))) {
-            None if has_epochs => "the last series belongs to another history".to_owned(),
+            None if has_epochs => "the last series belongs to a different history".to_owned(),
             None if has_others => "it is not known whether the cluster's data continues the last series".to_owned(),
-            None => "it contains nothing of this cluster yet".to_owned(),
+            None => "it contains no data from this cluster yet".to_owned(),
             Some((newest, Ok(head))) => {
                 let state = StoreState::read(&member, newest.to.revision)?;
                 match member.check_continues(&newest, head.row_hash, &state) {
@@ -282,7 +282,7 @@ impl Wiring {
     /// Counts failures. Turns a panic into an error, so that operators see it: the libraries for buckets panic on some
     /// invalid settings.
     fn attempt<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
-        let panicked = |_| Err(Error::Failed("internal error; the log has the reason".to_owned()));
+        let panicked = |_| Err(Error::Failed("internal error; see the server log for the reason".to_owned()));
         catch_unwind(AssertUnwindSafe(work))
             .unwrap_or_else(panicked)
             .inspect_err(|_| self.metrics.backup_failures.increment(1))
@@ -387,7 +387,10 @@ impl Wiring {
         objects.retain(is_usable);
         let reached = Series::of_changes(objects).chain(base).end;
         if reached.index < newest.to.index {
-            tracing::warn!(after_revision = reached.revision, "changes are missing in the backup; writing a new base");
+            tracing::warn!(
+                after_revision = reached.revision,
+                "changes are missing from the backup; writing a new base backup"
+            );
         }
         Ok(reached.index >= newest.to.index)
     }
@@ -422,9 +425,9 @@ impl Wiring {
         let is_ahead = newest.to.index > state.position.index || newest.to.revision > state.position.revision;
         sim::plant_bug!(BackupContinuesTwin if !is_ahead, return Ok(()));
         if is_ahead || hash.zip(own_hash).is_some_and(|(hash, own)| hash != own) {
-            Err("the cluster's data does not continue the last series; it was restored or created again")
+            Err("the cluster's data does not continue the last series; it was restored or recreated")
         } else if state.compact_revision > newest.to.revision {
-            Err("the changes since the last series are compacted")
+            Err("the changes since the last series have been compacted")
         } else {
             Ok(())
         }
@@ -448,7 +451,7 @@ impl Wiring {
         state.write(&mut writer, true, &mut || pacer.step(|| self.view.load().applied_index))?;
         let bytes = writer.finish()?;
         self.metrics.backup_bytes.increment(bytes);
-        tracing::info!(revision = to.revision, bytes, "wrote a base of the backup");
+        tracing::info!(revision = to.revision, bytes, "wrote a base backup");
         Ok(())
     }
 

@@ -178,7 +178,10 @@ impl Guard {
         let before = std::mem::replace(&mut self.state.service, service);
         match (before.aside_for(), service.aside_for()) {
             (None, Some(fault)) => {
-                tracing::warn!(disk = ?fault, "stepping aside: this member cannot serve, so it sends its clients to the others");
+                tracing::warn!(
+                    disk = ?fault,
+                    "stepping aside: this member cannot serve, so it is sending its clients to the others"
+                );
                 turn.run(Effect::SendClientsAway(fault), LONG_TIMEOUT, Message::NoResult);
             }
             (Some(_), None) => tracing::info!(can_serve = service == Service::Serving, "accepting clients again"),

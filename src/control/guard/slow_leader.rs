@@ -47,14 +47,14 @@ struct Cause {
 
 const CAUSES: [Cause; 3] = [
     Cause {
-        name: "a sync of its log",
+        name: "a WAL fsync",
         delay_ms: |speed| speed.log_ms,
         delay_ms_min: 50,
         observations: 6,
         delays_clients: |now| !now.applies_before_sync,
     },
     Cause {
-        name: "a write to its store",
+        name: "a store write",
         delay_ms: |speed| speed.store_ms,
         delay_ms_min: 1000,
         observations: 6,
@@ -141,7 +141,7 @@ impl SlowLeader {
                 && let Some((best, best_ms)) = faster.find_map(|member| Some((member, fast_ms(member)?)))
             {
                 let (own, other) = (&now.own()?.name, &best.name);
-                let details = format!("{own} needed {own_ms} ms for {}, {other} only {best_ms} ms", cause.name);
+                let details = format!("{own} took {own_ms} ms for {}, {other} only {best_ms} ms", cause.name);
                 tracing::warn!(to = other, "transferring leadership, because this member is slow: {details}");
                 let details = Some(details);
                 self.last_attempt = Some(Attempt { uptime: now.uptime, to: best.id, details, has_succeeded: false });
@@ -362,7 +362,7 @@ mod tests {
         let leads_again = |now: &mut Observation, second| {
             (now.store_sync_time, now.leader) = (2000 * MS, if second == 7 { 3 } else { 1 });
         };
-        assert_eq!(run(600, leads_again).1.unwrap(), "m1 needed 2000 ms for a write to its store, m3 only 0 ms");
+        assert_eq!(run(600, leads_again).1.unwrap(), "m1 took 2000 ms for a store write, m3 only 0 ms");
         // The second attempt fails, so the third comes sooner.
         assert_eq!(run(700, leads_again), (vec![(6, 3), (611, 3), (676, 3)], None));
     }

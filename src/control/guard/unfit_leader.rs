@@ -40,7 +40,7 @@ impl UnfitLeader {
         let commit = self.commit.replace(now.commit)?;
         if let Some(best) = find_quorum_elsewhere(now, earlier_last_index, do_reads_hang) {
             let second_fault = if do_reads_hang { "a snapshot cannot be read" } else { "a link is broken" };
-            tracing::warn!(to = best.name, "transferring leadership, because the disk stands still and {second_fault}");
+            tracing::warn!(to = best.name, "transferring leadership, because the disk has stalled and {second_fault}");
             return Some(HandOver { to: best.id, cause: ChangeCause::DiskStalled });
         }
         let is_damaged = now.is_store_damaged && now.uptime >= self.paused_until;

@@ -198,11 +198,11 @@ impl MembershipCore {
     fn on_recovery_request_checked(&mut self, is_accepted: Result<bool, String>, turn: &mut Turn<Self>) {
         match is_accepted {
             Ok(true) => {
-                tracing::warn!("starting again as the only member, as `actdctl recover` requested");
+                tracing::warn!("restarting as the only member, as requested by `actdctl recover`");
                 return self.end(State::Recovering);
             }
             Ok(false) => {}
-            Err(e) => tracing::warn!("cannot accept the request of `actdctl recover`: {e}"),
+            Err(e) => tracing::warn!("cannot accept the `actdctl recover` request: {e}"),
         }
         turn.at_next_tick(RECOVERY_CHECK_INTERVAL, Message::CheckRecoveryRequest);
     }

@@ -17,7 +17,7 @@ fn path(member_dir: &Path) -> PathBuf {
 /// Returns `None` if the data comes from etcd or from a restore.
 pub fn read(member_dir: &Path) -> anyhow::Result<Option<Identity>> {
     json_file::read(&path(member_dir))
-        .context("the identity of the cluster is damaged; delete its file, and this member copies it from the leader")
+        .context("the cluster identity file is damaged; delete it, and this member will copy it from the leader")
 }
 
 pub fn write(member_dir: &Path, identity: &Identity) -> anyhow::Result<()> {

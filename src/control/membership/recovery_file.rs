@@ -36,7 +36,7 @@ pub fn delete_unaccepted(member_dir: &Path) -> anyhow::Result<()> {
     let path = member_dir.join(Recovery::FILE);
     if path.exists() {
         tracing::warn!(
-            "deleted a request of `actdctl recover` from before this start; run the command again if needed"
+            "deleted an `actdctl recover` request from before this restart; run the command again if needed"
         );
         json_file::delete(&path)?;
     }
@@ -57,7 +57,7 @@ pub fn accepted(member_dir: &Path, member_id: u64, last_index: u64) -> anyhow::R
     };
     let request = parse(&json, member_id, last_index);
     if request.is_none() {
-        tracing::warn!("ignored the request of `actdctl recover`, because the log has changed since then");
+        tracing::warn!("ignored the `actdctl recover` request, because the raft log has changed since it was made");
     }
     Ok(request)
 }

@@ -54,8 +54,8 @@ impl MembershipCore {
         let kept_version = Some(reported).filter(|version| *version < Version::own());
         if let Some(version) = kept_version.filter(|_| kept_version != self.logged_version) {
             tracing::info!(
-                "the cluster stays at version {version}, so that you can go back to that release; to use all new features, run `actdctl \
-                 cluster finish`"
+                "the cluster stays at version {version}, so that you can roll back to that release; to use all new \
+                 features, run `actdctl cluster finish`"
             );
         }
         (self.logged_version, self.is_checking_version) = (kept_version, false);

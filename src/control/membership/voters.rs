@@ -35,7 +35,7 @@ impl MembershipCore {
     }
 
     pub(super) fn on_pods_checked(&mut self, result: Result<Option<String>, Failure>, turn: &mut Turn<Self>) {
-        let result = result.inspect_err(|e| tracing::info!("cannot remove a pod that is gone yet: {e}"));
+        let result = result.inspect_err(|e| tracing::info!("cannot yet remove the member of a deleted pod: {e}"));
         self.missing_pods = result.unwrap_or_default();
         turn.at_next_tick(POD_CHECK_INTERVAL, Message::CheckPods);
     }
@@ -81,7 +81,7 @@ impl MembershipCore {
 
     pub(super) fn on_members_changed(&mut self, result: Result<(), Failure>, turn: &mut Turn<Self>) {
         if let Err(e) = &result {
-            tracing::warn!("cannot replace a voter yet: {e}; trying again");
+            tracing::warn!("cannot replace a voter yet: {e}; retrying");
         }
         let Some((change, Member { name, is_learner, .. })) = self.pending_change.take().filter(|_| result.is_ok())
         else {
@@ -120,7 +120,7 @@ impl MembershipCore {
 
     pub(super) fn on_promotion_answered(result: Result<(), String>, turn: &mut Turn<Self>) {
         match result {
-            Ok(()) => tracing::info!("this member has caught up and votes from now on"),
+            Ok(()) => tracing::info!("this member has caught up and is now a voter"),
             Err(e) => tracing::debug!("cannot become a voter yet: {e}"),
         }
         turn.after(PROMOTION_RETRY_PAUSE, Message::BecomeVoter);

@@ -50,7 +50,7 @@ impl HistoryFile {
         let (file, history) = match open(path, now) {
             Ok((file, history)) => (Some(file), history),
             Err(e) => {
-                tracing::warn!(path = %path.display(), "cannot open the history of the load, so a restart will lose it: {e}");
+                tracing::warn!(path = %path.display(), "cannot open the load history, so a restart will lose it: {e}");
                 (None, History::new(now))
             }
         };
@@ -64,7 +64,7 @@ impl HistoryFile {
         let written = records.iter().try_for_each(|(n, record)| file.write_all_at(record, record_offset(*n)));
         let Err(e) = written else { return records };
         if !self.has_failed.swap(true, Relaxed) {
-            tracing::warn!("cannot save the history of the load; trying again every minute: {e}");
+            tracing::warn!("cannot save the load history; retrying every minute: {e}");
         }
         Vec::new()
     }
@@ -79,7 +79,7 @@ fn open(path: &Path, now: i64) -> io::Result<(File, History)> {
         return Ok((file, history));
     }
     if !content.is_empty() {
-        tracing::info!(path = %path.display(), "the history of the load has an unknown format; starting a new one");
+        tracing::info!(path = %path.display(), "the load history has an unknown format; starting a new one");
     }
     file.set_len(0)?;
     file.set_len(FILE_LEN as u64)?;
@@ -102,12 +102,12 @@ impl IncidentsFile {
         let (log, is_complete) = Log::decode(&content);
         if !is_complete && !read.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             let copy = path.with_extension("damaged");
-            let reason = read.map_or_else(|e| e.to_string(), |_| "it is damaged, or of a newer release".to_owned());
+            let reason = read.map_or_else(|e| e.to_string(), |_| "it is damaged or from a newer release".to_owned());
             let copy = fs::copy(&path, &copy).map(|_| copy.display().to_string()).unwrap_or_default();
             tracing::warn!(
                 path = %path.display(),
                 copy,
-                "cannot read the whole file of incidents: {reason}; continuing with the incidents that are readable"
+                "cannot read the whole incident file: {reason}; continuing with the readable incidents"
             );
         }
         (Self { path, has_failed: AtomicBool::new(false) }, log)
@@ -117,7 +117,7 @@ impl IncidentsFile {
     pub fn save(&self, log: &Log) -> bool {
         let result = replace_file(&RealDisk, &self.path, log.encode().as_bytes());
         if let (false, Err(e)) = (self.has_failed.swap(result.is_err(), Relaxed), &result) {
-            tracing::warn!("cannot save the incidents, so a restart would lose the newest ones: {e}; trying again");
+            tracing::warn!("cannot save the incidents, so a restart would lose the newest ones: {e}; retrying");
         }
         result.is_ok()
     }

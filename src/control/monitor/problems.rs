@@ -110,7 +110,7 @@ pub(super) fn log_changes(before: &[Problem], now: &[Problem]) {
     }
     let goes_on = |problem: &Problem| now.iter().any(|other| other.id == problem.id && other.ended.is_none());
     for problem in before.iter().filter(|problem| problem.ended.is_none() && !goes_on(problem)) {
-        tracing::info!(problem = problem.id, since = problem.since, "this problem has ended: {}", problem.text);
+        tracing::info!(problem = problem.id, since = problem.since, "problem resolved: {}", problem.text);
     }
 }
 

@@ -282,20 +282,20 @@ impl Verifier {
             Finding::OthersDiffer(_) => tracing::warn!(
                 revision,
                 members,
-                "other members have different data; find out which members are wrong with `etcdctl endpoint hashkv \
+                "other members have different data; find out which members are corrupt with `etcdctl endpoint hashkv \
                  --cluster`, and replace them"
             ),
             Finding::Suspicious(_) => tracing::warn!(
                 revision,
                 members,
-                "the data of this member differs from that of a quorum; comparing again after the next write"
+                "this member's data differs from that of a quorum; comparing again after the next write"
             ),
             Finding::Wrong(_) => tracing::error!(
                 revision,
                 members,
-                "this member has wrong data: a quorum of members agrees on other data. The process exits, so that no client \
-                 reads wrong data. Remove this member with `etcdctl member remove {}`, add it again, and start it \
-                 with an empty data directory and --initial-cluster-state=existing",
+                "this member has wrong data: a quorum of members agrees on different data. Exiting so that no client \
+                 reads it. Remove this member with `etcdctl member remove {}`, add it again, and start it with an \
+                 empty data directory and --initial-cluster-state=existing",
                 hex(self.settings.member_id)
             ),
         }
@@ -322,7 +322,7 @@ impl Verifier {
                 tracing::info!(
                     member = hex(*id),
                     revision = own.hash_revision,
-                    "cannot compare the data of a member: it sent no hash of this compaction"
+                    "cannot compare a member's data: it sent no hash for this compaction"
                 );
             }
             hashes.push((*id, hash));

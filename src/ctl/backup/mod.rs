@@ -67,7 +67,7 @@ impl FromFlags {
 pub(crate) static BACKUP: Command =
     Command::new("backup", "Shows and checks the continuous backup").group(&[&LIST, &VERIFY, &DELETE]);
 
-static LIST: Command = Command::new("list", "Shows which times can be restored, with bases, gaps and sizes")
+static LIST: Command = Command::new("list", "Shows the restorable time ranges, with base backups, gaps and sizes")
     .remote(|| Task::with_flags(list));
 
 static VERIFY: Command =
@@ -76,8 +76,8 @@ static VERIFY: Command =
 
 static DELETE: Command = Command::new(
     "delete --series SERIES",
-    "Deletes a series of the backup.\n\nA cluster deletes only old parts of its own history. The series of earlier clusters \
-     stay until you delete them.",
+    "Deletes a series from the backup\n\nA cluster deletes only old parts of its own history. The series of earlier \
+     clusters stay until you delete them.",
 )
 .remote(|| Task::with_flags(delete));
 
@@ -85,7 +85,7 @@ static DELETE: Command = Command::new(
 struct DeleteFlags {
     #[command(flatten)]
     backup: FromFlags,
-    /// do not ask
+    /// do not ask for confirmation
     yes: bool,
 }
 
@@ -108,7 +108,7 @@ impl Backup {
         let url = match url {
             "" => url_of_cluster(call)
                 .await
-                .map_err(|e| Exit::failed(format!("{}; name a backup with --{url_flag}=URL", e.text)))?,
+                .map_err(|e| Exit::failed(format!("{}; specify a backup with --{url_flag}=URL", e.text)))?,
             url => url.to_owned(),
         };
         let parsed = url.parse().map_err(|e| Exit::bad_args(format!("--{url_flag} is invalid: {e}")))?;
@@ -163,7 +163,7 @@ impl Backup {
         self.catalog = Series::group(own.into_values().flatten().collect(), &self.ancestry);
         if self.catalog.is_empty() {
             Err(Exit::failed(format!(
-                "the backup at {} has no series of this cluster; name another one with --series",
+                "the backup at {} has no series for this cluster; select another one with --series",
                 self.url
             )))
         } else {
@@ -184,7 +184,7 @@ impl Backup {
         let has_same_end = |other: &Plan| goal != Goal::Newest || other.objects.last().map(|object| object.to) == end;
         if let Some(suspect) = plan.objects.iter().find(|object| self.ancestry.is_suspect(object)) {
             let (member_id, series) = (suspect.member_id, suspect.series);
-            let text = format!("the member {member_id:x} has written this state, and was found to have wrong data");
+            let text = format!("member {member_id:x} wrote this state and was later found to have wrong data");
             let mut trusted = self.catalog.clone();
             trusted.iter_mut().for_each(|series| remove_objects(series, |object| self.ancestry.is_suspect(object)));
             // Without the suspect objects, the backup may end earlier, or have only a base for this second.
@@ -254,7 +254,7 @@ async fn url_of_cluster(call: &Call) -> Result<String, Exit> {
         match ask_member(call, &target.at(endpoint), 0).await {
             Ok(answer) if answer.backup_url.is_empty() => {}
             Ok(answer) => return Ok(answer.backup_url),
-            Err(e) => error = Exit::failed(format!("cannot ask the cluster for its backup: {}", e.text)),
+            Err(e) => error = Exit::failed(format!("cannot get the backup location from the cluster: {}", e.text)),
         }
     }
     Err(error)
@@ -287,7 +287,7 @@ pub(crate) async fn describe_newer_data(answer: RevisionAt, member: &MemberStatu
             // committed.
             let has = if newest.index <= member.last_index { "MAY HAVE" } else { "HAS" };
             return format!(
-                "THE BACKUP {has} NEWER DATA: revision {}. To keep these writes, do not recover, but run `actdctl restore \
+                "THE BACKUP {has} NEWER DATA: revision {}. To keep these writes, do not recover; run `actdctl restore \
                  --from={url}`.\n",
                 newest.revision
             );
@@ -303,7 +303,7 @@ fn total_bytes<'a>(objects: impl IntoIterator<Item = &'a Object>) -> u64 {
 }
 
 async fn open_without_arguments(call: &Call, flags: &FromFlags) -> Result<Backup, Exit> {
-    call.given.expect_args(0, "this command has no arguments; name the backup with --from=URL")?;
+    call.given.expect_args(0, "this command takes no arguments; specify the backup with --from=URL")?;
     flags.open(call).await
 }
 
@@ -355,7 +355,7 @@ fn timeline(catalog: &[Series], now: u64) -> String {
     for series in catalog.iter().rev() {
         let _ = writeln!(text, "Series {} (cluster {:x})", series.name(), series.id.cluster_id);
         if series.bases.is_empty() {
-            text += "  no complete base, so nothing can be restored\n";
+            text += "  no complete base backup, so nothing can be restored\n";
         }
         // Show every base, even if its time is in none of the spans.
         let seconds_of_bases = series.bases.iter().map(|base| Span { first: base.to_second, last: base.to_second });
@@ -421,7 +421,7 @@ async fn delete(call: Call, flags: DeleteFlags) -> Result<(), Exit> {
         let names: Vec<_> = catalog.iter().map(|branch| format!("--series={}", branch.name())).collect();
         return Err(Exit::failed(format!("this series has several histories; choose {}", names.join(" or "))));
     }
-    write(format!("{}This deletes the series for ever.\n", timeline(&catalog, current_second())))?;
+    write(format!("{}This permanently deletes the series.\n", timeline(&catalog, current_second())))?;
     if !flags.yes && !is_confirmed()? {
         return Err(Exit::failed("nothing was deleted; answer y, or use --yes"));
     }
@@ -451,7 +451,7 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
             Some(error) if i == 0 => return Err(error.clone().into()),
             Some(_) => {
                 let id = series.id;
-                write(format!("The series {id} is not checked: it needs its own key, and --series={id}.\n"))?;
+                write(format!("Series {id} was not checked: it needs its own key, and --series={id}.\n"))?;
             }
             None => {
                 problems.extend(errors.iter().map(ToString::to_string));
@@ -460,10 +460,10 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
         }
     }
     if catalog.iter().all(|series| series.bases.is_empty()) {
-        problems.push("there is no complete base".to_owned());
+        problems.push("there is no complete base backup".to_owned());
     }
     for series in catalog.iter().filter(|series| series.bases.is_empty()) {
-        eprintln!("Warning: the series {} has no complete base, so it cannot be restored", series.id);
+        eprintln!("Warning: series {} has no complete base backup, so it cannot be restored", series.id);
     }
     let unreachable = catalog.iter().flat_map(Series::unreachable_changes);
     problems.extend(unreachable.map(|object| format!("changes are missing before the object {}", object.name())));
@@ -471,7 +471,7 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
     for member_id in suspects().map(|object| object.member_id).collect::<BTreeSet<_>>() {
         let last = suspects().filter(|object| object.member_id == member_id).map(|object| object.to_second).max();
         let until = format_second(last.unwrap_or(0));
-        problems.push(format!("the member {member_id:x} had wrong data, and has written objects until {until}"));
+        problems.push(format!("member {member_id:x} had wrong data and wrote objects until {until}"));
     }
     if problems.is_empty() {
         let result = if checked.len() == objects.len() {
@@ -485,7 +485,7 @@ async fn verify(call: Call, flags: FromFlags) -> Result<(), Exit> {
     }
     write(problems.iter().map(|problem| format!("{problem}\n")).collect::<String>())?;
     Err(Exit::failed(format!(
-        "the backup at {url} is damaged; `actdctl backup list` shows the times that have all their objects"
+        "the backup at {url} is damaged; `actdctl backup list` shows the time ranges that are complete"
     )))
 }
 

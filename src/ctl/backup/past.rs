@@ -44,7 +44,7 @@ use crate::{
 /// Names the backup of the running cluster, and says how to read it.
 #[derive(Args)]
 pub(crate) struct PastFlags {
-    /// backup for times that the store no longer has (default: that of the cluster)
+    /// backup for times that the store no longer has (default: the cluster's backup)
     backup_url: String,
     #[command(flatten)]
     read: ReadFlags,
@@ -52,7 +52,7 @@ pub(crate) struct PastFlags {
 
 pub(crate) static DIFF: Command = Command::new(
     "diff --from TIME [--to TIME] [--prefix PREFIX]",
-    "Shows which keys were created (+), changed (~) and deleted (-) between two times.\n\n\
+    "Shows which keys were created (+), changed (~) and deleted (-) between two times\n\n\
      For example: diff --from '10m ago' --prefix /config/",
 )
 .remote(|| Task::with_flags(diff));
@@ -71,9 +71,9 @@ struct DiffFlags {
 
 pub(crate) static UNDO: Command = Command::new(
     "undo --prefix PREFIX (--since TIME | --revision REVISION)",
-    "Reverts the keys with a prefix to their values at a time or revision, and deletes newer keys.\n\nShows what it \
-     would write, and asks first. Keys that somebody changes after that stay as they are. Keys whose lease has ended are \
-     not reverted.",
+    "Reverts the keys with a prefix to their values at a time or revision, and deletes newer keys\n\nShows what it \
+     would write, and asks first. Keys that change in the meantime are left alone. Keys whose lease has expired or was \
+     revoked are not reverted.",
 )
 .remote(|| Task::with_flags(undo));
 
@@ -83,13 +83,13 @@ struct UndoFlags {
     prefix: Option<String>,
     /// undo all changes from this time on, such as '2026-12-23 12:03:07' or '10m ago'
     since: Option<String>,
-    /// revision to go back to; to undo a change that `blame` shows, use the one before it
+    /// revision to revert to; to undo a change that `blame` shows, use the one before it
     revision: Option<i64>,
-    /// only put back deleted keys; do not change or delete existing ones
+    /// only restore deleted keys; do not change or delete existing ones
     only_deleted: bool,
     /// only show what would be written
     dry_run: bool,
-    /// do not ask
+    /// do not ask for confirmation
     yes: bool,
     #[command(flatten)]
     backup: PastFlags,
@@ -256,7 +256,9 @@ impl<'a> History<'a> {
             let end = format_second(plan.second);
             // An earlier state would also undo good writes.
             if self.is_for_undo {
-                return Err(Exit::failed(format!("the backup ends at {end}, so it may lack the writes in between")));
+                return Err(Exit::failed(format!(
+                    "the backup ends at {end}, so it may be missing the writes in between"
+                )));
             }
             eprintln!("The backup ends at {end}.");
         }
@@ -283,8 +285,8 @@ fn check_clocks(answers: &[Answer]) -> Result<(), Exit> {
     let difference_ms = latest_ms - earliest_ms;
     if difference_ms > CLOCK_DIFFERENCE_MAX.as_millis() as i64 {
         return Err(Exit::failed(format!(
-            "cannot tell which revision belongs to this time: the clock of {behind} is {:.1} s behind that of {ahead}; \
-                 correct the clocks, or name a revision (`get --rev`, `undo --revision`)",
+            "cannot tell which revision corresponds to this time: the clock of {behind} is {:.1} s behind that of \
+                 {ahead}; correct the clocks, or specify a revision (`get --rev`, `undo --revision`)",
             difference_ms as f64 / 1e3
         )));
     }
@@ -301,10 +303,10 @@ fn oldest_in_store(answers: &[Answer]) -> String {
     let second = answers.iter().filter_map(|answer| answer.body.next_readable_second).min();
     match (second, answers.iter().filter_map(|answer| answer.body.oldest_revision).max()) {
         (Some(second), Some(revision)) => format!(
-            "\nThe next time that the store has is {}. Its oldest revision is {revision}.",
+            "\nThe next available time in the store is {}. Its oldest revision is {revision}.",
             format_second(second)
         ),
-        (None, Some(revision)) => format!("\nThe oldest revision that the store has is {revision}."),
+        (None, Some(revision)) => format!("\nThe oldest revision in the store is {revision}."),
         (_, None) => String::new(),
     }
 }
@@ -446,7 +448,7 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
     let (writes, expired) = split_by_lease(&client, all).await?;
     let mut text = format_differences(&writes);
     for Difference { key, .. } in &expired {
-        let _ = writeln!(text, "{} is not reverted, because its lease has ended", format_key(key));
+        let _ = writeln!(text, "{} was not reverted, because its lease no longer exists", format_key(key));
     }
     if writes.is_empty() {
         let word = if flags.since.is_some() { "since" } else { "after" };
@@ -463,9 +465,10 @@ async fn undo(call: Call, flags: UndoFlags) -> Result<(), Exit> {
     let mut written = 0;
     let mut conflicts = Vec::new();
     let result = write_all(&client, &writes, &mut written, &mut conflicts).await;
-    let conflict = |key: &Bytes| format!("{} is not reverted, because it was changed meanwhile\n", format_key(key));
+    let conflict = |key: &Bytes| format!("{} was not reverted, because it changed in the meantime\n", format_key(key));
     write(format!("{}Reverted {}.\n", conflicts.iter().map(conflict).collect::<String>(), count_keys(written)))?;
-    result.map_err(|e| Exit::failed(format!("{}; run the command again for the other keys", Exit::from(e).text)))?;
+    result
+        .map_err(|e| Exit::failed(format!("{}; run the command again for the remaining keys", Exit::from(e).text)))?;
     match conflicts.len() {
         0 => Ok(()),
         count => Err(Exit::failed(format!("{} changed meanwhile", count_keys(count)))),
@@ -478,10 +481,10 @@ fn summary(writes: &[Difference], moment: Moment) -> String {
     let deleted = writes.iter().filter(|write| write.new.is_none()).count();
     let changed = writes.len() - put_back - deleted;
     let all = count_keys(writes.len());
-    let text = format!("This reverts {all} to {moment}: it puts back {put_back}, changes {changed}");
+    let text = format!("This reverts {all} to {moment}: it restores {put_back}, changes {changed}");
     match deleted {
         0 => format!("{text}, and deletes none.\n"),
-        _ => format!("{text}, and DELETES {deleted}.\nWith --only-deleted, all existing keys stay as they are.\n"),
+        _ => format!("{text}, and DELETES {deleted}.\nWith --only-deleted, all existing keys are left alone.\n"),
     }
 }
 

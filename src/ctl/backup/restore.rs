@@ -46,10 +46,12 @@ use crate::{
 
 pub(crate) static RESTORE: Command = Command::new(
     "restore --from URL [--at TIME]",
-    "Point-in-time restore: creates a new cluster's data directories from the backup.\n\nExamples:\n  \
+    "Creates a new cluster's data directories from the backup (point-in-time restore)\n\n\
+     Examples:\n  \
      actdctl restore --from s3://bucket/etcd --at '2026-12-23 12:03:07'\n  \
      actdctl restore --from file:///backup --initial-cluster a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,…\n\n\
-     To restore on each machine separately, add --name, and use the same --at and --initial-cluster-token on all.",
+     To restore on each machine separately, add --name, and use the same --at and --initial-cluster-token on all of \
+     them.",
 )
 .remote(|| Task::with_flags(restore));
 
@@ -59,17 +61,17 @@ struct RestoreFlags {
     backup: FromFlags,
     /// point in time to restore, such as '2026-12-23 12:03:07' or '10m ago' (default: the newest state)
     at: Option<String>,
-    /// revision to go back to
+    /// revision to restore
     revision: Option<i64>,
     /// all members of the new cluster: name=url,… (default: one on localhost)
     initial_cluster: String,
     /// create the directory of this member only
     name: String,
-    /// directory to create for one member (default: NAME.etcd), or parent of those of several
+    /// directory to create for one member (default: NAME.etcd), or the parent directory for several members
     data_dir: String,
-    /// text that makes the IDs of the new cluster unique (default: a new one)
+    /// token that makes the new cluster's IDs unique (default: a new one)
     initial_cluster_token: Option<String>,
-    /// actd, or etcd for directories on which etcd starts, too
+    /// actd, or etcd to create directories that etcd can also use
     #[arg(default_value = "actd")]
     format: String,
     /// add this to the revision and compact all older ones, so that clients discard cached data; Kubernetes needs this
@@ -93,7 +95,7 @@ struct Settings {
 }
 
 fn settings(given: &Arguments, flags: &RestoreFlags) -> Result<Settings, Exit> {
-    given.expect_args(0, "restore has no arguments; use --from=URL, or `actdctl snapshot restore` for a file")?;
+    given.expect_args(0, "restore takes no arguments; use --from=URL, or `actdctl snapshot restore` for a file")?;
     let goal = match (&flags.at, flags.revision) {
         (Some(_), Some(_)) => return Err(Exit::bad_args("choose either --at or --revision")),
         (Some(at), None) => Goal::Second(past_second("at", at)?),
@@ -215,7 +217,7 @@ fn create_members(settings: &Settings, backup: &mut Backup) -> Result<Restored, 
             let earlier =
                 if before < after { format!(", or --revision={before} from before it") } else { String::new() };
             return Err(Exit::failed(format!(
-                "cannot restore this state: the backup was interrupted then, and users or roles have changed at an unknown \
+                "cannot restore this state: the backup was interrupted then, and users or roles changed at an unknown \
                  time during the interruption; restore --revision={after} from after it{earlier}"
             )));
         }

@@ -16,20 +16,20 @@ pub(crate) fn past_second(flag: &str, text: &str) -> Result<u64, Exit> {
     let now = current_second();
     match parse(text, now, |second| local_time(Duration::from_secs(second)).offset()).as_deref() {
         None => Err(Exit::bad_args(format!(
-            "--{flag}: cannot read the time {text:?}; write '2026-12-23 12:03:07' or 12:03:07 (local time), \
+            "--{flag}: cannot parse the time {text:?}; use '2026-12-23 12:03:07' or 12:03:07 (local time), \
              2026-12-23T12:03:07Z, or '10m ago'"
         ))),
         Some(&[second]) if second > now + CLOCK_DIFFERENCE_MAX => Err(Exit::bad_args(format!(
-            "--{flag}: {} is in the future; now it is {}",
+            "--{flag}: {} is in the future; it is now {}",
             format_second(second),
             format_second(now)
         ))),
         Some(&[second]) => Ok(second),
         Some([]) => Err(Exit::bad_args(format!(
-            "--{flag}: the local time {text:?} does not exist, because the clocks were put forward; write it with a zone"
+            "--{flag}: the local time {text:?} does not exist, because the clocks were put forward; add a time zone"
         ))),
         Some(&[first, .., last]) => Err(Exit::bad_args(format!(
-            "--{flag}: the local time {text:?} occurs twice, because the clocks were put back; write {} or {}",
+            "--{flag}: the local time {text:?} occurs twice, because the clocks were put back; use {} or {}",
             format_second(first),
             format_second(last)
         ))),

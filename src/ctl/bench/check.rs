@@ -26,7 +26,7 @@ use crate::{
 };
 
 pub(crate) static CHECK: Command =
-    Command::new("check", "Checks the speed of a cluster, and the memory that data takes").group(&[&DATASCALE, &PERF]);
+    Command::new("check", "Checks a cluster's performance and memory usage").group(&[&DATASCALE, &PERF]);
 
 #[derive(Args)]
 struct CheckFlags {

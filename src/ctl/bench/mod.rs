@@ -46,8 +46,10 @@ use crate::{
 
 pub(crate) static BENCH: Command = Command::new(
     "bench",
-    "Measures throughput and latency.\n\nFor example: bench put --clients=100 --total=100000 --key-space-size=10000\n\n\
-     Ctrl-C ends a benchmark early and prints its report. The written keys begin with \"bench\" and stay in the store.",
+    "Measures throughput and latency\n\n\
+     For example: bench put --clients=100 --total=100000 --key-space-size=10000\n\n\
+     Ctrl-C ends a benchmark early and prints its report. The keys it writes begin with \"bench\" and stay in the \
+     store.",
 )
 .shared_flags::<BenchFlags>()
 .group(&[&LEASE_KEEPALIVE, &PUT, &RANGE, &STM, &TXN_MIXED, &TXN_PUT, &WATCH, &WATCH_GET, &WATCH_LATENCY]);
@@ -104,7 +106,7 @@ struct PutFlags {
     sizes: Sizes,
     /// use the keys in order instead of at random
     sequential_keys: bool,
-    /// time between two compactions (0: none)
+    /// time between compactions (0: none)
     compact_interval: GoDuration,
     /// number of revisions that a compaction keeps
     #[arg(default_value = "1000")]
@@ -132,7 +134,7 @@ struct RangeFlags {
     keys_only: bool,
     /// all keys with this prefix
     prefix: bool,
-    /// read with the call RangeStream
+    /// read with the RangeStream RPC
     stream: bool,
     /// read 10,000 keys at a time, all at the same revision
     paginate: bool,
@@ -156,9 +158,8 @@ struct TxnPutFlags {
     bench: BenchFlags,
 }
 
-static TXN_MIXED: Command =
-    Command::new("txn-mixed key [end-range]", "Runs a mix of transactions that read and transactions that write")
-        .remote(|| Task::with_flags(txn_mixed));
+static TXN_MIXED: Command = Command::new("txn-mixed key [end-range]", "Runs a mix of read and write transactions")
+    .remote(|| Task::with_flags(txn_mixed));
 
 #[derive(Args)]
 struct TxnMixedFlags {
@@ -268,9 +269,8 @@ struct WatchFlags {
     bench: BenchFlags,
 }
 
-static WATCH_LATENCY: Command =
-    Command::new("watch-latency", "Measures how long after a write its watchers receive the event")
-        .remote(|| Task::with_flags(watch_latency));
+static WATCH_LATENCY: Command = Command::new("watch-latency", "Measures the latency from a write to its watch event")
+    .remote(|| Task::with_flags(watch_latency));
 
 #[derive(Args)]
 struct WatchLatencyFlags {
@@ -636,7 +636,7 @@ async fn open_watchers(
 
 /// Waits for the next response of a watch, and returns the number of its events. Fails if the watch has ended.
 async fn next_event_count(watch: &mut WatchResponses) -> Result<usize, Exit> {
-    let failed = |reason: String| Exit::failed(format!("a watcher has failed: {reason}"));
+    let failed = |reason: String| Exit::failed(format!("a watcher failed: {reason}"));
     let response = watch.next().await.map_err(|status| failed(error_text(&status)))?;
     end_reason(&response).map_or(Ok(response.events.len()), |reason| Err(failed(reason)))
 }
@@ -833,7 +833,7 @@ async fn watch_get(call: Call, flags: WatchGetFlags) -> Result<(), Exit> {
             let result = client.range(read.clone()).await;
             report.add(result.map(|_| began.elapsed()).map_err(|status| error_text(&status)));
             while let Some(result) = watcher_tasks.try_join_next() {
-                result.map_err(|e| Exit::failed(format!("a watcher has failed: {e}")))??;
+                result.map_err(|e| Exit::failed(format!("a watcher failed: {e}")))??;
             }
         }
         Ok::<(), Exit>(())

@@ -30,7 +30,7 @@ struct ClusterFlag {
     cluster: bool,
 }
 
-pub(crate) static ENDPOINT: Command = Command::new("endpoint", "Shows the state of members")
+pub(crate) static ENDPOINT: Command = Command::new("endpoint", "Shows the status and health of members")
     .shared_flags::<ClusterFlag>()
     .group(&[&HASHKV, &HEALTH, &STATUS]);
 
@@ -39,10 +39,10 @@ static HEALTH: Command = Command::new("health", "Checks whether members reach a 
 
 static STATUS: Command = Command::new(
     "status",
-    "Shows the status of members.\n\nThe columns are endpoint, ID, version, storage version, size of the data, \
-     size in use, percentage not in use, quota, is leader, is learner, raft term, raft index, raft applied index, \
-     errors, target version of a downgrade, and whether one is enabled.\n\nIn actdctl, tables contain only the most \
-     important columns, so that they fit on a screen.",
+    "Shows the status of members\n\nThe columns are endpoint, ID, version, storage version, data size, size in use, \
+     percentage not in use, quota, is leader, is learner, raft term, raft index, raft applied index, errors, target \
+     version of a downgrade, and whether a downgrade is enabled.\n\nIn actdctl, tables contain only the most important \
+     columns, so that they fit on a screen.",
 )
 .remote(|| Task::with_flags(status));
 
@@ -57,7 +57,7 @@ struct HashKvFlags {
     members: ClusterFlag,
 }
 
-pub(crate) static DEFRAG: Command = Command::new("defrag", "Returns unused disk space of members to the system")
+pub(crate) static DEFRAG: Command = Command::new("defrag", "Returns the members' unused disk space to the file system")
     .remote(|| Task::with_flags(defragment));
 
 fn elapsed_since(began: Instant) -> GoDuration {

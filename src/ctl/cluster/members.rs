@@ -37,7 +37,7 @@ use crate::{
 
 #[derive(Args)]
 struct PeerUrlsFlag {
-    /// addresses of the member for other members, separated by commas
+    /// peer URLs of the member, separated by commas
     peer_urls: String,
 }
 
@@ -50,36 +50,36 @@ pub(crate) static ACTDCTL_MEMBER: Command = Command::new("member", "Shows and ch
 
 static LEAVE: Command = Command::new(
     "leave",
-    "Removes the member at the first endpoint from its cluster, and stops it.\n\n\
-     Before that, the member hands over its leadership and finishes the requests of its clients. A restart does not \
-     undo this.",
+    "Removes the member at the first endpoint from its cluster, and stops it\n\n\
+     Before that, the member transfers leadership and finishes its in-flight requests. A restart does not undo this.",
 )
 .remote(|| Task::with_flags(leave));
 
 #[derive(Args)]
 struct LeaveFlags {
-    /// do nothing if the StatefulSet of this pod still has a place for it; for the preStop hook of a container
+    /// do nothing if the StatefulSet still includes this pod; for the preStop hook of a container
     kubernetes: bool,
 }
 
 static PRUNE: Command = Command::new(
     "prune <name=url,…>",
-    "Removes all members that have neither a name nor a peer URL of this list.\n\n\
-     The list has the format of --initial-cluster. Retries for a minute, because members that are down must go first.",
+    "Removes all members whose name and peer URLs are not in the given list\n\n\
+     The list has the format of --initial-cluster. Retries for a minute, because members that are down must be removed \
+     first.",
 )
 .remote(|| Task::new(prune));
 
 static REJOIN: Command = Command::new(
     "rejoin --data-dir {data dir}",
-    "Lets a member that has created an empty cluster by mistake join its earlier cluster again.\n\n\
-     Run it on the machine of the member, when that member asks for it. Its data is moved aside, and not deleted.",
+    "Returns a member that created an empty cluster by mistake to its previous cluster\n\n\
+     Run it on the member's machine when the member asks for it. Its data is moved aside, not deleted.",
 )
 .local(|| Task::with_flags(rejoin));
 
 static STAY_ALONE: Command = Command::new(
     "stay-alone --data-dir {data dir}",
-    "Lets a member that has created a cluster alone serve it for good, although an earlier cluster still lists it.\n\n\
-     Run it on the machine of the member. Then stop the members of the earlier cluster.",
+    "Keeps a member in the cluster that it created alone, although its previous cluster still lists it\n\n\
+     Run it on the member's machine. Then stop the members of the previous cluster.",
 )
 .local(|| Task::with_flags(stay_alone));
 
@@ -103,14 +103,13 @@ struct AddFlags {
 
 static LIST: Command = Command::new(
     "list",
-    "Lists the members.\n\nThe columns are ID, status, name, addresses for members, addresses for clients, and whether \
-            it is a learner.",
+    "Lists the members\n\nThe columns are ID, status, name, peer URLs, client URLs, and whether it is a learner.",
 )
 .remote(|| Task::with_flags(list));
 
 #[derive(Args)]
 struct ListFlags {
-    /// l: linearizable, always up to date; s: serializable, may be outdated
+    /// l: linearizable, always up to date; s: serializable, may be stale
     #[arg(default_value = "l")]
     consistency: String,
 }
@@ -120,11 +119,11 @@ static PROMOTE: Command =
 
 static REMOVE: Command = Command::new("remove <memberID>", "Removes a member").remote(|| Task::new(remove));
 
-static UPDATE: Command = Command::new("update <memberID> [options]", "Changes the addresses of a member")
-    .remote(|| Task::with_flags(update));
+static UPDATE: Command =
+    Command::new("update <memberID> [options]", "Changes a member's peer URLs").remote(|| Task::with_flags(update));
 
 pub(crate) static MOVE_LEADER: Command =
-    Command::new("move-leader <transferee-member-id>", "Makes another member the leader")
+    Command::new("move-leader <transferee-member-id>", "Transfers leadership to another member")
         .remote(|| Task::new(move_leader));
 
 pub(crate) static DOWNGRADE: Command =
@@ -227,16 +226,18 @@ async fn is_scaled_down() -> Result<bool, Exit> {
 }
 
 async fn leave(call: Call, flags: LeaveFlags) -> Result<(), Exit> {
-    call.given
-        .expect_args(0, "member leave has no arguments; name the member with --endpoints, or use `member remove`")?;
+    call.given.expect_args(
+        0,
+        "member leave takes no arguments; select the member with --endpoints, or use `member remove`",
+    )?;
     if flags.kubernetes && !is_scaled_down().await? {
-        return write(b"The StatefulSet still has a place for this pod, so its member stays in the cluster.\n");
+        return write(b"The StatefulSet still includes this pod, so its member stays in the cluster.\n");
     }
     let target = call.target().await?;
     // The client is only used to log in. Its token is sent with the request.
     let client = call.client_of(target.clone()).await?;
     request(None, &target, Some(&client), (Method::POST, "/leave"), String::new()).await?;
-    write(b"The member has left its cluster, and stops.\n")
+    write(b"The member has left its cluster and is shutting down.\n")
 }
 
 async fn prune(call: Call) -> Result<(), Exit> {
@@ -250,7 +251,7 @@ async fn prune(call: Call) -> Result<(), Exit> {
         let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
         let (staying, surplus): (Vec<_>, Vec<_>) = members.into_iter().partition(is_kept);
         if staying.is_empty() {
-            return Err(Exit::failed("the list names no member of this cluster; nothing was removed"));
+            return Err(Exit::failed("the list contains no member of this cluster; nothing was removed"));
         }
         let Some(&Member { id, .. }) = surplus.get(attempt % surplus.len().max(1)) else { break };
         match client.member_remove(MemberRemoveRequest { id }).await {
@@ -265,17 +266,19 @@ async fn prune(call: Call) -> Result<(), Exit> {
 async fn rejoin(_: Arguments, flags: DataDirFlag) -> Result<(), Exit> {
     let data_dir = Path::new(&flags.data_dir);
     let renamed = fs::rename(data_dir.join(STOPPED_FILE), data_dir.join(STANDBY_FILE));
-    renamed.map_err(|e| Exit::failed(format!("no member waits for this in --data-dir={}: {e}", flags.data_dir)))?;
-    write(b"The member moves its data aside, and joins its earlier cluster.\n")
+    renamed.map_err(|e| {
+        Exit::failed(format!("no member is waiting for this command in --data-dir={}: {e}", flags.data_dir))
+    })?;
+    write(b"The member will move its data aside and rejoin its previous cluster.\n")
 }
 
 async fn stay_alone(_: Arguments, flags: DataDirFlag) -> Result<(), Exit> {
     let data_dir = Path::new(&flags.data_dir);
     // The order matters: the member must not be able to stop again in between.
     if let [Err(e), Err(_)] = [CREATED_ALONE_FILE, STOPPED_FILE].map(|file| fs::remove_file(data_dir.join(file))) {
-        return Err(Exit::failed(format!("no member needs this in --data-dir={}: {e}", flags.data_dir)));
+        return Err(Exit::failed(format!("no member needs this command in --data-dir={}: {e}", flags.data_dir)));
     }
-    write(b"The member serves its own data for good. Stop the members of the earlier cluster.\n")
+    write(b"The member will keep serving its own data. Stop the members of the previous cluster.\n")
 }
 
 async fn remove(call: Call) -> Result<(), Exit> {

@@ -23,24 +23,26 @@ use super::restart_plan::RESTART_PLAN;
 use crate::{connect::Call, keys::concurrency::run_program};
 
 pub(crate) static CLUSTER: Command =
-    Command::new("cluster", "Restarts or replaces the members of a running cluster, for example etcd by actd")
+    Command::new("cluster", "Restarts or replaces the members of a running cluster, for example to migrate from etcd")
         .group(&[&MIGRATE, &FINISH, &RESTART_PLAN]);
 
 static MIGRATE: Command = Command::new(
     "migrate <name>=<peer URL>... [-- program [args]]",
-    "Replaces the members of a running cluster by those on the command line.\n\nEach new member is added as a learner. \
-            When it has all data, it is promoted to a voting member, and an old member is removed. Before each \
-            removal, the data of all members is compared. If the command is interrupted, run it again.\n\nThe program \
-            must start the new member and exit. It gets the member's settings in the variables ETCD_NAME, \
-            ETCD_INITIAL_CLUSTER and so on. Without a program, the command prints the settings and waits until you \
-            have started the member.\n\nExample:\n  actdctl cluster migrate \
-            a1=http://10.0.0.4:2380 a2=http://10.0.0.5:2380 a3=http://10.0.0.6:2380",
+    "Replaces the members of a running cluster with those on the command line\n\n\
+            Each new member is added as a learner. When it has caught up, it is promoted to a voting member, and an \
+            old member is removed. Before each removal, the data of all members is compared. If the command is \
+            interrupted, run it again.\n\n\
+            The program must start the new member and exit. It gets the member's settings in the variables \
+            ETCD_NAME, ETCD_INITIAL_CLUSTER and so on. Without a program, the command prints the settings and waits \
+            until you have started the member.\n\n\
+            Example:\n  \
+            actdctl cluster migrate a1=http://10.0.0.4:2380 a2=http://10.0.0.5:2380 a3=http://10.0.0.6:2380",
 )
 .runs_program()
 .remote(|| Task::new(migrate));
 
 static FINISH: Command =
-    Command::new("finish", "Lets the cluster use the newest features. You cannot go back to an older etcd after this")
+    Command::new("finish", "Enables the newest features, after which you cannot roll back to an older etcd")
         .remote(|| Task::new(finish));
 
 /// Pause before a failed step is retried.
@@ -149,7 +151,7 @@ struct Migration {
 async fn migrate(call: Call) -> Result<(), Exit> {
     let pairs: Vec<String> = (0..call.given.args.len()).map(|i| call.given.arg(i)).collect();
     if pairs.is_empty() {
-        return Err(Exit::bad_args("name the members that the cluster shall have, as in a1=http://10.0.0.4:2380"));
+        return Err(Exit::bad_args("list the members that the cluster should have, as in a1=http://10.0.0.4:2380"));
     }
 
     let wanted_cluster = InitialCluster::parse(&pairs.join(",")).map_err(|e| Exit::bad_args(e.to_string()))?;
@@ -196,7 +198,7 @@ impl Migration {
         // The next steps connect only to the current voting members, because removed members do not respond.
         let voters: Vec<&Member> = members.iter().filter(|member| !member.is_learner).collect();
         if let Some(new) = voters.iter().find(|member| member.client_urls.is_empty()) {
-            let text = format!("member {:x} has not registered its addresses for clients yet", new.id);
+            let text = format!("member {:x} has not registered its client URLs yet", new.id);
             return Err(Status::unavailable(text).into());
         }
         self.target.endpoints = voters.iter().flat_map(|member| member.client_urls.clone()).collect();
@@ -244,11 +246,11 @@ impl Migration {
         }
         let promoted = client.member_promote(MemberPromoteRequest { id }).await.map(drop);
         match promoted.or_else(|status| if status.message() == ALREADY_PROMOTED { Ok(()) } else { Err(status) }) {
-            Ok(()) => print_line(format!("{name} has all data and is now a voting member."))?,
+            Ok(()) => print_line(format!("{name} has caught up and is now a voting member."))?,
             Err(status) if status.message() == LEARNER_NOT_READY => {
                 let is_running = members.iter().any(|member| member.id == id && !member.name.is_empty());
                 if !self.program.is_empty() && !is_running && self.current_learner_since.elapsed() > RETRY_TIMEOUT {
-                    let text = format!("{name} has not joined the cluster, although it was started; look at its log");
+                    let text = format!("{name} has not joined the cluster, although it was started; check its log");
                     return Err(Exit::failed(text).into());
                 }
                 sleep(RETRY_PAUSE).await;
@@ -340,7 +342,7 @@ impl Migration {
             }
             if Instant::now() >= deadline {
                 let text = format!(
-                    "the data of the members differs, so none is removed: {hashes:?} (name, hash, oldest revision)"
+                    "the members' data differs, so no member was removed: {hashes:?} (name, hash, oldest revision)"
                 );
                 return Err(Exit::failed(text).into());
             }
@@ -357,7 +359,7 @@ impl Migration {
             return Ok(());
         }
         print_line(format!(
-            "The cluster stays at version {}, so that you can go back to that release. To use all new features, run \
+            "The cluster stays at version {}, so that you can roll back to that release. To use all new features, run \
              `actdctl cluster finish`.",
             versions.reported_release
         ))
@@ -373,7 +375,7 @@ async fn finish(call: Call) -> Result<(), Exit> {
             "the cluster stays at version {version}, because a member runs an older release or does not answer"
         )));
     }
-    print_line(format!("The cluster has the version {version}."))
+    print_line(format!("The cluster is at version {version}."))
 }
 
 #[cfg(test)]

@@ -37,9 +37,10 @@ use crate::{
 
 pub(crate) static RECOVER: Command = Command::new(
     "recover",
-    "Recovers from quorum loss, when more than half of the members are gone forever\n\nShows which members are left and what \
-     would be lost. Refuses while a quorum answers. With --data-dir, it asks for the names of the members to give up, and \
-     the member with the newest data then continues alone. Needs no login.",
+    "Recovers from quorum loss, when more than half of the members are permanently lost\n\nShows which members are \
+     left and what would be lost. It refuses to run while a quorum responds. With --data-dir, it asks for the names of \
+     the members to give up, and the member with the newest data then continues alone. It does not require \
+     authentication.",
 )
 .remote(|| Task::with_flags(recover));
 
@@ -128,10 +129,10 @@ impl Remains {
             if let Some(problem) = problems.iter().find(|problem| problem.is(&DISK_HANGS) || problem.is(&WRITES_PAUSED))
             {
                 return Err(Exit::failed(format!(
-                    "{name} may have acknowledged writes only in memory, and a kill would lose them. {}. Repair this while \
-                     {name} runs, and run this command again. If you cannot, either save these writes with `actdctl snapshot \
-                     save` at {name} and restore the snapshot, or stop {name} to give them up. A login needs a quorum, so use \
-                     a certificate of root.",
+                    "{name} may have acknowledged writes only in memory, and a kill would lose them. {}. Fix this \
+                     while {name} is running, and run this command again. If you cannot, either save these writes with \
+                     `actdctl snapshot save` on {name} and restore the snapshot, or stop {name} to give them up. \
+                     Password authentication needs a quorum, so use a client certificate for the root user.",
                     problem.text
                 )));
             }
@@ -164,7 +165,7 @@ impl Remains {
                     _ => "does not answer".to_owned(),
                 }
             } else if runs_etcd(member) && member.last_index == 0 {
-                "runs etcd, and does not tell its state".to_owned()
+                "runs etcd, and does not report its state".to_owned()
             } else {
                 format!("has revision {} and log entry {}", member.revision, member.last_index)
             };
@@ -176,7 +177,7 @@ impl Remains {
     /// Describes what a recovery with the data of `successor` loses.
     fn loss(&self, successor: &MemberStatus) -> String {
         let (name, lost) = (&successor.name, self.lost_voters());
-        let mut text = format!("{name} has the newest data that is left. ");
+        let mut text = format!("{name} has the newest remaining data. ");
         // Every acknowledged write is stored by a quorum. etcd drops the entries that it does not know to be committed.
         if lost.len() < self.quorum() && !self.members.iter().any(runs_etcd) {
             return text + "No acknowledged write would be lost.\n";
@@ -201,7 +202,7 @@ fn only_identity(answers: &[Vec<MemberStatus>]) -> Result<Option<String>, Exit> 
     match known.find(|member| member.identity != first.identity) {
         None => Ok(Some(first.identity.clone())),
         Some(other) => Err(Exit::failed(format!(
-            "{} and {} have the data of different clusters; name only the members of one in --endpoints",
+            "{} and {} have data from different clusters; list only the members of one in --endpoints",
             first.name, other.name
         ))),
     }
@@ -280,7 +281,9 @@ impl Survey {
                 return describe_newer_data(answer, successor).await;
             }
         }
-        "No member has said whether there is a continuous backup. If there is one, it may have newer data.\n".to_owned()
+        "No member has reported whether there is a continuous backup. If there is one, it may have newer \
+         data.\n"
+            .to_owned()
     }
 
     async fn ask_etcd(&self, target: Target) -> Option<Vec<MemberStatus>> {
@@ -314,7 +317,7 @@ impl Survey {
 }
 
 async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
-    call.given.expect_args(0, "recover has no arguments; it chooses the member with the newest data")?;
+    call.given.expect_args(0, "recover takes no arguments; it chooses the member with the newest data")?;
     let data_dir = flags.data_dir;
     // A login would need a quorum.
     call.flags.user.clear();
@@ -325,11 +328,11 @@ async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     write(remains.list())?;
     remains.check_quorum_is_lost()?;
     remains.check_disks()?;
-    let successor = remains.successor().ok_or_else(|| Exit::failed("no member of the newest list answers"))?;
+    let successor = remains.successor().ok_or_else(|| Exit::failed("no member in the latest member list answers"))?;
     let (name, lost) = (&successor.name, remains.lost_voters());
     let warning = format!(
-        "If {} can still be started, do that instead. Otherwise make sure that they are off: together they could be a \
-         second cluster.\n",
+        "If {} can still be started, do that instead. Otherwise make sure that they stay down: together they could \
+         form a second cluster.\n",
         lost.join(" or ")
     );
     let backup = survey.compare_with_backup(successor).await;
@@ -340,7 +343,8 @@ async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
         )));
     }
     if data_dir.is_empty() {
-        let next = format!("To go on without them, run this command on the machine of {name}, with its --data-dir.\n");
+        let next =
+            format!("To continue without them, run this command on the machine of {name}, with its --data-dir.\n");
         return write(next);
     }
     confirm(&lost)?;
@@ -351,13 +355,14 @@ async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     now.check_disks()?;
     let position = |member: &MemberStatus| (member.id.clone(), member.last_index);
     if now.lost_voters() != lost || now.successor().map(position) != Some(position(successor)) {
-        return Err(Exit::failed("the cluster has changed meanwhile; run this command again"));
+        return Err(Exit::failed("the cluster has changed in the meantime; run this command again"));
     }
     send_request(Path::new(&data_dir), &remains, successor).await?;
     wait_until_recovered(&survey, Path::new(&data_dir), successor).await?;
     let mut text = String::new();
     if successor.peer_urls.iter().any(|url| url.starts_with("http:")) {
-        text += "Without peer certificates, members cannot join by themselves if clients must log in. Then use `actdctl member add`.\n";
+        text += "Without peer certificates, members cannot join automatically while authentication is enabled. In that \
+             case, use `actdctl member add`.\n";
     }
     text += &format!(
         "{name} is now the only voter, and accepts writes. Members that return, and new ones with --standby, become voters \
@@ -366,8 +371,10 @@ async fn recover(mut call: Call, flags: RecoverFlags) -> Result<(), Exit> {
     );
     for member in remains.members.iter().filter(|member| member.answers && member.id != successor.id) {
         if runs_etcd(member) || member.role == "learner" {
-            text +=
-                &format!("{} stops, and does not return by itself. Add it with `actdctl member add`.\n", member.name);
+            text += &format!(
+                "{} will stop and will not rejoin automatically. Add it with `actdctl member add`.\n",
+                member.name
+            );
         }
     }
     write(text)
@@ -402,7 +409,8 @@ async fn send_request(data_dir: &Path, remains: &Remains, successor: &MemberStat
     while path.exists() {
         if Instant::now() > deadline && fs::remove_file(&path).is_ok() {
             return Err(Exit::failed(format!(
-                "nothing was changed, because {} has not taken the request; try again, and check that {} is its data directory, that its disk works, and that it runs the release of this program",
+                "nothing was changed, because {} did not accept the request; try again, and check that {} is its data \
+                 directory, that its disk works, and that it runs the same release as this tool",
                 successor.name,
                 data_dir.display()
             )));
@@ -433,7 +441,7 @@ async fn wait_until_recovered(survey: &Survey, data_dir: &Path, successor: &Memb
             let Some(own) = members.iter().find(|member| member.id == successor.id && member.is_self) else { continue };
             if is_finished && !own.identity.is_empty() && own.identity == successor.identity {
                 return Err(Exit::failed(format!(
-                    "nothing was changed, because {} has dropped the request; look at its log, and run this command again",
+                    "nothing was changed, because {} dropped the request; check its log, and run this command again",
                     successor.name
                 )));
             }
@@ -443,7 +451,7 @@ async fn wait_until_recovered(survey: &Survey, data_dir: &Path, successor: &Memb
         }
         sleep(POLL_INTERVAL).await;
     }
-    Err(Exit::failed(format!("{} has taken the request, but does not lead yet; look at its log", successor.name)))
+    Err(Exit::failed(format!("{} accepted the request, but is not the leader yet; check its log", successor.name)))
 }
 
 #[cfg(test)]

@@ -15,9 +15,10 @@ use crate::{connect::Call, keys::concurrency::run_program};
 
 pub(crate) static RESTART_PLAN: Command = Command::new(
     "restart-plan [-- program [args]]",
-    "Rolling restart: prints the order of the members, and waits for a healthy cluster before each restart.\n\nThe \
-     program must restart one member and exit. It gets the member's name in the variable MEMBER. Without a program, \
-     the command tells you which member is next, and waits until you have restarted it.\n\nExample:\n  \
+    "Guides a rolling restart, and waits for a healthy cluster before each step\n\n\
+     The program must restart one member and exit. It gets the member's name in the MEMBER environment variable. \
+     Without a program, the command tells you which member is next, and waits until you have restarted it.\n\n\
+     Example:\n  \
      actdctl cluster restart-plan -- sh -c 'ssh $MEMBER sudo systemctl restart etcd'",
 )
 .runs_program()
@@ -27,7 +28,7 @@ pub(crate) static RESTART_PLAN: Command = Command::new(
 struct RestartPlanFlags {
     /// only print the order
     dry_run: bool,
-    /// time limit for the cluster to become healthy, before and after each restart
+    /// how long to wait for the cluster to become healthy, before and after each restart
     #[arg(default_value = "5m")]
     health_timeout: GoDuration,
 }
@@ -157,7 +158,7 @@ impl Cluster {
             };
             if began.elapsed() > self.health_timeout {
                 return Err(Exit::failed(format!(
-                    "the cluster is not healthy, so restart no further member: {reason}"
+                    "the cluster is not healthy, so do not restart any more members: {reason}"
                 )));
             }
             sleep(POLL_INTERVAL).await;
@@ -183,7 +184,7 @@ impl Cluster {
             }
             if is_announced && began.elapsed() > self.health_timeout {
                 let name = printable(&member.name);
-                return Err(Exit::failed(format!("{name} has not started again; look at its log")));
+                return Err(Exit::failed(format!("{name} has not restarted; check its log")));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -206,7 +207,7 @@ async fn restart_plan(call: Call, flags: RestartPlanFlags) -> Result<(), Exit> {
     write(format!("Order: {}\n", order.join(", ")))?;
     let voter_count = waiting.iter().filter(|member| !member.is_learner).count();
     if voter_count < 3 {
-        write(b"With fewer than three voters, the cluster does not work while one of them restarts.\n")?;
+        write(b"With fewer than three voters, the cluster is unavailable while one of them restarts.\n")?;
     }
     if flags.dry_run {
         return Ok(());

@@ -30,7 +30,7 @@ pub(crate) static AUTH: Command =
     Command::new("auth", "Enables and disables authentication").group(&[&AUTH_DISABLE, &AUTH_ENABLE, &AUTH_STATUS]);
 
 static AUTH_ENABLE: Command =
-    Command::new("enable", "Enables authentication. The user root must exist").remote(|| Task::new(auth_enable));
+    Command::new("enable", "Enables authentication, which requires the root user").remote(|| Task::new(auth_enable));
 
 static AUTH_DISABLE: Command = Command::new("disable", "Disables authentication").remote(|| Task::new(auth_disable));
 
@@ -39,7 +39,7 @@ static AUTH_STATUS: Command =
 
 #[derive(Args)]
 struct InteractiveFlag {
-    /// ask for the password; if false, read it from standard input
+    /// prompt for the password; if false, read it from standard input
     #[arg(default_value = "true")]
     interactive: bool,
 }
@@ -111,13 +111,13 @@ static ROLE_LIST: Command = Command::new("list", "Lists all roles").remote(|| Ta
 struct RangeFlags {
     /// all keys with this prefix
     prefix: bool,
-    #[arg(help = "all keys from <key> on")]
+    #[arg(help = "all keys from <key> onward")]
     from_key: bool,
 }
 
 static ROLE_GRANT: Command = Command::new(
     "grant-permission [options] <role name> <permission type> <key> [endkey]",
-    "Grants a role the permission to read, write or readwrite keys",
+    "Grants a role read, write or readwrite permission on keys",
 )
 .remote(|| Task::with_flags(role_grant));
 

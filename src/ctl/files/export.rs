@@ -21,14 +21,14 @@ use clap::Args;
 
 use super::salvage;
 
-const HAS_V2_KEYS: &str = "it contains keys of the v2 API, which newer versions of etcd cannot store. Copy them to the v3 API \
-     with `actdctl migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member of that \
-     cluster";
+const HAS_V2_KEYS: &str = "it contains v2 keys, which newer versions of etcd cannot store. Copy them to the v3 API \
+     with `actdctl migrate-v2`. Then copy all v3 keys to a new cluster with `actdctl make-mirror`, and export a member \
+     of that cluster";
 
 pub(crate) static EXPORT: Command = Command::new(
     "export <directory> --data-dir {data dir}",
-    "Creates a data directory for etcd from that of a member of actd.\n\nStop the member first. Then start etcd on \
-     the new directory, with the same flags except --wal-dir.",
+    "Creates an etcd data directory from an actd data directory\n\nStop the member first. Then start etcd on the new \
+     directory, with the same flags except --wal-dir.",
 )
 .local(|| Task::with_flags(export));
 
@@ -53,7 +53,7 @@ async fn export(given: Arguments, flags: ExportFlags) -> Result<(), Exit> {
     let target_dir = given.arg(0);
     let target_dir = target_dir.trim_end_matches('/');
     if Path::new(target_dir).exists() {
-        return Err(Exit::bad_args(format!("{target_dir} exists already")));
+        return Err(Exit::bad_args(format!("{target_dir} already exists")));
     }
     let incomplete_dir = format!("{target_dir}{INCOMPLETE_SUFFIX}");
     let log_dir = match flags.wal_dir.as_str() {
@@ -96,13 +96,13 @@ pub(super) struct StoppedMember {
 
 impl StoppedMember {
     fn open(data_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
-        anyhow::ensure!(has_store(&data_dir.join("member"))?, "it has no store of actd");
+        anyhow::ensure!(has_store(&data_dir.join("member"))?, "it contains no actd store");
         let stores = StoreDir::open(data_dir)?;
         stores.check_current_is_not_lost()?;
         let log_options = wal::Options::new(log_dir);
         anyhow::ensure!(
             Wal::exists(log_options.disk.as_ref(), log_dir)?,
-            "there is no write-ahead log in {}; name the directory of the log with --wal-dir",
+            "there is no write-ahead log in {}; specify the WAL directory with --wal-dir",
             log_dir.display()
         );
         let mut log = match ReadLog::new(log_options.clone()) {
@@ -114,18 +114,18 @@ impl StoppedMember {
             Ok(log) => import::finish_install(&stores, log.recovered().snapshot.index())?,
             Err(_) => anyhow::ensure!(
                 stores.has_only_current()?,
-                "its log is damaged, and does not show which store in member/store is valid; write the highest number \
-                 among their names into the file CURRENT there, and move the other stores away"
+                "its WAL is damaged, and does not show which store in member/store is valid; write the highest number \
+                 among their names into the CURRENT file there, and move the other stores away"
             ),
         }
         let store = stores.open_current(&Options { value_cache_bytes: 0, ..Options::default() })?;
         let stored_index = Export::take(&store)?.index();
         let last_applied = store.last_applied().max(stored_index);
         if let Ok(wal::Recovered { snapshot, entries, .. }) = log.as_ref().map(ReadLog::recovered) {
-            anyhow::ensure!(stored_index >= snapshot.index(), "its store is older than its log");
+            anyhow::ensure!(stored_index >= snapshot.index(), "its store is older than its WAL");
             if entries.last().map_or(snapshot.index(), raftpb::Entry::index) < last_applied {
                 log = Err(format!(
-                    "its log ends before entry {last_applied}, which it has applied. Without an intact member or a \
+                    "its WAL ends before entry {last_applied}, which it has applied. Without an intact member or a \
                      backup, see `actdctl export --skip-damaged`"
                 ));
             }

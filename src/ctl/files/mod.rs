@@ -45,7 +45,7 @@ use crate::{
 /// The global flags of `etcdutl`.
 #[derive(Args)]
 pub(crate) struct EtcdutlFlags {
-    /// how long to wait while another process uses the database (0: without limit)
+    /// how long to wait while another process uses the database (0: no limit)
     #[arg(default_value = "10s")]
     timeout: GoDuration,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub(crate) static STATUS: Command = Command::new(
 
 pub(crate) static HASHKV: Command = Command::new(
     "hashkv <filename>",
-    "Prints the hash of the keys in a snapshot. A member has the same hash at the same revision",
+    "Prints the hash of the keys in a snapshot, to compare with a member at the same revision",
 )
 .local(|| Task::with_flags(hash_kv));
 
@@ -82,7 +82,7 @@ pub(crate) static DEFRAG: Command =
 
 #[derive(Args)]
 struct DefragFlags {
-    /// data directory of the member, which must not run
+    /// data directory of the member, which must be stopped
     data_dir: String,
     #[command(flatten)]
     global: EtcdutlFlags,
@@ -96,7 +96,7 @@ pub(crate) static MIGRATE: Command = Command::new(
 
 #[derive(Args)]
 struct MigrateFlags {
-    /// data directory of the member, which must not run
+    /// data directory of the member, which must be stopped
     data_dir: String,
     /// version of etcd that will use the data, as X.Y
     target_version: String,
@@ -257,7 +257,7 @@ async fn lock_database(path: &Path, timeout: Duration) -> Result<File, String> {
     let began = Instant::now();
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         if !timeout.is_zero() && began.elapsed() > timeout {
-            return Err(format!("{} is used by another process; stop the member first", path.display()));
+            return Err(format!("{} is in use by another process; stop the member first", path.display()));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -28,8 +28,8 @@ use crate::files::{self, read_status, stat_error};
 
 pub(crate) static RESTORE: Command = Command::new(
     "restore <filename> --data-dir {output dir} [options]",
-    "Creates a data directory from a snapshot.\n\nRun it once for each member of the new cluster, with the same list \
-     of members and the same token.",
+    "Creates a data directory from a snapshot\n\nRun it once for each member of the new cluster, with the same list of \
+     members and the same token.",
 )
 .local(|| Task::with_flags(restore));
 
@@ -45,10 +45,10 @@ struct RestoreFlags {
     /// all members of the new cluster: name=url,…
     #[arg(default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// text that makes the IDs of the new cluster unique
+    /// token that makes the new cluster's IDs unique
     #[arg(default_value = "etcd-cluster")]
     initial_cluster_token: String,
-    /// addresses of this member in --initial-cluster
+    /// this member's peer URLs in --initial-cluster
     #[arg(default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
     /// accept a file without a valid digest, such as a copied database
@@ -134,9 +134,9 @@ fn check_is_not_outdated(path: &str) -> Result<(), Exit> {
     // A symbolic link may lead into the data directory, or out of it.
     if [fs::canonicalize(path), std::path::absolute(path)].into_iter().flatten().any(is_imported) {
         return Err(Exit::failed(format!(
-            "cannot restore {path}: it lacks all writes since actd first started on this data directory; they are in \
-             member/store. Get the current data with `actdctl snapshot save`, or with `actdctl export` if the member is \
-             stopped. If you want the old data, copy the file elsewhere: such a copy is accepted"
+            "cannot restore {path}: it is missing all writes since actd first started on this data directory; they are \
+             in member/store. Get the current data with `actdctl snapshot save`, or with `actdctl export` if the \
+             member is stopped. If you want the old data, copy the file elsewhere: such a copy is accepted"
         )));
     }
     Ok(())
@@ -176,7 +176,7 @@ async fn restore(given: Arguments, flags: RestoreFlags) -> Result<(), Exit> {
 /// Returns a text that says what was restored, and what to do next.
 fn summary(plan: &RestorePlan) -> String {
     let RestorePlan { snapshot, data_dir, wal_dir, name, cluster, .. } = plan;
-    let mut text = format!("Restored {snapshot} to the data directory {} of the member {name}.\n", data_dir.display());
+    let mut text = format!("Restored {snapshot} to the data directory {} of member {name}.\n", data_dir.display());
     let others: Vec<&str> = cluster.names().filter(|other| other != name).collect();
     if !others.is_empty() {
         text += &format!(

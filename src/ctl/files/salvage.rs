@@ -38,7 +38,7 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     let lost_revisions = copy_intact_rows(&source.store, &copy)?;
     ensure!(
         !lost_revisions.is_empty() || source.log.is_err(),
-        "no row is damaged, and the log is intact; start this member, or export it without --skip-damaged"
+        "no row is damaged, and the WAL is intact; start this member, or export it without --skip-damaged"
     );
     let expired_keys = drop_keys_of_ended_leases(&copy)?;
     let log = read_log(source)?;
@@ -48,7 +48,7 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     let export = Export::take(&*copy)?;
     let members = export.members();
     let only_id = members.iter().next().filter(|_| members.len() == 1).map(|member| member.id);
-    let id = log.member_id.or(only_id).context("its log has lost the id of the member; export another member")?;
+    let id = log.member_id.or(only_id).context("its WAL no longer contains the member ID; export another member")?;
     let member = members.get(id).context("it is not a member of its cluster")?.clone();
     let database = target_dir.join("intact.db").display().to_string();
     write_any_database(&export, Path::new(&database))?;
@@ -68,21 +68,22 @@ pub(super) fn build_data_dir(source: &StoppedMember, target_dir: &Path) -> anyho
     let mut losses = String::new();
     if !lost_revisions.is_empty() {
         let lost = list_ranges(&lost_revisions);
-        losses += &format!("Lost revisions: {lost}. The first and the last one of a range may be intact.\n");
+        losses += &format!("Lost revisions: {lost}. The first and last revision of each range may be intact.\n");
     }
     if source.log.is_err() {
         losses += &format!(
             "Lost log entries: {}. If the end of the log is damaged, newer ones may be lost, too.\n\
-             Warning: requests after a lost entry may now have another result than their clients got. Check users and \
-             permissions, too.\n",
+             Warning: requests after a lost entry may now have a different result than their clients received. Check \
+             users and permissions, too.\n",
             list_ranges(&lost_entries)
         );
     }
     Ok(format!(
-        "{losses}Keys left out because their lease has ended: {expired_keys}.\n\
-         Warning: keys may have an old value, be missing, or be back although they were deleted.\n\
-         This is a new cluster with the member {} only, at revision {revision} and without older ones. It cannot join the \
-         old cluster: stop all old members, and add them again with empty data directories.\n{limits}",
+        "{losses}Keys left out because their lease no longer exists: {expired_keys}.\n\
+         Warning: keys may have an old value, be missing, or reappear although they were deleted.\n\
+         This is a new cluster with only member {}, at revision {revision} and without older ones. It cannot join the \
+         old cluster: stop all old members, and add them again with empty data directories.\n\
+         {limits}",
         member.name
     ))
 }

@@ -25,7 +25,7 @@ pub(crate) static ACTDCTL_SNAPSHOT: Command =
 
 static SAVE: Command = Command::new(
     "save <filename>",
-    "Writes a backup of a member to a file.\n\nFor example: snapshot save backup.db --endpoints=10.0.0.1:2379",
+    "Saves a snapshot of a member to a file\n\nFor example: snapshot save backup.db --endpoints=10.0.0.1:2379",
 )
 .remote(|| Task::new(save));
 

@@ -26,8 +26,9 @@ const SHOWN_SHARE: f64 = 0.05;
 
 pub(crate) static ACTORS: Command = Command::new(
     "actors [NAME]",
-    "Shows the bottlenecks: the actors and gates that work waits for, the worst first.\n\n\
-     `doctor` says why work waits. `actors NAME` lists the limits that protect an actor or a gate, and `limit` changes them.",
+    "Shows which actors and gates are bottlenecks, worst first\n\n\
+     `doctor` explains why work is waiting. `actors NAME` lists the limits that protect an actor or a gate, and \
+     `limit` changes them.",
 )
 .remote(|| Task::with_flags(show));
 
@@ -84,8 +85,10 @@ fn ranking(members: &[(String, LoadReport)]) -> String {
     let is_slow_now = |problem: &&Problem| problem.cause.is_some() && problem.ended.is_none();
     let findings = members.iter().flat_map(|(_, report)| &report.problems).filter(is_slow_now);
     let headline = match findings.min_by_key(|problem| problem.rank()) {
-        _ if !has_leader => "Writes wait for a leader. `actdctl doctor` says why there is none.\n".to_owned(),
-        Some(worst) => format!("{}. `actdctl doctor` has the evidence.\n", worst.text),
+        _ if !has_leader => {
+            "Writes are waiting for a leader. `actdctl doctor` explains why there is none.\n".to_owned()
+        }
+        Some(worst) => format!("{}. `actdctl doctor` shows the evidence.\n", worst.text),
         None if has_bottleneck => String::new(),
         None => format!("No bottleneck found.{}\n", describe_latencies(members)),
     };
@@ -131,7 +134,7 @@ fn describe_rest(members: &[(String, LoadReport)]) -> String {
     let mut text = String::new();
     if count > 0 {
         let names = Vec::from_iter(members.iter().map(|(name, _)| name.as_str())).join(", ");
-        text += &format!("No work waits long for {count} parts of {names}. ");
+        text += &format!("There are no long waits in {count} parts of {names}. ");
     }
     text + "`actdctl actors --all` shows all actors and limits.\n"
 }
@@ -220,7 +223,7 @@ mod tests {
         ]);
         let members: Vec<_> = serde_json::from_value(members).unwrap();
         let expected = "\
-Writes on b are slow: 90 ms on average in wal. `actdctl doctor` has the evidence.
+Writes on b are slow: 90 ms on average in wal. `actdctl doctor` shows the evidence.
 ┌────────┬────────┬────────────┬─────────────────────┬─────────┬────────────┐
 │  PART  │ MEMBER │ WAITED FOR │         BY          │ QUEUED  │ PER SECOND │
 ├────────┼────────┼────────────┼─────────────────────┼─────────┼────────────┤
@@ -230,8 +233,8 @@ Writes on b are slow: 90 ms on average in wal. `actdctl doctor` has the evidence
 └────────┴────────┴────────────┴─────────────────────┴─────────┴────────────┘
 ";
         assert_eq!(ranking(&members), expected);
-        assert!(describe_rest(&members).starts_with("No work waits long for 2 parts of a, b, c. "));
+        assert!(describe_rest(&members).starts_with("There are no long waits in 2 parts of a, b, c. "));
         assert_eq!(ranking(&members[2..]), "No bottleneck found.\n");
-        assert!(ranking(&members[..2]).starts_with("Writes wait for a leader."));
+        assert!(ranking(&members[..2]).starts_with("Writes are waiting for a leader."));
     }
 }

@@ -13,14 +13,14 @@ use crate::{
 
 pub(crate) static BLAME: Command = Command::new(
     "blame KEY",
-    "Shows who has created, changed or deleted a key, and when.\n\nChanges are shown until they are compacted. Each member \
-     remembers who has written through it; members that run etcd do not.",
+    "Shows who created, changed or deleted a key, and when\n\nChanges are shown until they are compacted. Each member \
+     records who wrote through it; members that run etcd do not.",
 )
 .remote(|| Task::with_flags(blame));
 
 #[derive(Args)]
 struct BlameFlags {
-    /// shows the changes of all keys that begin with KEY
+    /// show the changes to all keys that begin with KEY
     prefix: bool,
     /// maximum number of changes
     #[arg(default_value = "20")]
@@ -52,10 +52,10 @@ fn changes_table(found: &KeyChanges, with_keys: bool) -> String {
         table += &line([&revision.to_string(), time, change, by, from], if with_keys { key } else { "" });
     }
     if found.changes.is_empty() {
-        return "No changes found: the key has never existed, or its changes are compacted.\n".to_owned();
+        return "No changes found: the key has never existed, or its changes have been compacted.\n".to_owned();
     }
     if found.changes.iter().any(|change| change.by.is_none()) {
-        table += "?: no member knows who has made this change.\n";
+        table += "?: no member knows who made this change.\n";
     }
     table + &missing_text(&found.missing_members)
 }
@@ -80,8 +80,8 @@ mod tests {
   REVISION  TIME                            BY                    FROM
          9  2026-12-23T12:03:07Z  deleted   alice                 10.0.0.1:5555
          4  ?                     created   ?                     ?
-?: no member knows who has made this change.
-Cannot ask member n2: it runs etcd, which does not record this
+?: no member knows who made this change.
+Cannot query member n2: it runs etcd, which does not record this
 ";
         assert_eq!(format!("\n{}", changes_table(&found, false)), expected);
         assert!(changes_table(&found, true).contains("10.0.0.1:5555          /a\n"));

@@ -24,8 +24,9 @@ use crate::{admin::Admin, connect::Call, output::Format};
 
 pub(crate) static BUNDLE: Command = Command::new(
     "bundle [FILE]",
-    "Writes one archive for a bug report\n\nIt contains the incidents, problems, metrics, limits and flags of all members that \
-     answer. It contains no keys, values, names of users or passwords, and no logs. Works while the cluster does not work.\n\n\
+    "Collects diagnostics into one archive for a bug report\n\n\
+     It contains the incidents, problems, metrics, limits and flags of all members that answer. It contains no keys, \
+     values, user names, passwords or logs. The command works even when the cluster is down.\n\n\
      FILE must not exist. The default is actd-bundle-TIME.tar.gz.",
 )
 .remote(|| Task::new(bundle));
@@ -91,7 +92,7 @@ async fn bundle(call: Call) -> Result<(), Exit> {
         if files.len() == PAGES.len() {
             format!("{member} is missing: {reason}")
         } else {
-            format!("{member} has not sent {}: {reason}", files.join(", "))
+            format!("{member} did not send {}: {reason}", files.join(", "))
         }
     };
     let missing: Vec<_> = missing.iter().map(describe).collect();
@@ -106,13 +107,13 @@ async fn bundle(call: Call) -> Result<(), Exit> {
     files.push(("README.txt".to_owned(), readme(now, &missing_lines)));
     files.sort();
 
-    let failed = |e: io::Error| Exit::failed(format!("cannot write {path}: {e}; name another file"));
+    let failed = |e: io::Error| Exit::failed(format!("cannot write {path}: {e}; choose another file"));
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
     write_archive(file, &dir, now, &files).inspect_err(|_| _ = std::fs::remove_file(&path)).map_err(failed)?;
     let text = match format {
         Format::Json => format!("{}\n", json!({ "file": path, "missing": missing })),
         _ => format!(
-            "{missing_lines}Wrote {path}. It has no keys, values or passwords, but the addresses of the members.\n"
+            "{missing_lines}Wrote {path}. It contains the members' addresses, but no keys, values or passwords.\n"
         ),
     };
     write(text)
@@ -121,9 +122,10 @@ async fn bundle(call: Call) -> Result<(), Exit> {
 fn readme(now: u64, missing: &str) -> String {
     format!(
         "Written by actdctl {ACTD_VERSION} at {}.\n\n\
-         incidents.txt tells what has happened. Each directory has the answers of one member.\n\
-         Prefixes of keys, names of clients and other free texts are replaced by hidden-1, hidden-2 and so on.\n\
-         The same text has the same number in all files. Logs are not included, because they can contain keys.\n\n{missing}",
+         incidents.txt describes what happened. Each directory contains one member's responses.\n\
+         Key prefixes, client names and other free text are replaced by hidden-1, hidden-2 and so on.\n\
+         The same text has the same number in all files. Logs are not included, because they can contain keys.\n\n\
+         {missing}",
         format_second(now)
     )
 }

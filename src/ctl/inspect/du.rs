@@ -21,8 +21,10 @@ use crate::{
 
 pub(crate) static DU: Command = Command::new(
     "du [PREFIX]",
-    "Shows which keys fill the store, how fast they grow, and who has written them.\n\nFor example: du /registry/\n\
-            Keys are grouped up to the next slash after the prefix. The sizes include old revisions until they are compacted.",
+    "Shows which keys fill the store, how fast they grow, and who wrote them\n\n\
+            For example: du /registry/\n\
+            Keys are grouped up to the next slash after the prefix. The sizes include old revisions until they are \
+            compacted.",
 )
 .remote(|| Task::new(du));
 
@@ -42,7 +44,7 @@ async fn du(call: Call) -> Result<(), Exit> {
     let path = format!("/du?prefix={}&writers=true", percent_encode(prefix, NON_ALPHANUMERIC));
     let sizes: PrefixSizes = admin.get(&path).await?;
     if admin.report().member.leader == "0" {
-        eprintln!("warning: the member that has answered has no leader, so these sizes may be old");
+        eprintln!("warning: the member that responded has no leader, so these sizes may be stale");
     }
     if format == Format::Json {
         return write(json_line(&serde_json::json!(sizes)));

@@ -24,7 +24,7 @@ pub(crate) fn parse_period(text: &str) -> Result<Option<Duration>, Exit> {
     let period = text.parse().ok().and_then(GoDuration::if_positive);
     match period.or_else(|| parse_seconds(text).map(Duration::from_secs)) {
         None if !text.is_empty() => {
-            Err(Exit::bad_args(format!("--since: cannot read {text:?}; write a duration such as 10m, 1h30m or 7d")))
+            Err(Exit::bad_args(format!("--since: cannot parse {text:?}; use a duration such as 10m, 1h30m or 7d")))
         }
         period => Ok(period),
     }
@@ -43,7 +43,7 @@ pub(crate) async fn fetch(
         let login = call.client_of(Target { endpoints: endpoints.to_vec(), ..target.clone() });
         match tokio::time::timeout(TIMEOUT, login).await.unwrap_or_else(|_| Err(Exit::failed("timeout"))) {
             Ok(logged_in) => client = Some(logged_in),
-            Err(exit) => eprintln!("Cannot log in, so the incidents name no prefixes and users: {}", exit.text),
+            Err(exit) => eprintln!("Cannot log in, so the incidents do not show prefixes or users: {}", exit.text),
         }
     }
     let path = format!("/incidents?since={}s", period.unwrap_or(RECENT).as_secs().clamp(1, u32::MAX.into()));
@@ -69,7 +69,7 @@ pub(crate) fn reminder(story: &Story) -> String {
         1 => format!("There was an incident in the last hour. It ended {ago} ago"),
         count => format!("There were {count} incidents in the last hour. The worst one ended {ago} ago"),
     };
-    format!("{summary}:\n  {}\n`actdctl doctor --since=1h` tells the whole story.\n", worst.text)
+    format!("{summary}:\n  {}\n`actdctl doctor --since=1h` shows the details.\n", worst.text)
 }
 
 /// Returns the worst incidents, then all of them with the oldest first, and what may be missing.

@@ -22,8 +22,9 @@ use crate::{
 
 pub(crate) static LIMIT: Command = Command::new(
     "limit [actor|gate|owner|prefix NAME KEY=VALUE...]",
-    "Changes limits, rate limits and quotas, or shows the changed ones.\n\n\
-     A change is for all members, and is kept over restarts. With --member, it needs no quorum. For example:\n  \
+    "Shows and changes limits, rate limits and quotas\n\n\
+     Without arguments, it shows the changed limits. A change applies to all members and survives restarts.\n\
+     With --member, it needs no quorum. For example:\n  \
      limit actor raft gate_timeout=50ms --for=10m\n  \
      limit actor wal syncs_per_second=100 --member=m1\n  \
      limit owner alice requests_per_second=100\n  \
@@ -36,8 +37,8 @@ pub(crate) static LIMIT: Command = Command::new(
      owner   requests_per_second, bytes_per_second, weight\n  \
      prefix  bytes, keys, requests_per_second, bytes_per_second, show\n\n\
      The value `default` removes one setting, and `default` alone removes all. An owner is a user, the name in a\n\
-     certificate, or an address, as `top` shows them. With '*', each owner gets such a budget of its own, for the keys\n\
-     that it has not set. Users with the role root are exempt from it.",
+     certificate, or an address, as `top` shows them. With '*', each owner gets its own copy of the budget, for the\n\
+     keys that it has not set. Users with the root role are exempt from it.",
 )
 .remote(|| Task::with_flags(limit));
 
@@ -45,7 +46,7 @@ pub(crate) static LIMIT: Command = Command::new(
 struct ScopeFlags {
     /// change the limit only for the member with this name
     member: Option<String>,
-    /// go back to the previous value after this time, such as 10m
+    /// revert to the previous value after this time, such as 10m
     r#for: Option<String>,
 }
 
@@ -58,7 +59,7 @@ async fn limit(call: Call, flags: ScopeFlags) -> Result<(), Exit> {
         return change(&call, parse_change(kind.ok_or_else(|| Exit::bad_args(USAGE))?, rest, flags)?).await;
     }
     if flags.member.is_some() || flags.r#for.is_some() {
-        return Err(Exit::bad_args("--member and --for are only for changes"));
+        return Err(Exit::bad_args("--member and --for apply only to changes"));
     }
     let format = Format::of(&call)?;
     let answers = Admin::connect(&call).await?.without_quorum().get_from_all::<Value>("/limits").await?;
@@ -88,7 +89,9 @@ fn parse_change(kind: Kind, args: &[String], flags: ScopeFlags) -> Result<LimitC
     }
     let has_more = change.values.len() > 1 || change.reset || change.duration.is_some();
     if kind == Kind::Actor && change.values.contains_key("state") && has_more {
-        return Err(Exit::bad_args("the state is for one member and is not stored; set it alone, and without --for"));
+        return Err(Exit::bad_args(
+            "the state applies to one member and is not stored; set it alone, and without --for",
+        ));
     }
     Ok(change)
 }
@@ -103,13 +106,13 @@ async fn change(call: &Call, change: LimitChange) -> Result<(), Exit> {
         Some(state) => {
             // Any of several endpoints may answer, so a pause could hit the wrong member.
             if change.member.is_none() && admin.has_several_endpoints() {
-                return Err(Exit::bad_args("the state is for one member; add --member=NAME"));
+                return Err(Exit::bad_args("the state applies to one member; add --member=NAME"));
             }
             let own = &admin.report().member;
             let member = change.member.as_ref().or(own.name.as_ref()).unwrap_or(&own.id);
             let answer = send(&format!("/actors/{}", change.name), json!({ "state": state })).await?;
             let shown = changed_lines(&change, &[("state".to_owned(), parse_printable(&answer)?)].into());
-            (answer, format!("{shown}Only on {member}, and at most until its next start.\n"))
+            (answer, format!("{shown}Only on {member}, and only until it restarts.\n"))
         }
         None => {
             let answer = send("/limits", json!(change)).await?;
@@ -138,7 +141,7 @@ fn changed_lines(change: &LimitChange, changed: &BTreeMap<String, ChangedValue>)
         }
     };
     let lines: String = changed.iter().filter_map(line).collect();
-    if lines.is_empty() { format!("{kind} {name}: no value changes\n") } else { lines }
+    if lines.is_empty() { format!("{kind} {name}: nothing changed\n") } else { lines }
 }
 
 /// `answers` has the limits of the members after the change.
@@ -149,7 +152,7 @@ fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<Li
         let is_set = |limit: &&Limit| change.values.contains_key(&limit.setting);
         let refusal = own.limits.iter().filter(is_same).filter(is_set).find_map(|limit| limit.error.as_ref());
         if own.ignores_stored {
-            notes += &format!("Not in force on {name}: it runs with --ignore-stored-limits.\n");
+            notes += &format!("Not in effect on {name}: it runs with --ignore-stored-limits.\n");
         } else if own.version < report.version {
             notes += &format!("Not set on {name} yet: it gets the change when it has caught up.\n");
         } else if let Some(error) = refusal {
@@ -169,7 +172,7 @@ fn change_text(change: &LimitChange, report: &ChangeReport, answers: &Answers<Li
     let is_unseen = |(_, own): &(String, LimitReport)| own.unseen_owners.contains(&printable(&change.name));
     if change.kind == Kind::Owner && !reached.is_empty() && answers.members.iter().all(is_unseen) {
         notes += &format!(
-            "Warning: {} has sent no request to {} yet. Check the name with `actdctl top`.\n",
+            "Warning: {} has not sent any requests to {} yet. Check the name with `actdctl top`.\n",
             printable(&change.name),
             Vec::from_iter(answers.members.iter().map(|(name, _)| name.as_str())).join(" or ")
         );
@@ -261,7 +264,7 @@ mod tests {
         let members = [("a", true), ("b", false), ("c", true)].map(|(name, uses)| (name.to_owned(), report(uses)));
         let missing = vec![MissingMember { name: "d".to_owned(), reason: "it runs etcd".to_owned() }];
         let shown = limits_table(&Answers { members: members.into(), missing });
-        for part in ["actor wal", " a, c │", "1m30s", "Cannot ask member d"] {
+        for part in ["actor wal", " a, c │", "1m30s", "Cannot query member d"] {
             assert_eq!(shown.matches(part).count(), 1, "{part} in\n{shown}");
         }
     }

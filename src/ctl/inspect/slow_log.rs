@@ -21,9 +21,10 @@ const SHOWN_SHARE: f64 = 0.01;
 
 pub(crate) static SLOWLOG: Command = Command::new(
     "slowlog",
-    "Lists the slowest requests of the last ten minutes, and where their time went\n\nEach member remembers up to 128 requests that took \
-     more than 25 ms. Those marked as \"slow to apply\" have made all later writes wait. Owners share the list, so a flood of one does not hide the others. While authentication is enabled, you see only \
-     the keys that you may read.",
+    "Lists the slowest requests of the last ten minutes, and where their time went\n\nEach member remembers up to 128 \
+     requests that took more than 25 ms. Those marked as \"slow to apply\" delayed all later writes. Owners share the \
+     list, so a flood from one does not hide the others. While authentication is enabled, you see only the keys that \
+     you may read.",
 )
 .remote(|| Task::with_flags(slow_log));
 
@@ -48,7 +49,7 @@ async fn slow_log(call: Call, flags: SlowLogFlags) -> Result<(), Exit> {
 
 fn describe_all(log: &SlowLog) -> String {
     let text = if log.requests.is_empty() {
-        "No request of the last ten minutes has taken more than 25 ms.\n".to_owned()
+        "No request in the last ten minutes took more than 25 ms.\n".to_owned()
     } else {
         log.requests.iter().map(describe).collect()
     };
@@ -102,7 +103,7 @@ mod tests {
         let expected = "
  300.0 ms  2027-01-15T08:00:00Z  m1  alice  Put /a  OK, 2.0 KiB in, 30 B out
            replicate 294.9 ms (waiting for m2), wal 5.0 ms, other stages 100 µs
-Cannot ask member m3: connection refused
+Cannot query member m3: connection refused
 ";
         assert_eq!(format!("\n{}", describe_all(&serde_json::from_value(log).unwrap())), expected);
         assert!(describe_all(&SlowLog::default()).starts_with("No request"));

@@ -36,15 +36,15 @@ use crate::{
 
 pub(crate) static TOP: Command = Command::new(
     "top",
-    "Shows the problems of the cluster, its load and who causes it, as a live view.\n\nPress o for owners, p for \
-     prefixes, a for actors, m for the actors of the next member, and q to quit. With --once, with -w json, or without a \
-     terminal, it prints the load once.",
+    "Shows a live view of the cluster's problems, its load and the clients that cause it\n\nPress o for owners, p for \
+     prefixes, a for actors, m for the actors of the next member, and q to quit. With --once, with -w json, or without \
+     a terminal, it prints the load once.",
 )
 .remote(|| Task::with_flags(top));
 
 #[derive(Args)]
 struct TopFlags {
-    /// time between two updates
+    /// time between updates
     #[arg(default_value = "1s")]
     interval: GoDuration,
     /// print members, owners and prefixes once
@@ -350,7 +350,7 @@ fn draw_table(
 fn show(state: &mut ScreenData, admin: &Admin, answers: &Answers<Value>) -> Result<(), Exit> {
     let hides_keys = |(_, report): &(String, Value)| report["needs_login"] == true && report["may_change"] != true;
     state.prefix_note = answers.members.iter().any(hides_keys).then(|| match admin.login_error() {
-        Some(error) => format!("Only listed prefixes are shown, because the login has failed: {error}"),
+        Some(error) => format!("Only listed prefixes are shown, because authentication failed: {error}"),
         None => "Only listed prefixes are shown. Log in as root to see all.".to_owned(),
     });
     state.update(answers.parse()?);
@@ -473,7 +473,8 @@ mod tests {
         state.pane = Pane::Prefixes;
         check(&state, &["/registry/pods/", "77"]);
         state.missing = vec![MissingMember { name: "c".to_owned(), reason: "connection refused".to_owned() }];
-        let screen = check(&state, &["2 of 3 members", "Cannot ask member c: connection refused", "voter", NO_ANSWER]);
+        let screen =
+            check(&state, &["2 of 3 members", "Cannot query member c: connection refused", "voter", NO_ANSWER]);
         assert!(!screen.contains("No problems"), "{screen}");
         // A problem replaces "No problems". Its advice is shown completely.
         state.missing.clear();

@@ -136,7 +136,7 @@ pub(crate) async fn run_program(program: &[OsString], variables: &[(&str, &OsStr
         Some(0) => Ok(()),
         Some(code) => Err(Exit::new(u8::try_from(code).unwrap_or(u8::MAX), format!("exit status {code}"))),
         None => {
-            Err(Exit::new(u8::MAX, format!("the program was ended by signal {}", status.signal().unwrap_or_default())))
+            Err(Exit::new(u8::MAX, format!("the program was killed by signal {}", status.signal().unwrap_or_default())))
         }
     }
 }

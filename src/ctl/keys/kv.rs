@@ -32,7 +32,8 @@ use crate::{
 
 pub(crate) static PUT: Command = Command::new(
     "put [options] <key> <value> (<value> can also be given from stdin)",
-    "Writes a key.\n\nA value that begins with '-' needs '--' before it: put <key> -- <value>\n\
+    "Writes a key\n\n\
+            A value that begins with '-' needs '--' before it: put <key> -- <value>\n\
             Without a value, all of standard input is the value: cat file | put <key>",
 )
 .remote(|| Task::with_flags(put));
@@ -55,7 +56,7 @@ pub(crate) static GET: Command = Command::new("get [options] <key> [range_end]",
 
 #[derive(Args)]
 pub(crate) struct GetFlags {
-    /// l: linearizable, always the newest data; s: serializable, may be outdated
+    /// l: linearizable, always the newest data; s: serializable, may be stale
     #[arg(default_value = "l")]
     consistency: String,
     /// order of the results: ASCEND or DESCEND
@@ -66,7 +67,7 @@ pub(crate) struct GetFlags {
     limit: i64,
     /// all keys with this prefix
     prefix: bool,
-    #[arg(help = "all keys from <key> on")]
+    #[arg(help = "all keys from <key> onward")]
     from_key: bool,
     /// read the data as of this revision
     rev: i64,
@@ -74,7 +75,7 @@ pub(crate) struct GetFlags {
     keys_only: bool,
     /// only the number of keys
     count_only: bool,
-    /// print values without their keys, in the format simple
+    /// print values without their keys, in the simple format
     print_value_only: bool,
     /// only keys created at this revision or later
     min_create_rev: i64,
@@ -84,7 +85,7 @@ pub(crate) struct GetFlags {
     min_mod_rev: i64,
     /// only keys changed at this revision or earlier
     max_mod_rev: i64,
-    /// read with the call RangeStream
+    /// read with the RangeStream RPC
     stream: bool,
 }
 
@@ -109,17 +110,17 @@ pub(crate) static DEL: Command = Command::new("del [options] <key> [range_end]",
 pub(crate) struct DelFlags {
     /// all keys with this prefix
     prefix: bool,
-    #[arg(help = "all keys from <key> on")]
+    #[arg(help = "all keys from <key> onward")]
     from_key: bool,
     /// print the deleted keys and values
     prev_kv: bool,
-    /// delete a range without a warning and a pause
+    /// delete a range without the warning and the pause
     range: bool,
 }
 
 pub(crate) static COMPACTION: Command = Command::new(
     "compaction [options] <revision>",
-    "Deletes the history before a revision\n\nactdctl also takes the word now, for all old revisions.",
+    "Deletes the history before a revision\n\nactdctl also accepts `now`, which compacts all old revisions.",
 )
 .remote(|| Task::with_flags(compaction));
 
@@ -255,7 +256,8 @@ pub(crate) async fn delete_request(given: &Arguments, flags: &DelFlags) -> Resul
     if given.args.len() > 1 && !flags.range {
         let (from, to) = (go::quote(&key), go::quote(&range_end));
         eprintln!(
-            "Warning: Keys between {from} and {to} will be deleted. Interrupt within 2 seconds to stop this; --range skips the pause."
+            "Warning: Keys between {from} and {to} will be deleted. Interrupt within 2 seconds to cancel; --range \
+             skips the pause."
         );
         tokio::time::sleep(PAUSE_BEFORE_DELETION).await;
     }

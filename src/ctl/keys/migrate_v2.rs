@@ -17,10 +17,9 @@ use crate::{connect::Call, output::decoded};
 
 pub(crate) static MIGRATE_V2: Command = Command::new(
     "migrate-v2",
-    "Copies keys of the v2 API to the v3 API. The copies have the same names, and a lease instead of a \
-     TTL.\n\nKeys that exist in the v3 API with another value are listed and stay as they are. The v2 keys stay, \
-     too. The first endpoint must serve the v2 API (--enable-v2).\n\nFor example: migrate-v2 --prefix=/services \
-     --dry-run",
+    "Copies v2 keys to the v3 API\n\nThe copies have the same names, and a lease instead of a TTL. Keys that exist in \
+     the v3 API with a different value are listed and left unchanged. The v2 keys are not deleted. The first endpoint \
+     must serve the v2 API (--enable-v2).\n\nFor example: migrate-v2 --prefix=/services --dry-run",
 )
 .remote(|| Task::with_flags(migrate));
 
@@ -125,8 +124,8 @@ async fn migrate(call: Call, flags: MigrateFlags) -> Result<(), Exit> {
     let Report { copied, with_lease, same, different } = report;
     let heading = if is_dry_run { "Keys that would be copied" } else { "Copied keys" };
     let text = format!(
-        "{heading}: {copied}, with a lease: {with_lease}. Keys that exist already with the same value: {same}, with another \
-         one: {different}. Empty directories, which the v3 API does not have: {empty_dirs}.\n"
+        "{heading}: {copied}, with a lease: {with_lease}. Keys that already exist with the same value: {same}, with a \
+         different one: {different}. Empty directories, which the v3 API does not have: {empty_dirs}.\n"
     );
     write(text)?;
     if different > 0 { Err(Exit::failed("some keys were not copied")) } else { Ok(()) }
@@ -176,7 +175,7 @@ async fn copy_keys(
             continue;
         }
         for name in &different {
-            write(format!("{} exists with another value\n", printable(name)))?;
+            write(format!("{} exists with a different value\n", printable(name)))?;
         }
         report.copied += missing.len();
         report.with_lease += missing.iter().filter(|key| key.ttl.is_some()).count();

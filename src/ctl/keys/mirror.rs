@@ -33,7 +33,7 @@ struct MirrorFlags {
     dest_prefix: Option<String>,
     /// remove --prefix from the copied keys
     no_dest_prefix: bool,
-    /// copy only changes from this revision on, without the keys that exist already
+    /// copy only changes from this revision on, without the keys that already exist
     rev: i64,
     /// maximum number of changes in one transaction
     #[arg(default_value = "128")]

@@ -20,16 +20,19 @@ use crate::{
 
 pub(crate) static TXN: Command = Command::new(
     "txn [options]",
-    "Executes several requests as one transaction.\n\nReads comparisons, requests to execute if all of them are \
-            true, and requests to execute otherwise.\nEach part ends with an empty line:\n\n  \
-            value(\"greeting\") = \"hello\"\n\n  put greeting bye\n\n  get greeting\n\n\
+    "Executes several requests as one transaction\n\n\
+            Reads comparisons, requests to execute if all of them are true, and requests to execute otherwise.\n\
+            Each part ends with an empty line:\n\n  \
+            value(\"greeting\") = \"hello\"\n\n  \
+            put greeting bye\n\n  \
+            get greeting\n\n\
             Comparisons have the targets create, mod, version, value and lease.",
 )
 .remote(|| Task::with_flags(txn));
 
 #[derive(Args)]
 struct TxnFlags {
-    /// ask for each part
+    /// prompt for each part
     #[arg(short = 'i')]
     interactive: bool,
 }

@@ -27,7 +27,7 @@ use crate::{
 
 pub(crate) static WATCH: Command = Command::new(
     "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
-    "Prints changes of keys while they happen.\n\nA program after '--' runs for each change. It gets the change in the \
+    "Prints changes to keys as they happen\n\nA program after '--' runs for each change. It gets the change in the \
             variables\nETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE.",
 )
 .runs_program()
@@ -44,7 +44,7 @@ struct WatchFlags {
     prefix: bool,
     /// also print the previous key and value
     prev_kv: bool,
-    /// let the server report its revision at regular intervals
+    /// make the server report its revision at regular intervals
     progress_notify: bool,
 }
 

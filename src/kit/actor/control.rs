@@ -130,6 +130,6 @@ mod tests {
         registry.set_limits([(Setting::new(Kind::Actor, "wal", "test_batch"), 2)].into());
         assert_eq!(wal.controls.next_batch_max(), 0);
         let refusal = registry.set_state("waal", ActorState::Paused).unwrap_err();
-        assert_eq!(refusal, r#"there is no actor "waal"; there are wal"#);
+        assert_eq!(refusal, r#"there is no actor "waal"; valid names are wal"#);
     }
 }

@@ -109,7 +109,7 @@ struct Waiter {
 
 /// The caller was refused, because too many of its owner's requests wait already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many requests wait")]
+#[error("too many requests are waiting")]
 pub struct QueueFull;
 
 /// One slot and some bytes of a gate, released on drop.

@@ -39,7 +39,7 @@ pub fn run_with_stack<T: Send>(bytes: usize, work: impl FnOnce() -> T + Send) ->
 pub async fn run_on_thread<T: Send + 'static>(name: &str, job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (done, result) = oneshot::channel();
     start_thread(name, move || _ = done.send(job()))?;
-    result.await.map_err(|_| io::Error::other(format!("the thread {name} has panicked")))
+    result.await.map_err(|_| io::Error::other(format!("the thread {name} panicked")))
 }
 
 /// Runs a short job of a request in the thread pool of the caller's runtime. Fails if the job panics.

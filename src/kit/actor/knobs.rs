@@ -43,7 +43,7 @@ pub const KNOBS: &[KnobInfo] = &[
         key: "queue_delay",
         range: (1_000, 1_000_000),
         default: Some(AUTO),
-        help: "How much of the applier's time the writes in progress may need. With auto, only the gate proposals limits \
+        help: "The maximum estimated apply time of all writes in flight. With auto, only the `proposals` gate limits \
                them. Lower: quiet clients wait less behind busy ones, but fewer writes share a batch.",
     },
     KnobInfo {
@@ -51,17 +51,17 @@ pub const KNOBS: &[KnobInfo] = &[
         key: "gate_timeout",
         range: (1_000, UNLIMITED),
         default: Some(AUTO),
-        help: "Load shedding. With auto, calls with a deadline are rejected early while an overload makes others miss \
-               theirs. A time also rejects each write that has waited so long at the gate proposals. With unlimited, no \
-               load is shed, and no connection is slowed down.",
+        help: "Load shedding. With auto, calls with a deadline are rejected early while overload causes other calls to \
+               miss theirs. With a duration, any write that has waited that long at the `proposals` gate is also \
+               rejected. With unlimited, no load is shed, and no connection is throttled.",
     },
     KnobInfo {
         name: "wal",
         key: "syncs_per_second",
         range: (10, UNLIMITED),
         default: Some(UNLIMITED),
-        help: "Syncs of the log. Lower: more writes share a sync, which leaves the disk to other programs, but each write \
-               waits longer, up to a fifth of the election timeout.",
+        help: "The rate of WAL fsyncs. Lower: more writes share an fsync, which frees the disk for other programs, but \
+               each write waits longer, up to a fifth of the election timeout.",
     },
     KnobInfo {
         name: "wal",
@@ -76,40 +76,41 @@ pub const KNOBS: &[KnobInfo] = &[
         key: "unacknowledged_bytes",
         range: (16 << 10, UNLIMITED),
         default: Some(UNLIMITED),
-        help: "Entries that the leader has sent to one member, and that it has not synced yet. Lower: a thin link has room \
-               for other traffic, but the member catches up more slowly, and stops applying sooner when its disk stalls.",
+        help: "Entries that the leader has sent to one member, but that the member has not synced yet. Lower: a slow \
+               link has room for other traffic, but the member catches up more slowly, and stops applying sooner when \
+               its disk stalls.",
     },
     KnobInfo {
         name: "apply",
         key: "compaction_percent",
         range: (1, UNLIMITED),
         default: Some(10),
-        help: "The share of one core for a compaction and its hash while clients write. Higher: compactions end sooner, \
-               but writes are slower meanwhile.",
+        help: "The share of one core for a compaction and its hash while clients write. Higher: compactions finish \
+               sooner, but writes are slower while they run.",
     },
     KnobInfo {
         name: "watch_hub",
         key: "catch_up_percent",
         range: (1, 100),
         default: Some(100),
-        help: "The share of the hub's time for watchers that read old revisions. Lower: new events and other requests are \
-               faster meanwhile, but these watchers need longer.",
+        help: "The share of the watch hub's time for watchers that read old revisions. Lower: new events and other \
+               requests are faster, but these watchers take longer to catch up.",
     },
     KnobInfo {
         name: "lease_expirer",
         key: "revocations_per_second",
         range: (10, UNLIMITED),
         default: Some(UNLIMITED),
-        help: "Revocations of expired leases. Lower: writes stay fast while many leases expire, but the keys of these \
-               leases are deleted later.",
+        help: "The rate at which expired leases are revoked. Lower: writes stay fast while many leases expire, but the \
+               keys of these leases are deleted later.",
     },
     KnobInfo {
         name: "snapshotter",
         key: "bytes_per_second",
         range: (1 << 20, UNLIMITED),
         default: Some(UNLIMITED),
-        help: "All snapshots that this member sends to members and clients. Lower: a narrow link has room for other \
-               traffic, but each snapshot takes longer.",
+        help: "The total bandwidth of the snapshots that this member sends to members and clients. Lower: a slow link \
+               has room for other traffic, but each snapshot takes longer.",
     },
     KnobInfo {
         name: "store_writer",
@@ -124,25 +125,25 @@ pub const KNOBS: &[KnobInfo] = &[
         key: "step_aside",
         range: (0, 1),
         default: Some(1),
-        help: "Whether a member that cannot serve because of its disk sends its clients to the others. With false, their \
-               requests fail, but clients that know only this member are back as soon as it is.",
+        help: "Whether a member that cannot serve because of its disk sends its clients to the others. With false, \
+               their requests fail, but clients that know only this member recover as soon as it does.",
     },
     gate("proposals", "slots", (1, COUNT_MAX), "Writes in progress. A value above the default has no effect."),
     gate(
         "proposals",
         "bytes",
         (1 << 10, BYTES_MAX),
-        "The work of the writes in progress: their size, and 160 bytes for each row. Higher: a slow disk or link carries \
-         more, but quiet clients wait longer behind busy ones.",
+        "The total cost of the writes in progress: their size plus 160 bytes per row. Higher: a slow disk or link \
+         achieves more throughput, but quiet clients wait longer behind busy ones.",
     ),
     gate(
         "long_writes",
         "bytes",
         (1 << 10, BYTES_MAX),
-        "The rows that long transactions and deletions in progress visit.",
+        "The number of rows that long transactions and deletions in progress may visit.",
     ),
     gate("lists", "slots", (1, COUNT_MAX), "Long lists in progress. Lower: short requests get more CPU time."),
-    gate("answers_whole", "bytes", (1 << 10, BYTES_MAX), "The memory for long responses that are sent whole."),
+    gate("answers_whole", "bytes", (1 << 10, BYTES_MAX), "The memory for large responses that are sent in one piece."),
     gate("passwords", "slots", (1, 256), "Threads that check passwords. Lower: other requests get more CPU time."),
 ];
 

@@ -76,7 +76,7 @@ const HOUSEKEEPING: ActorInfo = ActorInfo { is_housekeeping: true, ..DEFAULT_INF
 pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "rpc",
-        task: "serves the connections of clients",
+        task: "serves client connections",
         thread: Thread::Rpc,
         mailbox_limit: MailboxLimit::Clients,
         ..DEFAULT_INFO
@@ -117,7 +117,7 @@ pub const ACTORS: &[ActorInfo] = &[
         is_vital: false,
         mailbox_limit: MailboxLimit::Gates,
         reason_against_pause: Some(
-            "reads would hold their memory meanwhile; lower the slots of the gate lists instead",
+            "reads would hold on to their memory while it is paused; lower the slots of the `lists` gate instead",
         ),
         ..DEFAULT_INFO
     },
@@ -130,14 +130,14 @@ pub const ACTORS: &[ActorInfo] = &[
     ActorInfo {
         kind: "membership",
         task: "replaces lost voters, sets the cluster version, and notices a removal, recovery or split",
-        reason_against_pause: Some("it would later change the cluster because of outdated answers"),
+        reason_against_pause: Some("it would later change the cluster based on stale information"),
         ..HOUSEKEEPING
     },
     ActorInfo {
         kind: "peers",
         task: "starts and stops a peer actor for each other member, and checks this member's own peer URLs",
         thread: Thread::Raft,
-        reason_against_pause: Some("a member that has missed a membership change could not find its leader"),
+        reason_against_pause: Some("a member that missed a membership change could not find its leader"),
         ..HOUSEKEEPING
     },
     ActorInfo {
@@ -154,28 +154,28 @@ pub const ACTORS: &[ActorInfo] = &[
     },
     ActorInfo {
         kind: "accounts",
-        task: "keeps the limits and budgets, ranks the owners, and writes the authors of changes and the audit log",
-        reason_against_pause: Some("budgets could not be lifted, and writes would be missing in the audit log"),
+        task: "keeps the limits and budgets, ranks the owners, records who made each change, and writes the audit log",
+        reason_against_pause: Some("budgets could not be lifted, and writes would be missing from the audit log"),
         ..HOUSEKEEPING
     },
     ActorInfo { kind: "compactor", task: "starts automatic compactions", is_vital: false, ..HOUSEKEEPING },
     ActorInfo { kind: "v2", task: "deletes expired v2 keys", ..HOUSEKEEPING },
-    ActorInfo { kind: "verifier", task: "compares the data of the members by hashes", ..HOUSEKEEPING },
+    ActorInfo { kind: "verifier", task: "compares the members' data by hash", ..HOUSEKEEPING },
     ActorInfo {
         kind: "timeline",
-        task: "lets a quorum confirm which revision belongs to each second",
+        task: "confirms with a quorum which revision corresponds to each second",
         reason_against_pause: Some("the backup would stop, and no other member would take it over"),
         ..HOUSEKEEPING
     },
     ActorInfo {
         kind: "backup",
-        task: "decides who ships the continuous backup, and uploads all changes twice a second",
+        task: "decides which member uploads the continuous backup, and uploads all changes twice a second",
         thread: Thread::Backup,
         ..HOUSEKEEPING
     },
     ActorInfo {
         kind: "guard",
-        task: "stops writes before the disk is full, and lets a sick member hand over or step aside",
+        task: "stops writes before the disk is full, and makes an unhealthy member transfer leadership or step aside",
         reason_against_pause: Some("nothing would stop writes before the disk is full"),
         ..HOUSEKEEPING
     },
@@ -306,7 +306,7 @@ where
     if !has_stopped {
         tracing::warn!(
             actor = actor.stats.name,
-            "actor did not stop in time; exiting anyway: all acknowledged writes are in the logs of a quorum"
+            "actor did not stop in time; exiting anyway: all acknowledged writes are in the WALs of a quorum"
         );
     }
     has_stopped

@@ -415,7 +415,7 @@ impl Drop for PanicGuard {
 
 /// Returns only in the simulation.
 fn exit_after_panic(actor: &str) {
-    tracing::error!(actor, "actor panicked; the process exits, so that it acknowledges no further writes");
+    tracing::error!(actor, "actor panicked; exiting so that no further writes are acknowledged");
     sim::machine().map_or_else(|| exit_process(2), |machine| machine.exit(2));
 }
 

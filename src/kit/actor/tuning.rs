@@ -73,7 +73,7 @@ impl Setting {
             return Err("a prefix must not be empty; --quota-backend-bytes limits the whole store".to_owned());
         }
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
-            return Err(format!("the name of the {kind} must have between 1 and {NAME_BYTES_MAX} bytes"));
+            return Err(format!("the name of the {kind} must be between 1 and {NAME_BYTES_MAX} bytes long"));
         }
         let keys = keys_of(*kind, name);
         if matches!(kind, Kind::Actor | Kind::Gate) {
@@ -81,7 +81,7 @@ impl Setting {
         }
         match key.as_str() {
             key if !keys.contains(&key) => {
-                Err(format!("the {kind} {name} has no setting {key:?}; there are {}", keys.join(", ")))
+                Err(format!("{kind} {name} has no setting {key:?}; valid settings are {}", keys.join(", ")))
             }
             "weight" => Ok((1, WEIGHT_MAX)),
             "show" => Ok((0, 1)),
@@ -102,10 +102,7 @@ impl Setting {
         range.filter(|_| is_adjustable).ok_or_else(|| {
             let all =
                 KNOBS.iter().filter(|info| info.kind() == *kind).map(|info| format!("{} {}", info.name, info.key));
-            format!(
-                "there is no setting {key:?} of the {kind} {name}; {kind}s have: {}",
-                Vec::from_iter(all).join(", ")
-            )
+            format!("there is no setting {key:?} for {kind} {name}; {kind}s have: {}", Vec::from_iter(all).join(", "))
         })
     }
 
@@ -180,13 +177,13 @@ impl Setting {
 
 impl fmt::Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} of the {} {}", self.key, self.kind, self.name)
+        write!(f, "{} of {} {}", self.key, self.kind, self.name)
     }
 }
 
 /// Returns the error text for a name that does not exist.
 pub fn unknown<'a>(kind: Kind, name: &str, known: impl Iterator<Item = &'a str>) -> String {
-    format!("there is no {kind} {name:?}; there are {}", known.collect::<Vec<_>>().join(", "))
+    format!("there is no {kind} {name:?}; valid names are {}", known.collect::<Vec<_>>().join(", "))
 }
 
 /// Whether an actor handles the messages in its mailbox.

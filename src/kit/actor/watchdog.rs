@@ -19,13 +19,13 @@ pub async fn watch(registry: Registry) {
                 actor,
                 message_kind,
                 seconds = turn_time.as_secs_f64(),
-                "actor is slow: its current batch takes longer than a second"
+                "actor is slow: its current batch has taken longer than a second"
             );
         }
         // An effect that blocks its thread is not part of any turn.
         for thread in registry.threads().iter().filter(|thread| measures(thread)) {
             if thread.is_measuring() && last_check.elapsed() > TURN_MAX / 2 {
-                tracing::warn!(thread = &*thread.name, "thread does not respond: its actors and timers are delayed");
+                tracing::warn!(thread = &*thread.name, "thread is not responding: its actors and timers are delayed");
             }
             thread.measure_delay();
         }

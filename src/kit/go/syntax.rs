@@ -68,7 +68,9 @@ pub struct ParsedFlag {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NextPart {
     Flag(ParsedFlag),
-    /// `-h` or `-help`, with or without a value.
+    /// `-h`, with or without a value.
+    ShortHelp,
+    /// `-help`, with or without a value.
     Help,
     /// The end of the flags, with the remaining arguments.
     Rest(Vec<String>),
@@ -116,7 +118,8 @@ impl<I: Iterator<Item = String>, F: Fn(&str) -> Option<Arity>> CommandLine<I, F>
         };
         let name = name.to_owned();
         match (self.arity)(&name) {
-            None if name == "help" || name == "h" => NextPart::Help,
+            None if name == "h" => NextPart::ShortHelp,
+            None if name == "help" => NextPart::Help,
             None => NextPart::Invalid(format!("flag provided but not defined: -{name}")),
             Some(Arity::Switch) => NextPart::Flag(ParsedFlag { name, value }),
             Some(Arity::Value) => match value.or_else(|| self.words.next()) {
@@ -206,7 +209,7 @@ mod tests {
             (&["--=x"], &[], bad("bad flag syntax: --=x")),
             (&["-=x"], &[], bad("bad flag syntax: -=x")),
             (&["--foo=1"], &[], bad("flag provided but not defined: -foo")),
-            (&["-s", "-h"], &["s:~"], NextPart::Help),
+            (&["-s", "-h"], &["s:~"], NextPart::ShortHelp),
             (&["--help=x"], &[], NextPart::Help),
         ];
         for (words, flags, end) in cases {

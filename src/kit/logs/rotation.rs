@@ -277,7 +277,10 @@ impl Cleaner {
                     }
                 }
                 Event::Failed(error) => {
-                    tracing::warn!(file = %self.path.display(), "cannot rotate the log, the file keeps growing: {error}");
+                    tracing::warn!(
+                        file = %self.path.display(),
+                        "cannot rotate the log, so the file keeps growing: {error}"
+                    );
                 }
             }
         }

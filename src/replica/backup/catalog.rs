@@ -240,8 +240,9 @@ impl Chain<'_> {
             }
             Goal::Newest => self.spans().last().map_or(self.base.last_second(), |span| span.last),
         };
-        let warning = (matches!(goal, Goal::Second(_)) && with_marks.is_empty())
-            .then(|| "only a base is left of this time; it may lack the writes of the second before".to_owned());
+        let warning = (matches!(goal, Goal::Second(_)) && with_marks.is_empty()).then(|| {
+            "only a base backup remains for this time; it may be missing the preceding second of writes".to_owned()
+        });
         Plan { objects, with_marks, goal, second, warnings: warning.into_iter().collect() }
     }
 }
@@ -529,7 +530,7 @@ pub fn plan(catalog: &[Series], mut goal: Goal) -> Result<Plan, Error> {
     {
         let time = format_second(second);
         return Err(Error::Failed(format!(
-            "{time} occurred twice, because a clock has stepped back; use --revision, or another time"
+            "{time} occurred twice, because a clock stepped back; use --revision, or another time"
         )));
     }
     for other in catalog.iter().filter(|other| other.name() != series.name()) {
@@ -547,9 +548,9 @@ pub fn check_no_rival(catalog: &[Series], series: &Series) -> Result<(), Error> 
         return Ok(());
     }
     let origin = if rivals.iter().all(|other| other.lineage.has_common_ancestor(&series.lineage)) {
-        "they have a common past, as after a disk was copied or replaced by an old one"
+        "they share a history, as after a disk was copied or replaced with an old one"
     } else {
-        "several clusters use this URL, or a cluster was created again"
+        "several clusters use this URL, or a cluster was recreated"
     };
     let line = |series: &Series| {
         let end = format_second(series.last_second());
@@ -570,14 +571,16 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
     if other.bases.is_empty() {
         let is_newer =
             plan.goal == Goal::Newest && (other.last_second() > series.last_second() || other.continues(series));
-        return Ok(is_newer.then(|| format!("the newer series {id} goes on until {end}, but has no complete base")));
+        return Ok(
+            is_newer.then(|| format!("the newer series {id} continues until {end}, but has no complete base backup"))
+        );
     }
     if series.lineage.is_known() && other.lineage.is_known() {
         // They are no rivals. So they have one history, or an operator has gone back to an earlier state.
         let is_abandoned = !series.lineage.contains(other.end()) && !other.lineage.contains(series.end());
         return match plan.goal {
             Goal::Newest if is_abandoned => Ok(Some(format!(
-                "this cluster was restored or recovered, and lacks writes of the series {name}, which had revision \
+                "this cluster was restored or recovered, and is missing writes from series {name}, which had revision \
                  {revision} at {end}"
             ))),
             Goal::Revision(wanted) if is_abandoned && other.has_other_state(wanted, series) => {
@@ -605,11 +608,11 @@ fn compare_series(series: &Series, plan: &Plan, other: &Series) -> Result<Option
         }
         // A recreated cluster may already have passed the revision of the old one.
         Goal::Newest if is_same_cluster && is_other_history => Err(format!(
-            "the cluster was created again or recovered, so the newest series may lack data of the series {id}, which had \
-             revision {revision} at {end}"
+            "the cluster was recreated or recovered, so the newest series may be missing data from series {id}, which \
+             had revision {revision} at {end}"
         )),
         Goal::Revision(_) if other.plan(plan.goal).is_some() => {
-            Ok(Some(format!("the older series {id} has this revision, too, perhaps with other data")))
+            Ok(Some(format!("the older series {id} also has this revision, possibly with different data")))
         }
         _ => Ok(None),
     }

@@ -43,7 +43,7 @@ impl Key {
         let key = content.trim_ascii();
         if key.len() < KEY_BYTES_MIN {
             return Err(failed(format!(
-                "it has less than {KEY_BYTES_MIN} bytes; create one with `openssl rand -hex 32`"
+                "it is shorter than {KEY_BYTES_MIN} bytes; create one with `openssl rand -hex 32`"
             )));
         }
         Ok(Some(Self(key.to_vec())))
@@ -190,7 +190,11 @@ impl<'a> Reader<'a> {
     pub fn next_record(&mut self) -> Result<Option<Record>, Error> {
         while self.records.is_empty() {
             if self.is_last_block {
-                return if self.remaining == 0 { Ok(None) } else { Err(self.damaged("data follows its end")) };
+                return if self.remaining == 0 {
+                    Ok(None)
+                } else {
+                    Err(self.damaged("there is unexpected data after its end"))
+                };
             }
             self.read_block()?;
         }
@@ -228,7 +232,7 @@ impl<'a> Reader<'a> {
     }
 
     fn read(&mut self, len: usize) -> Result<Bytes, Error> {
-        self.remaining = self.remaining.checked_sub(len as u64).ok_or_else(|| self.damaged("it ends too early"))?;
+        self.remaining = self.remaining.checked_sub(len as u64).ok_or_else(|| self.damaged("it is truncated"))?;
         self.download.read(len)
     }
 }

@@ -155,7 +155,8 @@ fn position_at(target: &Target, plan: &Plan, second: u64) -> Result<Position, Er
     }
     if newest.revision < base.to.revision && !base.has_confirmed_time() {
         return Err(Error::Failed(format!(
-            "the backup does not contain {}: its base was taken later, by a member whose clock was not confirmed",
+            "the backup does not contain {}: its base backup was taken later, by a member whose clock was not \
+             confirmed",
             format_second(second)
         )));
     }

@@ -25,11 +25,11 @@ impl BackupSettings {
     pub fn difference(self, other: Self) -> Option<&'static str> {
         match (other.url_hash, other.key_hash) {
             (None, _) => Some("has no --backup-url"),
-            (url_hash, _) if url_hash != self.url_hash => Some("has another --backup-url"),
+            (url_hash, _) if url_hash != self.url_hash => Some("has a different --backup-url"),
             (_, key_hash) if key_hash == self.key_hash => None,
             (_, None) => Some("has no --backup-key-file"),
             _ if self.key_hash.is_none() => Some("has a --backup-key-file, but this member has none"),
-            _ => Some("has another key in its --backup-key-file"),
+            _ => Some("has a different key in its --backup-key-file"),
         }
     }
 }

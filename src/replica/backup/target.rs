@@ -79,7 +79,7 @@ impl Target {
             }
             #[cfg(not(feature = "cloud"))]
             BackupUrl::Cloud { .. } => Err(Error::Failed(
-                "this program supports only file://, because it was built without the feature cloud".into(),
+                "this program supports only file://, because it was built without the `cloud` feature".into(),
             )),
         }
     }

@@ -19,9 +19,9 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Another attempt may succeed.
-    #[error("cannot ask Kubernetes about this pod: {0}")]
+    #[error("cannot query Kubernetes about this pod: {0}")]
     NoResponse(String),
-    #[error("cannot ask Kubernetes about this pod: {0}")]
+    #[error("cannot query Kubernetes about this pod: {0}")]
     Failed(String),
 }
 
@@ -38,7 +38,7 @@ impl Pod {
     /// Asks about the pod with this name, in which this process runs.
     pub async fn read(name: &str) -> Result<Self, Error> {
         let (set, number) =
-            split_pod_name(name).ok_or_else(|| Error::Failed(format!("{name} is no pod of a StatefulSet")))?;
+            split_pod_name(name).ok_or_else(|| Error::Failed(format!("{name} is not a pod of a StatefulSet")))?;
         Ok(Self::new(set, number, &get_stateful_set(set).await?))
     }
 

@@ -177,11 +177,11 @@ impl RaftActor {
         let has_leader_changed = state.leader != old_leader;
         if has_leader_changed && state.leader == 0 {
             let last_leader = format!("{old_leader:x}");
-            tracing::info!(last_leader, "the cluster has no leader, so writes wait for an election");
+            tracing::info!(last_leader, "the cluster has no leader, so writes are waiting for an election");
         }
         let is_candidate = self.core.is_candidate();
         if is_candidate && !self.was_candidate {
-            tracing::info!(term, "this member starts an election");
+            tracing::info!(term, "this member is starting an election");
         }
         self.was_candidate = is_candidate;
         if has_leader_changed && state.is_leader {

@@ -162,7 +162,9 @@ impl Election {
         let is_deposed = raft.term > self.leader.term || self.leader.id != sender;
         if is_deposed {
             sim::count_branch("an election was needless");
-            tracing::info!("the last leader was only slow, so this member waits longer before the next election");
+            tracing::info!(
+                "the previous leader was only slow, so this member will wait longer before the next election"
+            );
             self.silence_timeout.on_needless_election(silent.timeout);
         }
     }
@@ -246,7 +248,7 @@ impl Election {
         tracing::info!(
             leader = format!("{id:x}"),
             silent_for = ?self.silence(),
-            "{text}, so this member asks for an early election"
+            "{text}, so this member is requesting an early election"
         );
         forget_leader(raft);
         self.leader.is_removed = reason == Suspicion::Removed;

@@ -183,7 +183,7 @@ fn fill(
         && sent != checksum
     {
         return Err(Error::Damaged(format!(
-            "it was changed during transmission: its checksum is {} instead of {}",
+            "it was corrupted in transit: its checksum is {} instead of {}",
             checksum.to_context(),
             sent.to_context()
         )));
@@ -243,7 +243,7 @@ pub(super) fn check_version(what: &str, version: Version) -> Result<(), Error> {
     let Version { major, minor, .. } = supported;
     Err(Error::Refused(format!(
         "the {what} version of the database file is {version}, but this server supports at most {supported}; downgrade \
-         the etcd cluster with `etcdctl downgrade enable {major}.{minor}`, and then take its data again"
+         the etcd cluster with `etcdctl downgrade enable {major}.{minor}`, and then copy its data again"
     )))
 }
 

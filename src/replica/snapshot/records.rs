@@ -157,7 +157,7 @@ impl Frames<'_> {
         // The buffer grows only as bytes arrive, so a wrong length cannot allocate gigabytes.
         self.input.take(len.into()).read_to_end(&mut self.content)?;
         if self.content.len() != len as usize || checksum(kind, self.number, &self.content) != expected {
-            return Err(Error::Damaged(format!("frame {} was changed during transmission", self.number)));
+            return Err(Error::Damaged(format!("frame {} was corrupted in transit", self.number)));
         }
         self.kind = kind;
         self.number += 1;

@@ -329,7 +329,7 @@ impl StoreTransfers {
                     tracing::warn!("cannot delete the store of the snapshot at {index}: {e}");
                 }
             }
-            Err(_) => bail!("failed to process raft message (the member stops)"),
+            Err(_) => bail!("failed to process raft message (the member is stopping)"),
         }
         Ok(())
     }
@@ -480,7 +480,7 @@ pub fn install(
 ) -> anyhow::Result<apply::Applier> {
     let old_name = dir.current_name()?;
     import::make_current(dir, snapshot.index)?;
-    let name = dir.current_name()?.context("the file CURRENT is missing, although it was just written")?;
+    let name = dir.current_name()?.context("the CURRENT file is missing, although it was just written")?;
     let new_store = Arc::new(FjallStorage::open(&dir.path(&name), options)?);
     let mut core = apply::Applier::open(new_store.clone(), settings.clone())?;
     core.members().check_release(settings.release)?;

@@ -106,7 +106,7 @@ impl WalWriterActor {
     }
 
     fn exit_on_error(&self, error: Error) -> ! {
-        tracing::error!("{error}; the process exits, because it can no longer store writes");
+        tracing::error!("{error}; exiting, because this member can no longer store writes");
         (self.notify_raft)(WalNotice::Failed);
         actd_kit::actor::shell::exit()
     }

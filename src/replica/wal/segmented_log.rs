@@ -652,7 +652,8 @@ fn create_segment_file(options: &Options, path: &Path) -> Result<Box<dyn File>> 
 fn preallocate(file: &mut dyn File, size: u64, path: &Path) -> Result<()> {
     let has_space = file.preallocate(size).map_err(Error::io("preallocate", path))?;
     if !has_space {
-        tracing::warn!(path = %path.display(), bytes = size, "not enough disk space to preallocate a segment of the write-ahead log; writes go on until the disk is full");
+        tracing::warn!(path = %path.display(), bytes = size, "not enough disk space to preallocate a segment of the \
+             write-ahead log; writes continue until the disk is full");
     }
     Ok(())
 }

@@ -179,7 +179,7 @@ pub(crate) async fn authorized_client(
     let client = handler.caller.address.map_or("a local socket".to_owned(), |address| address.to_string());
     // Such pages cannot change settings even if `--cors` allows them to use keys.
     if origin::is_from_other_site(request) {
-        return Err("a web page of another site must not change settings".to_owned());
+        return Err("a web page from another site must not change settings".to_owned());
     }
     let is_local = handler.caller.address.is_none_or(|address| address.ip().to_canonical().is_loopback())
         // This check prevents DNS rebinding, an attack in which the host name of a malicious site resolves to this
@@ -201,7 +201,7 @@ pub(crate) async fn authorized_client(
             }
             None => handler.node.local.root_name(&caller).await,
         };
-        let name = checked.map_err(|e| format!("{e}; log in as a user with the role root"))?;
+        let name = checked.map_err(|e| format!("{e}; log in as a user with the root role"))?;
         return Ok(Author { text: format!("{name} at {client}"), user: name });
     }
     match &handler.caller.certificate_name {

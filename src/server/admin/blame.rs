@@ -48,7 +48,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
     let limit = query_values(query, "limit").first().and_then(|limit| limit.parse().ok()).unwrap_or(CHANGES_USUAL);
     let caller = handler.http_caller(request.headers());
     let found = if key.is_empty() && !is_prefix {
-        Err(Status::invalid_argument("name a key, as in /blame?key=/a"))
+        Err(Status::invalid_argument("specify a key, as in /blame?key=/a"))
     } else {
         let end = if is_prefix { prefix_end(&key) } else { Vec::new() };
         let start = if key.is_empty() { vec![0] } else { key };

@@ -29,8 +29,8 @@ use crate::{
 };
 
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
-const DISK_STALLED: &str = "the disk does not store the entries that the other members commit";
-const STORE_DAMAGED: &str = "a file of the store is damaged";
+const DISK_STALLED: &str = "the disk is not storing the entries that the other members commit";
+const STORE_DAMAGED: &str = "a store file is damaged";
 /// An RPC thread hangs if it begins no new task for this time.
 const HANG_TIME: Duration = Duration::from_secs(30);
 
@@ -89,9 +89,9 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<&'static str> {
     } else if !node.has_joined.initialized() {
         Some(NOT_JOINED)
     } else if node.local.is_stopping() {
-        Some("the member stops")
+        Some("the member is stopping")
     } else if node.local.raft_status().read().leader == 0 {
-        Some("the member knows no leader")
+        Some("the member has no leader")
     } else {
         is_behind_with_stalled_disk(node).then_some(DISK_STALLED)
     }

@@ -27,7 +27,7 @@ pub(crate) async fn respond(handler: &Handler, state: &State, request: &Request<
     let since = query_values(query, "since").pop().unwrap_or_else(|| "1h".to_owned());
     let period = since.parse().ok().and_then(GoDuration::if_positive);
     let Some(period) = period.or_else(|| parse_seconds(&since).map(Duration::from_secs)) else {
-        let error = format!("cannot read since={since:?}; write a duration such as 10m, 1h30m or 7d");
+        let error = format!("cannot parse since={since:?}; use a duration such as 10m, 1h30m or 7d");
         return json_response(StatusCode::BAD_REQUEST, &serde_json::json!({ "error": error }));
     };
     let caller = handler.http_caller(request.headers());

@@ -23,7 +23,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
         let text = "this is the only member of its cluster; stop it instead";
         return refused(StatusCode::CONFLICT, text.to_owned());
     }
-    tracing::info!(client, "leaving the cluster, as a client requested");
+    tracing::info!(client, "leaving the cluster, at a client's request");
     let clients = handler.client.all();
     let drain = async || clients.drain(local.settings().request_timeout, || local.limits().has_proposals()).await;
     // For HTTP/2, the HTTP library itself drops this future when the client disconnects.
@@ -39,7 +39,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
         // The others do not talk to a removed member, so the response of the leader may be lost.
         _ = handler.node.removed.wait() => Ok(()),
         () = disconnected => {
-            tracing::warn!(client, "stopped leaving the cluster, because the client has disconnected");
+            tracing::warn!(client, "stopped leaving the cluster, because the client disconnected");
             return refused(StatusCode::BAD_REQUEST, "the client has disconnected".to_owned());
         }
         left = handler.node.members.leave(drain) => left,
@@ -50,7 +50,7 @@ pub(crate) async fn respond(handler: &Handler, request: &Request<()>) -> Respons
             web::ok("application/json", "{}\n")
         }
         Err(Error::Unhealthy) => {
-            let text = "this member cannot leave its cluster: the others would have no quorum that works; start the \
+            let text = "this member cannot leave its cluster: the others would have no working quorum; start the \
                         missing members, or remove them with `actdctl member remove`";
             refused(StatusCode::CONFLICT, text.to_owned())
         }

@@ -35,9 +35,9 @@ use crate::node::{Caller, Error, Node, actors::find_peer};
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A report waits this long for a quorum. Then it shows what this member knows.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
-const NOT_SAVED_YET: &str = "the change is in force, but the disk has not stored it yet, so a restart may undo it";
-const NOT_JOINED: &str = "the member that has received the request has not joined its cluster yet, so it does not know \
-     whether a login is needed; use another member";
+const NOT_SAVED_YET: &str = "the change is in effect, but has not been written to disk yet, so a restart may undo it";
+const NOT_JOINED: &str = "the member that received the request has not joined its cluster yet, so it does not know \
+     whether authentication is required; use another member";
 
 /// In seconds since 1970. Another member can send any time, but only years with four digits can be formatted.
 const PLAUSIBLE_TIMES: Range<u64> = 1..1 << 37;
@@ -179,7 +179,7 @@ pub(super) async fn change(
 fn explain(error: Error) -> Refusal {
     match error {
         Error::Request(request::Error::Auth(e)) => {
-            (StatusCode::FORBIDDEN, format!("{e}; log in again as a user with the role root"))
+            (StatusCode::FORBIDDEN, format!("{e}; log in again as a user with the root role"))
         }
         e => {
             let text = format!(
@@ -203,7 +203,8 @@ pub(super) async fn change_state(
         let login = Login::new(&user, &node.local.view().load().auth);
         let read = tokio::time::timeout(CHANGE_TIMEOUT, node.local.linearizable_view(&Caller::MEMBER)).await;
         if !read.is_ok_and(|view| view.is_ok_and(|view| login.is_root(&view.auth))) {
-            let text = "cannot confirm the login with a quorum; with authentication, a pause needs this";
+            let text = "cannot confirm the login with a quorum, which is required to pause an actor while \
+                 authentication is enabled";
             return Err((StatusCode::SERVICE_UNAVAILABLE, text.to_owned()));
         }
     }
@@ -217,7 +218,7 @@ pub(super) async fn change_state(
     let new = text(state);
     if old != new {
         let old_value = format!(" (was {old})");
-        let public_text = format!("The actor {name} of {} is {new}{old_value}", current(node).member);
+        let public_text = format!("The {name} actor on {} is {new}{old_value}", current(node).member);
         node.local.monitor().report(Event::Setting {
             text: format!("{public_text}, by {author}"),
             public_text,

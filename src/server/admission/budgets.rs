@@ -187,7 +187,7 @@ fn log_refusal(budget: &str, owner: Option<&Owner>) {
         tracing::warn!(
             owner,
             suppressed,
-            "a budget has refused a request: {budget}; `actdctl limit` shows and changes budgets"
+            "a budget rejected a request: {budget}; `actdctl limit` shows and changes budgets"
         );
     }
 }

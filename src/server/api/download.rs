@@ -68,7 +68,7 @@ impl Client {
         if let Ok(room) = tokio::time::timeout(self.stall_timeout, self.parts.reserve()).await {
             return room.map(|room| room.send(Ok(response))).is_ok();
         }
-        tracing::warn!(stalled = ?self.stall_timeout, "canceled a download, because its client has stopped reading");
+        tracing::warn!(stalled = ?self.stall_timeout, "canceled a download, because its client stopped reading");
         self.send_error(Status::aborted(format!("the download made no progress for {:?}", self.stall_timeout)));
         false
     }

@@ -66,7 +66,7 @@ pub(super) fn explain_full_prefix(status: &Status, prefix: &str) -> Status {
 
 /// Adds the reason to the error for a request above a rate limit, which `budget` describes.
 pub(super) fn explain_rate_limit(status: &Status, budget: &str) -> Status {
-    let reason = format!("{budget}; send less, or raise the budget with `actdctl limit`");
+    let reason = format!("{budget}; reduce the load, or raise the budget with `actdctl limit`");
     add_details(status, BUDGET_REACHED, HashMap::from([("reason".to_owned(), reason)]))
 }
 
@@ -75,9 +75,9 @@ fn space_details(node: &Node) -> HashMap<String, String> {
     let size = node.local.view().load().store_bytes();
     let quota = node.local.settings().quota_bytes.map_or_else(|| "none".to_owned(), |bytes| bytes.to_string());
     let reason = if node.local.guard_state().lacks_space() {
-        "the disks of this member or of too many others are almost full; when there is space, writes go on"
+        "the disks of this member or of too many others are almost full; writes resume when space is freed"
     } else {
-        "the store has reached its quota; compact old revisions or delete keys, then disarm the alarm NOSPACE"
+        "the store has reached its quota; compact old revisions or delete keys, then disarm the NOSPACE alarm"
     };
     HashMap::from([
         ("reason".to_owned(), reason.to_owned()),
@@ -111,7 +111,7 @@ fn log_and_add_details(status: &Status, refusal_details: HashMap<String, String>
         gates.sort();
         let error = status.message();
         let gates = (!gates.is_empty()).then(|| format!("{gates:?}"));
-        tracing::warn!(error, reason, gates, suppressed, "a request has failed; `actdctl doctor` may know why");
+        tracing::warn!(error, reason, gates, suppressed, "a request failed; `actdctl doctor` may show why");
     }
     add_details(status, "OVERLOADED", refusal_details)
 }

@@ -112,7 +112,7 @@ pub enum End {
     Removed,
     /// The program must start again with the same settings: as a standby, for `actdctl recover`, or to wait for an
     /// operator.
-    #[error("the member must start again")]
+    #[error("the member must restart")]
     Restart,
 }
 
@@ -404,7 +404,9 @@ fn start_actors(
     if sim::machine().is_none()
         && let Err(e) = actor::freezes::start()
     {
-        tracing::warn!("cannot start the thread that measures freezes: {e}; they will count for other stages");
+        tracing::warn!(
+            "cannot start the thread that measures process pauses: {e}; pauses will be attributed to other stages"
+        );
     }
     startup::defragment_at_start(&node, config);
 
@@ -492,7 +494,7 @@ impl RunningMember {
     pub fn reload_limits(&self, config: &Config) {
         match accounts::read_files_again(config) {
             Ok(limits) => self.node.local.accounts().configure_limits(limits),
-            Err(e) => tracing::warn!("cannot read the limits again, so they stay as they are: {e:#}"),
+            Err(e) => tracing::warn!("cannot reload the limits, so they are unchanged: {e:#}"),
         }
     }
 
@@ -554,8 +556,10 @@ impl RunningMember {
                 // writes.
                 match Worker::default().run(move || storage::layout::has_store(&member_dir)).await {
                     Ok(true) => node.maintenance.store_writer.stop(deadline + STOP_TIMEOUT).await,
-                    Ok(false) => tracing::warn!("the data directory was deleted; stopping without a last checkpoint"),
-                    Err(e) => tracing::warn!("cannot read the data directory: {e}; stopping without a last checkpoint"),
+                    Ok(false) => tracing::warn!("the data directory was deleted; stopping without a final checkpoint"),
+                    Err(e) => {
+                        tracing::warn!("cannot read the data directory: {e}; stopping without a final checkpoint")
+                    }
                 }
             };
             let stop_others = async {
@@ -578,9 +582,7 @@ impl RunningMember {
             Worker::default().run(close).await;
         };
         if tokio::time::timeout(3 * STOP_TIMEOUT, finish).await.is_err() {
-            tracing::warn!(
-                "the stop takes too long; exiting anyway: all acknowledged writes are in the logs of a quorum"
-            );
+            tracing::warn!("shutdown timed out; exiting anyway: all acknowledged writes are in the WALs of a quorum");
         }
         tracing::info!("stopped");
     }

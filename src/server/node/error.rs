@@ -23,11 +23,11 @@ pub enum Error {
     TooManyKeys { limit: u64 },
     #[error(
         "cannot delete {keys} keys: a deletion needs disk space until the next compaction, and there is room for about \
-         {keys_max} keys; delete a smaller range, run `actdctl compaction now`, and repeat both"
+         {keys_max} keys; delete a smaller range, run `actdctl compaction now`, and repeat"
     )]
     NoRoomForDeletion { keys: u64, keys_max: u64 },
     #[error(
-        "cannot serve the read: {0}; use a limit or a smaller range, or read in ascending order of the keys, without filters \
+        "cannot serve the read: {0}; use a limit or a smaller range, or read in ascending key order, without filters \
          and outside a transaction"
     )]
     NoMemoryForRead(OutOfMemory),
@@ -38,7 +38,7 @@ pub enum Error {
     NoMemoryForWrite(OutOfMemory),
     #[error("cannot list the keys of the lease: {0}; ask for its time to live without the keys")]
     NoMemoryForLeaseKeys(OutOfMemory),
-    #[error("too many long responses at once; the limit for their memory was reached for {timeout:?}")]
+    #[error("too many large responses at once; their memory limit was exhausted for {timeout:?}")]
     TooManyLongResponses { timeout: Duration },
     /// This prefix has reached its budget. Clients get etcd's error for a full store.
     #[error("{}", request::Error::NoSpace)]
@@ -61,8 +61,8 @@ pub enum Error {
     #[error("no leader")]
     NoLeader,
     #[error(
-        "cannot serve a serializable read: this member has not caught up since its start, and its disk is almost full; use \
-         another member, or free space on the disk"
+        "cannot serve a serializable read: this member has not caught up since it started, and its disk is almost \
+         full; use another member, or free space on the disk"
     )]
     NotCaughtUp,
     /// This member does not lead or cannot confirm that it leads. Only the leader has the deadlines of leases.
@@ -113,7 +113,7 @@ pub enum Invalid {
         "the cluster cannot reach this member at its peer URL, so it is not certain that its data is lost; check the network, or run `actdctl member remove`"
     )]
     MemberUnreachable,
-    #[error("this member still leads, and no other one has taken over")]
+    #[error("this member is still the leader, and no other member has taken over")]
     MemberLeads,
     #[error(
         "only one learner can be added while a member runs etcd or is down, because its --max-learners is unknown; start \
@@ -123,7 +123,7 @@ pub enum Invalid {
     #[error("the member with this peer URL was replaced, so it can only join as a standby")]
     MemberWasReplaced,
     #[error(
-        "authentication is enabled, but the new member has shown no certificate; use peer URLs with https and \
+        "authentication is enabled, but the new member presented no certificate; use peer URLs with https and \
          --peer-client-cert-auth, or add the member with `actdctl member add --learner` and promote it; if it has lost \
          its data, remove its old ID first"
     )]

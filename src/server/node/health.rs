@@ -117,7 +117,7 @@ impl Node {
     pub(crate) fn full_prefixes(&self, shows_keys: bool) -> Vec<Details> {
         let describe = |FullPrefix { prefix, owner }| {
             let below = if shows_keys { format!(" below {prefix}") } else { String::new() };
-            let details = Details::new(format!("writes of {owner}{below} are refused"));
+            let details = Details::new(format!("writes from {owner}{below} are refused"));
             details.owner(Some(&owner)).prefix(shows_keys.then_some(&prefix))
         };
         self.local.accounts.budgets.full_prefixes().into_iter().map(describe).collect()

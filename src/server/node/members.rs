@@ -230,7 +230,7 @@ impl Membership {
                 Admission::Remove(change) => {
                     let id = change.member_id();
                     self.check_replacement(&members, id, limit).await?;
-                    tracing::warn!(id = ids::hex(id), "a member has lost its data; replacing it by a new one");
+                    tracing::warn!(id = ids::hex(id), "a member has lost its data; replacing it with a new one");
                     members = self.local.change_members(caller, change).await?;
                 }
                 Admission::OnlyAsStandby => return Err(Invalid::MemberWasReplaced.into()),

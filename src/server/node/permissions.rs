@@ -43,7 +43,7 @@ impl LocalMember {
             Ok(user) => Ok(Some(user)),
             Err(_) if tokens.may_be_newer(token, view.applied_index) => Ok(None),
             Err(e) => {
-                tracing::debug!("rejected the token of a client: {e}");
+                tracing::debug!("rejected a client's token: {e}");
                 Err(e)
             }
         }

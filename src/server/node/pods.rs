@@ -53,8 +53,9 @@ impl Membership {
             let has_quorum = 2 * running_voters > voters().count();
             if !has_quorum {
                 let size = voters().filter_map(number).max().map_or(0, |last| pod.size_with(last));
-                return Ok((!dead.is_learner)
-                    .then(|| format!("{} still votes, and all voters fit into the size {size}", dead.name)));
+                return Ok((!dead.is_learner).then(|| {
+                    format!("{} is still a voter, and all voters fit within the StatefulSet size of {size}", dead.name)
+                }));
             }
             // Without a quorum, the removal would wait in a log, and could take effect after the size has changed.
             local.linearizable_view(&self.short_call()).await?;

@@ -107,8 +107,10 @@ impl V2Keys {
                 Some(false) => "does not support them",
                 None => "does not answer",
             };
-            let text =
-                format!("v2 keys need a cluster in which every member is actd, but member {} {reason}", hex(member.id));
+            let text = format!(
+                "v2 keys need a cluster in which every member runs actd, but member {} {reason}",
+                hex(member.id)
+            );
             return Err(request::Error::from(v2::Error::new(ErrorCode::Raft, text)).into());
         }
         Ok(members.iter().map(|member| member.id).collect())

@@ -121,7 +121,7 @@ async fn connect(members: &[Member], next_member: &AtomicUsize, own_address: IpA
 /// not loopback.
 async fn connect_from(own_address: IpAddr, member: &str) -> io::Result<TcpStream> {
     let is_remote_client = !own_address.is_loopback();
-    let text = "a client of another machine cannot use this loopback address; use another address of the member";
+    let text = "a client on another machine cannot use this loopback address; use another address of the member";
     let mut result = Err(io::Error::new(ErrorKind::Unsupported, text));
     for address in names::resolve(member).await? {
         result = if !address.ip().is_loopback() || !is_remote_client {

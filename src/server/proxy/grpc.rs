@@ -71,12 +71,12 @@ struct Flags {
     /// largest request to the cluster in bytes
     #[arg(default_value = "1572864")]
     max_send_bytes: i64,
-    /// largest response of the cluster in bytes
+    /// largest response from the cluster in bytes
     #[arg(default_value = "2147483647")]
     max_recv_bytes: i64,
     /// time between pings to the cluster (0: none)
     dial_keepalive_time: GoDuration,
-    /// time limit for the cluster's responses to pings
+    /// timeout for the cluster's responses to pings
     #[arg(default_value = "20s")]
     dial_keepalive_timeout: GoDuration,
     /// no effect: idle connections are checked as well
@@ -87,7 +87,7 @@ struct Flags {
     /// time between pings to clients (0: none)
     #[arg(default_value = "2h0m0s")]
     grpc_keepalive_interval: GoDuration,
-    /// time limit for the clients' responses to pings
+    /// timeout for the clients' responses to pings
     #[arg(default_value = "20s")]
     grpc_keepalive_timeout: GoDuration,
     /// maximum number of calls in progress on one connection
@@ -99,7 +99,7 @@ struct Flags {
     key: String,
     /// file with the CA certificates that verify the cluster
     cacert: String,
-    /// accept any certificate of the cluster (only for tests)
+    /// accept any certificate from the cluster (only for tests)
     insecure_skip_tls_verify: bool,
     /// file with the certificate for clients
     cert_file: String,
@@ -107,7 +107,7 @@ struct Flags {
     key_file: String,
     /// file with the CA certificates that verify clients
     trusted_ca_file: String,
-    /// file with revoked certificates of clients
+    /// certificate revocation list for client certificates
     client_crl_file: String,
     /// use a self-signed certificate for clients
     auto_tls: bool,
@@ -116,12 +116,12 @@ struct Flags {
     self_signed_cert_validity: u64,
     /// cipher suites for clients with TLS 1.2
     listen_cipher_suites: Vec<String>,
-    /// oldest TLS version for clients
+    /// minimum TLS version for clients
     #[arg(default_value = "TLS1.2")]
     tls_min_version: String,
-    /// newest TLS version for clients
+    /// maximum TLS version for clients
     tls_max_version: String,
-    /// no effect: responses from the cache may be outdated
+    /// no effect: responses from the cache may be stale
     experimental_serializable_ordering: bool,
     /// not supported
     experimental_leasing_prefix: String,
@@ -457,7 +457,7 @@ async fn sync_endpoints(client: Client, interval: Duration) {
         tokio::time::sleep(interval).await;
         match client.with_timeout(Some(interval.max(HEALTH_TIMEOUT))).sync_endpoints().await {
             Ok(endpoints) if endpoints != known_endpoints => {
-                tracing::info!(?endpoints, "the members of the cluster have changed");
+                tracing::info!(?endpoints, "cluster membership has changed");
                 known_endpoints = endpoints;
             }
             Ok(_) => {}

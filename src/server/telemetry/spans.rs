@@ -259,7 +259,7 @@ impl SpanExporter for LoggedExporter {
         let was_failing = self.is_failing.swap(result.is_err(), Relaxed);
         match &result {
             Err(e) if !was_failing => {
-                tracing::warn!("cannot send spans to the collector: {e}; dropping them until it answers")
+                tracing::warn!("cannot send spans to the collector: {e}; dropping them until it responds")
             }
             Ok(()) if was_failing => tracing::info!("the collector accepts spans again"),
             _ => {}

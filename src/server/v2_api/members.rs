@@ -148,7 +148,7 @@ fn failed_change_response(e: &node::Error, id: u64) -> ErrorResponse {
         }
         Request(Member(Refusal::NotFound)) => no_member(&hex(id)),
         e => {
-            tracing::warn!("cannot change the members as a client of the v2 API requested: {e}");
+            tracing::warn!("cannot change the members as requested by a v2 API client: {e}");
             error(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error")
         }
     })

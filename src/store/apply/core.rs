@@ -777,7 +777,7 @@ pub fn read_meta_number(storage: &dyn Storage, key: &[u8]) -> Result<u64, crate:
     let Some(row) = storage.get(Bucket::Meta, key)? else { return Ok(0) };
     let Ok(bytes) = <[u8; 8]>::try_from(&row[..]) else {
         let name = String::from_utf8_lossy(key);
-        let reason = format!("row {name} of the bucket meta has {} bytes instead of 8", row.len());
+        let reason = format!("row {name} of the meta bucket has {} bytes instead of 8", row.len());
         return Err(crate::storage::Error::Fatal(reason));
     };
     Ok(u64::from_be_bytes(bytes))

@@ -98,7 +98,7 @@ impl Signer {
         };
         let signer = Self::KeyPair { private, public };
         if signer.sign(b"test").is_some_and(|signature| !signer.verify(b"test", &signature)) {
-            return Err("pub-key and priv-key do not belong together".to_owned());
+            return Err("pub-key and priv-key do not match".to_owned());
         }
         Ok(signer)
     }
@@ -226,7 +226,7 @@ mod tests {
         let file = encode_pem(other.public_key().as_ref());
         assert!(Signer::new("ES256", Some(&file), None).is_ok());
         let error = Signer::new("ES256", Some(&file), Some(keys!("p256").0)).err().unwrap_or_default();
-        assert!(error.contains("do not belong together"), "{error}");
+        assert!(error.contains("do not match"), "{error}");
     }
 
     #[test]

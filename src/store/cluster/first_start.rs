@@ -95,7 +95,7 @@ pub enum Step {
 /// Why a member can neither create nor join a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Wait {
-    #[error("it checks that no earlier cluster exists")]
+    #[error("it is checking that no earlier cluster exists")]
     Checking,
     #[error("no member of a running cluster responds; start one, or check --initial-cluster")]
     NoCluster,
@@ -105,23 +105,23 @@ pub enum Wait {
     )]
     InitialMembers(String),
     #[error(
-        "no consent to a new cluster from {0}; the log there says why. All initial members need the same release, \
-         --initial-cluster, --initial-cluster-token and --initial-snapshot"
+        "{0} did not agree to create a new cluster; the log there explains why. All initial members need the same \
+         release, --initial-cluster, --initial-cluster-token and --initial-snapshot"
     )]
     Consent(String),
     #[error(
-        "a member with data has run at {0}, and does not answer now; start it. To give up its data and create a new \
+        "a member with data has run at {0}, and does not answer now; start it. To discard its data and create a new \
          cluster, stop this member and empty its data directory"
     )]
     KnownMembers(String),
     #[error(
-        "a cluster with another id has or had a member at this address, and runs at {0}. To join it, name this URL in \
-         --initial-cluster. To create a separate cluster, start with --initial-cluster-state=new"
+        "a cluster with a different ID has or had a member at this address, and runs at {0}. To join it, list this URL \
+         in --initial-cluster. To create a separate cluster, start with --initial-cluster-state=new"
     )]
     OtherCluster(String),
     #[error(
-        "--backup-url has a backup of an earlier cluster; restore it with `actdctl restore`. To begin without its data, start \
-         all members with --backup-abandoned={0} (in the Helm chart: abandonedBackup)"
+        "--backup-url has a backup of an earlier cluster; restore it with `actdctl restore`. To start without its \
+         data, start all members with --backup-abandoned={0} (in the Helm chart: abandonedBackup)"
     )]
     Backup(String),
     #[error(
@@ -131,7 +131,7 @@ pub enum Wait {
     )]
     NoQuorum(String),
     #[error(
-        "two different clusters run at {0} and at {1}; stop the members of the one that you give up, as \
+        "two different clusters run at {0} and at {1}; stop the members of the one that you do not want to keep, as \
          config/manual/disasters.md describes"
     )]
     TwoClusters(String, String),

@@ -147,7 +147,7 @@ impl<H: Host> LeaseExpirerActor<H> {
             tracing::warn!(
                 stalled_ms,
                 suppressed,
-                "this member could not answer renewals, so it extends all leases by this time"
+                "this member could not answer renewals, so it is extending all leases by the length of the outage"
             );
         }
         self.expirer.on_stalled(stalled_ms, now);

@@ -85,7 +85,9 @@ impl<S: Storage> Storage for CurrentStore<S> {
 
     fn reject_index(&self, difference: &str) -> Error {
         let error = self.load().reject_index(difference);
-        tracing::error!("{error}; the saved index was deleted, and the process exits; the next start builds a new one");
+        tracing::error!(
+            "{error}; the saved index was deleted and the process is exiting; the next start builds a new one"
+        );
         actd_kit::actor::shell::exit()
     }
 }

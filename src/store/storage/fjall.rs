@@ -167,9 +167,7 @@ impl FjallStorage {
     /// Ends the process if a write has failed that must not be retried.
     pub(crate) fn exit_after_final_error(&self) {
         let Some(error) = self.files.final_error.load_full() else { return };
-        tracing::error!(
-            "{error}; the process exits, because a retry could destroy the store; check the disk, and restart"
-        );
+        tracing::error!("{error}; exiting, because a retry could destroy the store; check the disk, and restart");
         shell::exit()
     }
 
@@ -395,13 +393,13 @@ fn open_engine(rows_dir: &Path, options: &Options) -> Result<(Database, [Keyspac
     let dir = rows_dir.display();
     match catch_unwind(AssertUnwindSafe(open)) {
         Ok(Ok(opened)) => Ok(opened),
-        Ok(Err(::fjall::Error::Locked)) => {
-            Err(Error::Refused(format!("{dir} is locked: another process uses this store; stop that process first")))
-        }
+        Ok(Err(::fjall::Error::Locked)) => Err(Error::Refused(format!(
+            "{dir} is locked: another process is using this store; stop that process first"
+        ))),
         // The engine's errors do not name the damaged file, and some damage makes it panic.
         failed => Err(match (check::find_damaged_table(rows_dir), failed) {
             (Some(table), _) => damaged_error(&table, "the table is damaged"),
-            (None, Ok(Err(e))) => Error::Refused(format!("cannot open {dir}: {e}. If the disk works: {REMEDY}")),
+            (None, Ok(Err(e))) => Error::Refused(format!("cannot open {dir}: {e}. If the disk is healthy: {REMEDY}")),
             (None, _) => damaged_error(rows_dir, "the files are damaged"),
         }),
     }
@@ -424,7 +422,7 @@ pub(super) fn check_format(dir: &Path) -> Result<String, Error> {
              that `actdctl limit` shows, so set them again"
         ),
         Ok(version) => format!("format {version} is not supported by this version of actd; use a newer version"),
-        Err(_) => "this is not the format file of a store of actd".into(),
+        Err(_) => "this is not the format file of an actd store".into(),
     };
     Err(Error::Refused(format!("{}: {reason}", path.display())))
 }

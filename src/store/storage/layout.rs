@@ -79,7 +79,7 @@ impl StoreDir {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
                 let text = format!(
-                    "{} is locked: another process uses this data directory; stop it or choose another --data-dir",
+                    "{} is locked: another process is using this data directory; stop it or choose another --data-dir",
                     path.display()
                 );
                 return Err(Error::Refused(text));

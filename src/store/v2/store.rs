@@ -121,7 +121,7 @@ impl Counts {
 impl Store {
     pub fn load(storage: &dyn Storage) -> Result<Self, storage::Error> {
         let mut store = Self::default();
-        let damaged = || storage::Error::Fatal("a row of the bucket v2 is damaged".to_owned());
+        let damaged = || storage::Error::Fatal("a row of the v2 bucket is damaged".to_owned());
         storage.try_scan(Bucket::V2, &[], &[], |key, value| {
             store.add_row(key, value).map(|()| true).ok_or_else(damaged)
         })?;

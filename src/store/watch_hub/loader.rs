@@ -312,8 +312,8 @@ fn report_out_of_memory(revision: i64, error: OutOfMemory) -> HistoryError {
         tracing::warn!(
             revision,
             suppressed,
-            "cannot send the events of a revision: {error}; its watchers end as compacted, so that their clients list the keys \
-             again; delete fewer keys at a time, watch without prev_kv, or raise the limit"
+            "cannot send the events of a revision: {error}; its watchers are canceled as compacted, so that their \
+             clients list the keys again; delete fewer keys at a time, watch without prev_kv, or raise the limit"
         );
     }
     HistoryError::OutOfMemory { revision }

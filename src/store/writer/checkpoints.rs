@@ -188,7 +188,7 @@ impl Checkpoints {
     pub(super) fn on_refused(&mut self, reason: &str) {
         if !std::mem::replace(&mut self.lacks_room, true) {
             tracing::warn!(
-                "cannot write a checkpoint: {reason}; the changes stay in memory and in the log until there is space"
+                "cannot write a checkpoint: {reason}; the changes stay in memory and in the WAL until there is space"
             );
         }
     }

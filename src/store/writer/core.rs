@@ -346,7 +346,7 @@ impl Actor for StoreWriterCore {
                 match result {
                     Ok(file_bytes) => self.index.on_saved(file_bytes),
                     Err(e) => {
-                        tracing::info!("cannot save the key index: {e}; the next start takes longer");
+                        tracing::info!("cannot save the key index: {e}; the next start will take longer");
                         self.index.on_failed();
                     }
                 }

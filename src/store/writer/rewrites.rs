@@ -102,7 +102,7 @@ impl Rewrites {
 
     pub(super) fn on_failed(&mut self, error: &Error, now: Instant) {
         if self.status.rewrite_failure.swap(Some(Arc::new(error.to_string()))).is_none() {
-            tracing::warn!("cannot free the disk space of deleted rows: {error}");
+            tracing::warn!("cannot reclaim the disk space of deleted rows: {error}");
         }
         self.is_defragmenting = false;
         self.stage = Stage::Paused(now + self.retry_delay);

@@ -67,7 +67,7 @@ fn a_sync_that_hangs() {
     let scene = Scene::start(1);
     scene.repeat_puts(LEADER, 4, 100);
     scene.members[LEADER].sync_time.set(Duration::from_secs(600));
-    scene.expect(&[(LEADER, "wal disk")], &["a write of the log has not ended"]);
+    scene.expect(&[(LEADER, "wal disk")], &["a WAL write has been stuck"]);
     scene.wait_until(r#"rate(actd_bottleneck_seconds_total{name="wal"}[5s]) > 0.95 < 1.05"#);
     scene.wait_until(r#"rate(actd_actor_busy_seconds_total{actor="wal"}[5s]) > 0.95 < 1.05"#);
     scene.wait_until(r#"rate(actd_thread_busy_seconds_total{thread="wal"}[5s]) > 0.95 < 1.05"#);

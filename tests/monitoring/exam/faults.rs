@@ -29,8 +29,8 @@ use super::{
 use crate::cluster::relay::Link;
 
 const GREEDY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
-pub(super) const BROKEN_LINK: &str = "do not reach each other";
-pub(super) const NO_ANSWER_AT_URL: &str = "nothing answers at its peer URL";
+pub(super) const BROKEN_LINK: &str = "cannot reach each other";
+pub(super) const NO_ANSWER_AT_URL: &str = "its peer URL does not respond";
 /// A finding with one of these texts blames something, and so does one with any of the [`VERDICTS`].
 pub(super) const BLAMES: [&str; 12] = [
     "a watcher of",
@@ -44,7 +44,7 @@ pub(super) const BLAMES: [&str; 12] = [
     "the same client URL",
     "old revisions",
     "crashes",
-    "may leak",
+    "may be leaking",
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -265,7 +265,7 @@ impl Draw {
             }
             Fault::Firewall => {
                 self.firewall.as_ref().unwrap().drop_packets(&format!("tcp dport {}", victim.peer_port));
-                (NO_ANSWER_AT_URL, format!("nobody reaches {name} at http://127.0.0.1:{}", victim.peer_port))
+                (NO_ANSWER_AT_URL, format!("no member can reach {name} at http://127.0.0.1:{}", victim.peer_port))
             }
             Fault::CutLink => {
                 self.network.split(&[position as u64], &[other_end as u64]);
@@ -302,12 +302,12 @@ impl Draw {
             }
             Fault::Crashes => {
                 (0..5).for_each(|_| victim.restart());
-                ("crashes", format!("{name} has ended 5 times"))
+                ("crashes", format!("{name} has exited 5 times"))
             }
             Fault::Leak => {
                 let leaked = ["leases", "watchers", "connections"][self.round % 3];
                 greedy.spawn(leak(leaked, client, victim.client_port));
-                ("may leak", format!("mostly of {GREEDY}"))
+                ("may be leaking", format!("mostly of {GREEDY}"))
             }
         };
         Some(Expected { fault, member: format!("n{position}"), blame, details })

@@ -70,7 +70,7 @@ fn a_standby_and_the_mistakes_of_clients_are_no_warning() {
     }
     let (_, text) = reading();
     println!("{readings} readings; the last one:\n{text}");
-    for note in ["denied access", "A budget refuses", "reached its budget"] {
+    for note in ["denied access", "A budget is rejecting", "reached its budget"] {
         assert!(text.contains(note), "{text}");
     }
     assert!(members[0].metric("actd_leases") >= Some(3.0));

@@ -180,7 +180,7 @@ fn errors_contain_the_path_of_the_unusable_file() {
     assert!(with_key("empty.key", "").contains("it holds no private key"));
     assert!(with_key("short.key", &pem("PRIVATE KEY", &[1, 2])).contains("it is none of these"));
     let other = KeyPair::generate().unwrap().serialize_pem();
-    assert!(with_key("other.key", &other).contains("it does not belong to the certificate"));
+    assert!(with_key("other.key", &other).contains("it does not match the certificate"));
     let text = failed(Settings { trusted_ca_file: files.write("empty.ca", ""), ..good.clone() });
     assert!(text.contains("empty.ca: it holds no certificate"), "{text}");
     let text = failed(Settings { crl_file: files.write("bad.crl", "no list"), ..good });

@@ -105,7 +105,7 @@ impl Limits {
         let count = table.records.len();
         table.set(&records);
         if table.records.len() > count && table.encode().len() > TABLE_BYTES_MAX {
-            return Err(format!("cannot store more than {count} limits; put further ones into --limits-file"));
+            return Err(format!("cannot store more than {count} limits; put the rest in --limits-file"));
         }
         Ok(records)
     }

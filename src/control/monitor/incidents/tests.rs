@@ -163,7 +163,7 @@ fn each_incident_is_told_once_whatever_the_clocks_say() {
         cluster.gone.clear();
         cluster.pass(10);
         assert_eq!(cluster.told(), ["11-21 store_full m1,m2,m3", "21-31 disk_hangs m1,m2,m3", "30-41 frozen m1,m2,m3"]);
-        assert_eq!(cluster.texts(true)[1], "m2: The disk does not respond: for 9 s");
+        assert_eq!(cluster.texts(true)[1], "m2: The disk is not responding: for 9 s");
         assert_eq!(cluster.story(35, true).incidents.len(), 1);
     }
 }
@@ -224,7 +224,7 @@ fn a_full_store_is_told_with_its_writer_if_one_member_knows_it() {
         cluster.problems.push((id, &kinds::STORE_FULL, details));
         cluster.pass(1);
     }
-    assert_eq!(cluster.texts(true), ["The store is full (alarm NOSPACE): 25 MiB, mostly written by alice"]);
+    assert_eq!(cluster.texts(true), ["The store is full (NOSPACE alarm): 25 MiB, mostly written by alice"]);
 }
 
 #[test]

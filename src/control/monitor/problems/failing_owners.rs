@@ -39,7 +39,7 @@ pub fn find(owners: &[Report]) -> impl Iterator<Item = Details> {
     });
     let at_limit = highest(owners, |owner| owner.connections_at_stream_limit as f64, OWNERS_MAX).map(|owner| {
         let text =
-            format!("a connection of {} is at its stream limit, so further calls wait in the client", owner.name);
+            format!("a connection from {} is at its stream limit, so further calls wait in the client", owner.name);
         Details::new(text).owner(Some(&owner.name)).subject(STREAM_LIMIT)
     });
     failing.chain(at_limit)
@@ -66,7 +66,9 @@ pub fn most_denied(owners: &[Report]) -> Option<String> {
 pub fn describe_origins(owners: &[Report]) -> Vec<String> {
     let mut texts = Vec::new();
     for Report { name, last_failure, .. } in mistaken(owners).chain(denied(owners)) {
-        texts.extend(last_failure.address.map(|address| format!("the last failed call of {name} came from {address}")));
+        texts.extend(
+            last_failure.address.map(|address| format!("the last failed call from {name} came from {address}")),
+        );
         texts.extend(
             last_failure.login_name.iter().map(|user| format!("the last failed login of {name} was as {user:?}")),
         );

@@ -125,7 +125,7 @@ impl Failures {
         self.freezes.retain(|ended| now.uptime - *ended <= FREEZE_PERIOD);
         let count = Some(self.freezes.len()).filter(|count| *count > 1)?;
         let name = now.name_of(now.own_id);
-        Some(format!("{name} stood still {count} times in the last minute (frozen, swapped out, or without CPU time)"))
+        Some(format!("{name} was paused {count} times in the last minute (frozen, swapped out, or starved of CPU)"))
     }
 
     fn describe_outcomes(&mut self, now: &Observation) -> Option<String> {

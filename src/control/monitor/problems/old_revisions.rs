@@ -45,14 +45,14 @@ impl OldRevisions {
         let leader = now.members.iter().find(|member| member.id == now.leader);
         let is_automatic = leader.and_then(MemberObservation::compacts_automatically);
         let prevention = match is_automatic {
-            Some(true) => "The automatic compaction keeps too much: shorten its retention, or raise the quota.",
+            Some(true) => "Auto-compaction keeps too much history: shorten its retention, or raise the quota.",
             Some(false) if !was_ever_compacted || age > CLIENT_INTERVAL_MAX => {
-                "No client compacts, so start all members with --auto-compaction-retention=1h."
+                "No client runs compactions, so start all members with --auto-compaction-retention=1h."
             }
             Some(false) if self.compacted_at.is_some() => {
-                "A client compacts: let it do so more often, or raise the quota."
+                "A client runs the compactions: make it compact more often, or raise the quota."
             }
-            _ => "Find out who should compact regularly, and whether it still does.",
+            _ => "Find out which client is supposed to compact regularly, and whether it still does.",
         };
         let disarm = if now.has_space_alarm { ", then `actdctl alarm disarm`" } else { "" };
         Some(Explanation {

@@ -32,7 +32,7 @@ impl Overload {
         let Self { owner, calls, shed } = self;
         let percent = (100.0 * shed / calls).clamp(1.0, 100.0);
         Details::new(format!(
-            "{owner} sends {calls:.0} calls a second to {member}, which rejects {percent:.0} % of them"
+            "{owner} sends {calls:.0} calls per second to {member}, which rejects {percent:.0} % of them"
         ))
         .owner(Some(owner))
     }

@@ -73,7 +73,7 @@ impl LeaderChanges {
         if self.leader != 0 && !now.is_leadership_transferred {
             let cause = match (self.cause, old) {
                 (_, None) => "was removed from the cluster",
-                ("", _) => "sent no heartbeats in time; `actdctl doctor --since=1h` tells more",
+                ("", _) => "did not send heartbeats in time; see `actdctl doctor --since=1h` for details",
                 (cause, _) => cause,
             };
             let (from, to) = (now.name_of(self.leader), now.name_of(now.leader));

@@ -167,7 +167,7 @@ fn the_store_and_its_quota() {
         size(now, 2048);
         (now.has_space_alarm, now.largest_prefix) = (true, Some("/jobs/".to_owned()));
     });
-    assert!(text.starts_with("The store is full (alarm NOSPACE): 2.0 GiB of 2.0 GiB, grows by"), "{text}");
+    assert!(text.starts_with("The store is full (NOSPACE alarm): 2.0 GiB of 2.0 GiB, grows by"), "{text}");
     assert!(text.ends_with("a minute, most of it below /jobs/"), "{text}");
     check(&["space_alarm_left"], |now| now.has_space_alarm = true);
     check(&["corrupt"], |now| now.has_corrupt_alarm = true);
@@ -247,7 +247,7 @@ fn changes_of_the_leader_and_their_cause() {
     assert!(run.observe(1, &leader(2, |_| ()))[0].text.contains("2 times, last from a to b"));
     let problems = run.observe(5, &leader(3, |_| ()));
     assert_eq!(ids(&problems), ["leader_unstable"]);
-    assert!(problems[0].text.contains("sent no heartbeats in time"), "{problems:?}");
+    assert!(problems[0].text.contains("did not send heartbeats in time"), "{problems:?}");
     assert_eq!(ids(&run.observe(3610, &leader(3, |_| ()))), [""; 0], "changes are forgotten after an hour");
 }
 
@@ -310,7 +310,7 @@ fn other_problems() {
     check(&["budget_reached"], |now| {
         now.found.add(&kinds::BUDGET_REACHED, "the owner bob has reached a limit".to_owned())
     });
-    check(&["prefix_full"], |now| now.found.add(&kinds::PREFIX_FULL, "writes of bob are refused".to_owned()));
+    check(&["prefix_full"], |now| now.found.add(&kinds::PREFIX_FULL, "writes from bob are refused".to_owned()));
     let file = |now: &mut Observation, days: u64| {
         now.certificates = vec![("server.crt".to_owned(), now.unix_time + Duration::from_secs(days * 24 * 3600))];
     };
@@ -504,7 +504,7 @@ fn a_shortage_of_memory_names_a_limit_and_does_not_flap() {
     };
     assert_eq!(problems_with(195, 195), "");
     let text = problems_with(210, 100);
-    assert!(text.contains("a may need 920 MiB of its") && text.contains("would lower the need to 700 MiB"), "{text}");
+    assert!(text.contains("a may need 920 MiB of its") && text.contains("would reduce this to 700 MiB"), "{text}");
     let text = problems_with(170, 160);
     assert!(text.contains("a limit of 1152 MiB would suffice; a compaction alone would not help"), "{text}");
     assert_eq!(problems_with(145, 145), "");

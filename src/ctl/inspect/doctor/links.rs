@@ -122,7 +122,7 @@ fn describe(center: &MemberStatus, group: &[Broken<'_>], running_members: usize)
     let only_incoming = group.iter().all(|link| link.to.id == center.id);
     let only_outgoing = group.iter().all(|link| link.from.id == center.id);
     if only_incoming && others.len() + 1 == running_members && !fault.cause.needs_running_peer() {
-        let details = format!("nobody reaches {name} at {} ({fault})", center.peer_urls.join(" and "));
+        let details = format!("no member can reach {name} at {} ({fault})", center.peer_urls.join(" and "));
         return Some(Problem::new(&URL_UNREACHABLE, since, &details));
     }
     let which = match others[..] {

@@ -39,10 +39,12 @@ use crate::{connect::Call, output::Format};
 
 pub(crate) static DOCTOR: Command = Command::new(
     "doctor",
-    "Finds problems of a cluster, and says what to do\n\nWorks without a login, and while the cluster does not work. \
-     While authentication is enabled, only root sees the prefixes behind problems. With --since, it also tells \
-     what has happened, as far as the members remember.\n\n\
-     Exit codes: 0 all voters serve and there are at most notes, 1 warnings, 2 clients are affected now.",
+    "Diagnoses problems in a cluster and suggests what to do\n\n\
+     It needs no credentials and works even when the cluster is down. While authentication is enabled, only root sees \
+     the prefixes behind problems. With --since, it also reports past incidents, as far back as the members' records \
+     go.\n\n\
+     Exit codes: 0 if all voters are serving and there are at most notes, 1 for warnings, 2 if clients are affected \
+     now.",
 )
 .remote(|| Task::with_flags(doctor));
 
@@ -51,7 +53,7 @@ struct DoctorFlags {
     /// also connect to the members that are not in --endpoints
     #[arg(default_value = "true")]
     cluster: bool,
-    /// also tell the incidents of this period, for example 10m, 1h or 7d
+    /// also list the incidents in this period, for example 10m, 1h or 7d
     since: String,
 }
 
@@ -83,7 +85,7 @@ async fn doctor(call: Call, flags: DoctorFlags) -> Result<(), Exit> {
         let answering = members.iter().filter(|member| member.answers).count();
         let past = match (&story, period) {
             (Ok(story), Some(_)) => format!("\n{}", incidents::tell(story)),
-            (Err(error), Some(_)) => format!("Cannot tell the incidents: {error}\n"),
+            (Err(error), Some(_)) => format!("Cannot list the incidents: {error}\n"),
             (story, None) => story.as_ref().map(incidents::reminder).unwrap_or_default(),
         };
         let summary = match members.len() {
@@ -188,7 +190,9 @@ fn add_silent_voters(members: &[MemberStatus], found: &mut Findings) {
     if silent.iter().all(|member| member.data_fault == Some(DataFault::Missing)) {
         for finding in found.of_kinds(&[&MEMBER_AWAY, &MEMBER_SILENT]) {
             finding.problem.advice =
-                "The missing members run, but have no data. Their /readyz says what they wait for.".to_owned();
+                "The missing members are running, but have no data. Their /readyz shows what they are waiting \
+                 for."
+                    .to_owned();
         }
     }
 }

@@ -72,7 +72,7 @@ critical Writes on c are slow: 4.1 s on average in apply
          The applier was blocked for 97 % of the time.
          Clients of c get errors, or wait for seconds.
          Check the disk of c.
-         Also: Load shedding rejects calls: web-app sends 9 calls
+         Also: Load shedding is rejecting calls: web-app sends 9 calls
          Also: Writes on b are slow: 4.1 s on average in apply
          Seen by c since 2026-12-23T12:03:07Z.
 ";
@@ -274,7 +274,7 @@ fn all_links_to_one_member_are_one_fault() {
         members
     };
     let text = only_finding(&with(LinkCause::TimedOut));
-    assert!(text.starts_with("warning") && text.contains("nobody reaches c at http://c:2380"), "{text}");
+    assert!(text.starts_with("warning") && text.contains("no member can reach c at http://c:2380"), "{text}");
     let mut members = with(LinkCause::Other);
     report(&mut members[2], &PEERS_REFUSED, "tls: revoked");
     assert!(only_finding(&members).contains("from a and b to c fail (c says: tls: revoked)"));

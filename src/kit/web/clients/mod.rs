@@ -202,7 +202,7 @@ impl Clients {
             }
         };
         if !self.0.lock_connections().is_empty() && tokio::time::timeout(timeout, wait).await.is_err() {
-            tracing::warn!("some writes of clients have not ended in time");
+            tracing::warn!("some client writes did not finish in time");
         }
     }
 
@@ -250,8 +250,8 @@ impl Clients {
                         tracing::warn!(
                             address = address.map(tracing::field::display),
                             suppressed,
-                            "refused a connection: the limit of connections is reached, and all are in use; to raise \
-                             it, raise the limit of open files (ulimit -n)"
+                            "refused a connection: the connection limit is reached and no connection is idle; raise \
+                             the open file limit (ulimit -n)"
                         );
                     }
                     return None;
@@ -335,9 +335,9 @@ fn close_idle(connections: &BTreeMap<u64, Arc<State>>, connections_max: usize, s
     closable.sort_by_key(|(order, _)| *order);
     let idle_count = closable.iter().filter(|(order, _)| !order.is_busy).count();
     closable.truncate((connections.len() / 100).min(idle_count).max(1));
-    closable.iter().for_each(|(_, state)| {
-        state.close("all connections are in use; closed those that were idle for the longest time")
-    });
+    closable
+        .iter()
+        .for_each(|(_, state)| state.close("all connections are in use; closed the ones that had been idle longest"));
     !closable.is_empty()
 }
 
@@ -346,7 +346,7 @@ fn close_oldest(connections: &BTreeMap<u64, Arc<State>>) {
     let mut counts = HashMap::<Source, usize>::new();
     connections.values().for_each(|state| *counts.entry(state.source).or_default() += 1);
     if let Some(oldest) = connections.values().min_by_key(|state| Reverse(counts[&state.source])) {
-        oldest.close("all connections of the metrics port are in use; closed the oldest one");
+        oldest.close("all connections to the metrics port are in use; closed the oldest one");
     }
 }
 

@@ -62,7 +62,7 @@ impl Raft {
         // a new commit index.
         if !append.entries.is_empty() && self.has_backlog() {
             sim::count_branch("a follower drops entries that it has no room for");
-            return Err("too many entries wait for the log's disk or for the applier; the leader sends them again");
+            return Err("too many entries are waiting for the WAL or the applier; the leader will resend them");
         }
         self.take_disk_space(&append)?;
         self.pass_to_node(append);
@@ -112,7 +112,7 @@ impl Raft {
         let Some(bytes_left) = &mut self.entry_bytes_left else { return Ok(()) };
         let bytes: usize = append.entries.iter().map(|entry| entry.data.len()).sum();
         if bytes > *bytes_left {
-            return Err("the disk is almost full; the leader sends the entries again");
+            return Err("the disk is almost full; the leader will resend the entries");
         }
         *bytes_left -= bytes;
         Ok(())

@@ -261,7 +261,9 @@ impl Raft {
 
         let has_hand_over_failed = self.ticks - first_attempt_tick >= self.election_ticks();
         if has_hand_over_failed && self.is_disk_stuck() && !membership::is_sole_voter(&self.node.raft) {
-            tracing::error!("stepping down as leader: writes to the write-ahead log do not complete; check its disk");
+            tracing::error!(
+                "stepping down as leader: writes to the write-ahead log are not completing; check its disk"
+            );
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -349,10 +351,7 @@ impl Raft {
         // still writing, which shows that its disk is faster.
         let required_index = self.commit_index().max(self.durable_index() + 1);
         if let Some(to) = self.transfer.best_successor(&self.node.raft, required_index) {
-            tracing::warn!(
-                to = format!("{to:x}"),
-                "handing over the leadership, because this member's disk stands still"
-            );
+            tracing::warn!(to = format!("{to:x}"), "transferring leadership, because this member's disk has stalled");
             self.slow_disk.handed_over_at = Some(now);
             self.node.transfer_leader(to);
         }

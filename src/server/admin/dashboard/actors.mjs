@@ -36,7 +36,7 @@ function trialButton(trial, members) {
   const label = `Try ${trial.name} ${trial.setting}=${trial.value} for 10 minutes`;
   // A value for one member must be sent to that member.
   const other = members.find(member => member.name === trial.member && !member.is_self), page = other && pageOf(other);
-  if (other) return page && el("a", { href: `${page}#/actors` }, `Change it on the page of ${other.name}`);
+  if (other) return page && el("a", { href: `${page}#/actors` }, `Change it on ${other.name}'s page`);
   return state.own.may_change && el("button", { class: "button main", id: "try", "aria-label": label, onclick: () => tryLimit(trial) }, label);
 }
 
@@ -87,7 +87,7 @@ function box(part) {
 }
 
 function showDiagram(member) {
-  $("diagram-title").textContent = `Actors and gates of ${nameOf(member)}: the p99 of waiting and of working`;
+  $("diagram-title").textContent = `Actors and gates of ${nameOf(member)}: p99 wait time and processing time`;
   if (!hasParts(member)) {
     const reason = !member.answers ? "does not answer" : "runs etcd, which does not report its parts";
     return setContent($("flow"), el("p", { class: "soft" }, `${nameOf(member)} ${reason}.`));
@@ -106,7 +106,7 @@ function showParts(member, members) {
   const folded = parts.length - shown.length;
   $("parts-card").hidden = !parts.length;
   setContent($("parts"), shown.map(part => row(part, member, members)), (showsAll || folded > 0) && el("p", { class: "note" },
-    el("button", { class: "button", id: "all-parts", "aria-label": "Show or fold the healthy parts", "aria-expanded": String(showsAll), onclick: toggle },
+    el("button", { class: "button", id: "all-parts", "aria-label": "Show or hide the healthy parts", "aria-expanded": String(showsAll), onclick: toggle },
       showsAll ? "Show fewer parts" : `Show ${plural(folded, "more part")}`)));
 }
 
@@ -137,5 +137,5 @@ function details(part, member, members) {
   const owners = mainOwners(part, member, members);
   return el("div", { class: "details" },
     el("p", { class: "soft" }, about && `This actor ${about}. `, busy != null && `Busy: ${percent(busy)}. `, part.kind && `Now: ${describeQueue(part)}.`),
-    part.limits.map(limit), owners.length > 0 && el("div", { class: "limit owners" }, el("span", { class: "soft" }, "The owners that load it"), owners.map(owner)));
+    part.limits.map(limit), owners.length > 0 && el("div", { class: "limit owners" }, el("span", { class: "soft" }, "Top owners by load"), owners.map(owner)));
 }

@@ -31,7 +31,7 @@ const authorization = () => token ? { Authorization: token } : {};
 /** Errors of etcd's gateway that do not say what to do. */
 const EXPLANATIONS = {
   "user name is empty": "Log in first.",
-  "CommonName of client sending a request against gateway": "Keys and logins do not work with the certificate of this browser, because it has a "
+  "CommonName of client sending a request against gateway": "You cannot browse keys or log in with this browser's certificate, because it has a "
     + "CommonName. As in etcd, the JSON gateway refuses such certificates while authentication is enabled. Use a certificate without a "
     + "CommonName, and then log in. The manual (certificates.md) shows how to create one.",
 };

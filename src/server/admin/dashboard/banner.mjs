@@ -43,7 +43,7 @@ export function showBanner() {
 export function showNoAnswer(error) {
   const text = `No answer from ${state.own?.member.name || "the server"}`;
   const others = (state.members ?? []).filter(member => !member.is_self && pageOf(member));
-  show("critical", [el("strong", {}, text), error.status && `: ${error.message}`], state.own && el("p", {}, "The values below are old. ",
+  show("critical", [el("strong", {}, text), error.status && `: ${error.message}`], state.own && el("p", {}, "The values below are stale. ",
     others.length > 0 && ["Try the page of ", others.map((member, index) =>
       [index > 0 && " or ", el("a", { href: pageOf(member) + location.hash }, member.name)]), "."]));
   announce("error", text);

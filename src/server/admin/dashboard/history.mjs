@@ -93,7 +93,7 @@ function drawIncidents(incidents) {
   };
   setTable($("incident-table"), [["Began", "number"], ["Kind"], ["What happened", "text"], ["Lasted", "soft right number"]], listed.map(row));
   const others = story.incidents.length - incidents.length, silent = story.members.filter(member => member.error);
-  setContent($("incident-note"), storyError || (!incidents.length && "Nothing happened in this time."), " ",
+  setContent($("incident-note"), storyError || (!incidents.length && "Nothing happened in this period."), " ",
     listed.length < incidents.length && el("button", { class: "button", onclick: () => { showsAll = true; draw(); } }, `Show all ${incidents.length}`), " ",
     others > 0 && [link("overview", { last: String(DAY) }, `${plural(others, "other incident")} in the last 24 hours`), ". "],
     story.members.some(member => member.dropped_until_ms / 1000 > shownSpan().from) && "Some old incidents were dropped to make room. ",

@@ -42,7 +42,7 @@ export async function openKey(key, revision) {
     // Do not replace a value that the user has begun to edit.
     if (isShown && $("detail").querySelector(".main:enabled")) {
       findAll($("detail"), ".error")[0].textContent = kv?.mod_revision === newest?.mod_revision ? ""
-        : "Somebody else has changed the key. Open it again to see its new value; yours cannot be saved.";
+        : "Someone else changed the key. Open it again to see its new value; yours cannot be saved.";
       return header.revision;
     }
     isShown = true;
@@ -90,10 +90,10 @@ function showValue(key, kv, note) {
     area.readOnly = value !== newest || !["text", "json"].includes(view.value) || encode(area.value) !== value;
     save.disabled = true;
     hint.textContent = value !== newest ? "An old value." : !area.readOnly ? ""
-      : view.value === "json" ? "Formatted. Choose text to edit." : "This value can only be read here.";
+      : view.value === "json" ? "Formatted. Choose text to edit." : "This value is read-only here.";
   };
   const showVersion = version => {
-    if (!save.disabled) { error.textContent = "Save your text first, or open the key again to drop it."; return; }
+    if (!save.disabled) { error.textContent = "Save your text first, or open the key again to discard it."; return; }
     value = version.value ?? "";
     const best = bestView(value);
     const views = Object.keys(VIEWS).filter(name => name !== "kubernetes" || isKubernetes(value));
@@ -109,7 +109,7 @@ function showValue(key, kv, note) {
       try { await put(key, kv, encode(area.value)); } catch (e) { save.disabled = false; throw e; }
     });
   const remove = el("button", { class: "button danger", onclick: () => ask("Delete the key?",
-    [shownName(name), "You can put back its value until a compaction removes it."], [], "Delete", async () => {
+    [shownName(name), "You can restore its value until a compaction removes it."], [], "Delete", async () => {
       await write(key, kv.mod_revision, { request_delete_range: { key } });
       if (!$("find").value) loadTree().then(markSelected);
     }) }, "Delete…");
@@ -130,8 +130,8 @@ export async function write(key, revision, operation) {
   const { succeeded } = await post("/v3/kv/txn",
     { compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: revision }], success: [operation] });
   if (!succeeded) {
-    throw new Error(revision === "0" ? "The key exists already."
-      : "Somebody else has changed the key. Open it again to see its new value.");
+    throw new Error(revision === "0" ? "The key already exists."
+      : "Someone else changed the key. Open it again to see its new value.");
   }
 }
 /** Writes a value. `newest` is the current version of the key, or `null` if it does not exist. */
@@ -165,9 +165,9 @@ async function listRevisions(key, latestVersion, table, newest, show) {
     el("td", { class: "number" }, last.revision), author(String(last.revision)), el("td", { class: "soft", colspan: 3 }, "deleted"))));
   for (let kv = latestVersion, count = 0; kv && count < REVISIONS_MAX; count++) {
     const version = kv, { value = "", mod_revision } = kv;
-    const putBack = () => ask(`Put back the value of revision ${mod_revision}?`,
-      [preview(value), newest ? "The current value stays in the list until a compaction removes it." : "This creates the key again."],
-      [], "Put back", async () => {
+    const putBack = () => ask(`Restore the value from revision ${mod_revision}?`,
+      [preview(value), newest ? "The current value stays in the list until a compaction removes it." : "This recreates the key."],
+      [], "Restore", async () => {
         await put(key, newest, value);
         if (!newest && !$("find").value) loadTree().then(markSelected);
       });
@@ -175,7 +175,7 @@ async function listRevisions(key, latestVersion, table, newest, show) {
       el("td", { class: "right soft number" }, bytes(raw(value).length)),
       el("td", { class: "right" }, el("span", { class: "row" },
         show && el("button", { class: "button", "aria-label": `Show revision ${mod_revision}`, onclick: () => show(version) }, "Show"),
-        version !== newest && el("button", { class: "button", "aria-label": `Put back revision ${mod_revision}`, onclick: putBack }, "Put back…")))));
+        version !== newest && el("button", { class: "button", "aria-label": `Restore revision ${mod_revision}`, onclick: putBack }, "Restore…")))));
     if (mod_revision === kv.create_revision) return;
     try { kv = (await range({ key, revision: String(BigInt(mod_revision) - 1n) })).kvs?.[0]; }
     catch (e) {

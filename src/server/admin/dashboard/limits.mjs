@@ -10,7 +10,7 @@ import { state } from "./state.mjs";
 const SETTINGS = {
   owner: { requests_per_second: "Requests per second", bytes_per_second: "Size per second", weight: "Weight" },
   prefix: { keys: "Keys", bytes: "Size", requests_per_second: "Requests per second", bytes_per_second: "Size per second",
-    show: "Named in metrics and without authentication" },
+    show: "Show its name in metrics and without a login" },
 };
 const BUDGET_TEXTS = {
   owner: "An owner is a user, the name in a certificate, or an address. Its rates apply on each member.",
@@ -53,7 +53,7 @@ function showChanged(note) {
         [el("b", {}, name), ` ${setting}`, el("small", { class: "soft" }, [kind, SETTINGS[kind]?.[setting]?.toLowerCase()].filter(Boolean).join(": "))],
         el("span", {}, el("b", {}, value), limit.used != null && el("small", { class: "soft" }, `${limit.used} used`)), limit.default,
         el("span", {}, scopeOf(limit), remaining != null && [" ", el("span", { class: "pill warning" }, `${duration(remaining)} left`)],
-          isOverridden && el("small", { class: "soft" }, "not in force on this member"), limit.error && el("small", { class: "error" }, limit.error)),
+          isOverridden && el("small", { class: "soft" }, "not in effect on this member"), limit.error && el("small", { class: "error" }, limit.error)),
         limit.time && el("span", {}, dayAndClock(Date.parse(limit.time) / 1000, serverTime() / 1000), limit.by && el("small", { class: "soft" }, `by ${limit.by}`)),
         limit.source !== "file" && el("span", { class: "row" },
           remaining != null && button("Keep…", title, set(`Keep ${value}?`, "Keep", value)),
@@ -78,7 +78,7 @@ export function limitButtons({ kind, name, setting, value, help }, member) {
 
 /** Asks whether to try a value that the server has suggested. */
 export function tryLimit({ kind, name, setting, value, member }) {
-  ask(`Try ${setting}=${value} for 10 minutes?`, [`For the ${kind} ${name}, on ${member ?? "all members"}.`, "Afterwards, the present value applies again."], [], "Try",
+  ask(`Try ${setting}=${value} for 10 minutes?`, [`For the ${kind} ${name}, on ${member ?? "all members"}.`, "After that, the current value applies again."], [], "Try",
     () => send({ kind, name, member, values: { [setting]: value }, for: TRIAL }));
 }
 

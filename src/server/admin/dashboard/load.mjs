@@ -40,7 +40,7 @@ export function showLoad() {
     limit("prefix", row.prefix)]));
 
   const missing = members.filter(member => !member.release).map(member => member.name || member.id).join(", ");
-  const partial = missing && `Without the clients of ${missing}.`;
+  const partial = missing && `Excludes the clients of ${missing}.`;
   $("owner-note").textContent = `${owners.length ? "" : "There are no requests at the moment. "}${partial}`;
   $("prefix-note").textContent = `${prefixes.length ? "" : "There are no prefixes to show. "}${own.needs_login
     ? `With authentication, ${isRoot ? "the other " : ""}members name only the prefixes whose budget has show=true. ` : ""}${partial}`;

@@ -58,7 +58,7 @@ function showAccess({ shows_keys, needs_login, may_change }) {
   $("logout").textContent = `Log out ${storage.user ?? ""}`;
 }
 function logIn() {
-  ask("Log in", "Changes and keys need a user.",
+  ask("Log in", "Log in to browse keys and make changes.",
     [{ name: "name", label: "User", value: storage.user || "root" }, { name: "password", label: "Password", value: "", type: "password" }], "Log in",
     async user => { setLogin((await post("/v3/auth/authenticate", user)).token, user.name); forgetSearch(); showAddress(); });
 }

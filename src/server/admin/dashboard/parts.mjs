@@ -48,7 +48,7 @@ export function shownMember(members, name) {
 
 /** @returns {{ severity: string, text: string, advice: string, trial?: any }} */
 export function sentence(own, members) {
-  if (!own.members.some(member => member.role === "leader")) return { severity: "warning", text: "Writes wait for a leader.", advice: "" };
+  if (!own.members.some(member => member.role === "leader")) return { severity: "warning", text: "Writes are waiting for a leader.", advice: "" };
   const [worst] = findings(members), unknown = members.filter(member => !hasParts(member)).map(nameOf).join(", ");
   if (worst) {
     // The page has a button for the trial.
@@ -58,7 +58,7 @@ export function sentence(own, members) {
   const advice = [describeLatencies(members), unknown && `Nothing is known about ${unknown}.`].filter(Boolean).join(" ");
   // Another problem has the banner.
   const severity = members.some(member => member.problems?.some(problem => problem.severity !== "note")) ? "unknown" : "";
-  if (members.some(hasBottleneck)) return { severity: "unknown", text: "Work waits for the marked parts.", advice };
+  if (members.some(hasBottleneck)) return { severity: "unknown", text: "Work is waiting for the marked parts.", advice };
   return { severity, text: "No bottleneck found.", advice };
 }
 

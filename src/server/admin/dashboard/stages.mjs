@@ -43,5 +43,5 @@ export function showSlowLog() {
     request.outcome, stageBar(request),
   ]));
   setContent($("slow-log-note"), log && !requests.length && "No request has taken more than 25 ms. ",
-    missing_members.map(({ name, reason }) => `Cannot ask ${name}: ${reason}. `));
+    missing_members.map(({ name, reason }) => `Cannot query ${name}: ${reason}. `));
 }

@@ -167,7 +167,7 @@ export async function search(below, text, from = below || "\0", before = 0) {
   setContent($("find-result"), `${found || "No"} ${found === 1 ? "key contains" : "keys contain"} “${text}”. `,
     more ? `Searched only ${number(searched)} of ${plural(total, "key")}, up to ${shownName(from.slice(0, -1))}. `
       : `Searched all ${plural(total, "key")}.`,
-    more && el("button", { class: "button", onclick: () => search(below, text, from, searched) }, "Search on"));
+    more && el("button", { class: "button", onclick: () => search(below, text, from, searched) }, "Continue searching"));
 }
 
 /** What the search fields contain, as byte strings. */

@@ -110,7 +110,7 @@ pub(crate) fn start(
         counted_at: Some(Instant::now()),
     };
     if ignores_stored {
-        tracing::warn!("this member uses none of the limits of `actdctl limit`, because of --ignore-stored-limits");
+        tracing::warn!("this member ignores the limits set with `actdctl limit`, because of --ignore-stored-limits");
     }
     for (setting, value) in limits.values() {
         tracing::info!(%setting, value = setting.format(value), "a limit differs from its default");
@@ -235,7 +235,7 @@ impl Environment<AccountsCore> for ServerEnvironment {
                 let dropped = self.local.metrics().control.audit_dropped.clone();
                 let Some(mut file) = self.audit_file.take() else {
                     dropped.increment(lines.records.len() as u64);
-                    return Message::AuditWritten(Err("an earlier write has not ended".to_owned()));
+                    return Message::AuditWritten(Err("an earlier write has not finished".to_owned()));
                 };
                 let write = move || {
                     let errors = lines.records.iter().filter_map(|line| file.write(&line.text, line.unix_time).err());
@@ -334,7 +334,7 @@ fn open_authors(path: &Path) -> Option<Files> {
     let warn = |e: &io::Error| {
         tracing::warn!(
             path = %path.display(),
-            "cannot open the file with the authors of changes, so `actdctl blame` will not know them: {e}"
+            "cannot open the file that records who made each change, so `actdctl blame` will not show authors: {e}"
         );
     };
     Files::open(path).inspect_err(warn).ok()

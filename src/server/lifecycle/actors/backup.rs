@@ -121,7 +121,9 @@ pub(crate) async fn finish(backup: BackupSender) {
     let (signal, finished) = flume::bounded(0);
     let _ = backup.sender.send_unlimited(Message::Finish(signal));
     if tokio::time::timeout(STOP_TIMEOUT, finished.recv_async()).await.is_err() {
-        tracing::warn!("cannot complete the backup within {STOP_TIMEOUT:?}; another member or the next start does it");
+        tracing::warn!(
+            "cannot complete the backup within {STOP_TIMEOUT:?}; another member or the next start will complete it"
+        );
     }
 }
 
@@ -188,7 +190,7 @@ impl Environment<Backup> for Effects {
                     if target.exists(&object).map_err(|e| e.to_string())? {
                         Ok(())
                     } else {
-                        Err(format!("it lacks the objects of the member {:x}", object.member_id))
+                        Err(format!("it is missing the objects from member {:x}", object.member_id))
                     }
                 };
                 Message::LookedUp(

@@ -110,7 +110,7 @@ async fn ask_members(node: &Arc<Node>, members: &[Member]) -> anyhow::Result<Lea
     for member in members {
         match request_hash(node, member, before.revision, false, HASH_TIMEOUT).await {
             Some(hashed) => others.push((member.id, hashed)),
-            None => tracing::info!(member = hex(member.id), "cannot compare the data of a member: it sent no hash"),
+            None => tracing::info!(member = hex(member.id), "cannot compare a member's data: it sent no hash"),
         }
     }
     // After this read, this member has applied all revisions that the others have reported.

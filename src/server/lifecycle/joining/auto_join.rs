@@ -130,7 +130,7 @@ pub(crate) fn record_pod(config: &Config) {
     if is_new_pod(config)
         && let Err(e) = json_file::write(&pod_path(config), &config.pod_uid)
     {
-        tracing::warn!("{e:#}; after a removal, a restart of this member joins again");
+        tracing::warn!("{e:#}; after a removal, restart this member to join again");
     }
 }
 
@@ -211,7 +211,8 @@ pub(crate) async fn join_or_create(
 }
 
 const WAS_REMOVED: &str = "it was removed from its cluster; to let it join again, run `actdctl member add --learner` with its peer URL, or stop it and empty its data directory";
-const NO_CLUSTER_AFTER_REMOVAL: &str = "it has left its cluster, and no member of that cluster responds with data; start them. To give up their data and create a new cluster, stop this member and empty its data directory";
+const NO_CLUSTER_AFTER_REMOVAL: &str = "it has left its cluster, and no member of that cluster responds with data; \
+     start them. To discard their data and create a new cluster, stop this member and empty its data directory";
 const NO_CLUSTER_OF_STANDBY: &str = "no member of the cluster in standby.json responds; to leave that cluster, stop this member and empty its data directory";
 
 /// Puts the answers of the initial and the known members into `survey`. Returns false if it is incomplete, because
@@ -275,7 +276,7 @@ async fn ask(client: &Client, urls: &[String]) -> Answer {
         Ok(cluster) => Answer::Running(cluster),
         Err(Error::NoData { consent, .. }) => Answer::NoData(consent),
         Err(e) => {
-            tracing::debug!("cannot ask another member: {e}");
+            tracing::debug!("cannot query another member: {e}");
             Answer::None
         }
     }
@@ -343,7 +344,7 @@ async fn join_running(
         let added = add_as_root(client, root, &cluster.members, own.first().copied()).await;
         return Ok(Attempt::Failed(added.map_or_else(
             |e| format!("cannot join as root: {e:#}"),
-            |()| "it waits until a quorum lists it".to_owned(),
+            |()| "it is waiting for a quorum to list it as a member".to_owned(),
         )));
     }
     let joined = match joined {
@@ -367,7 +368,7 @@ async fn join_running(
                  member that has never run needs --initial-cluster-state=new instead. If the cluster was \
                  restored, restore this member from the same snapshot"
             };
-            let reason = format!("{url} runs etcd, which does not add members by itself; {remedy}");
+            let reason = format!("{url} runs etcd, which does not add members automatically; {remedy}");
             if !was_replaced {
                 bail!(reason);
             }

@@ -47,7 +47,10 @@ pub(crate) fn save_stop(config: &Config, other: RunningCluster) -> bool {
     is_recorded(config)
         && json_file::write(&Path::new(&config.data_dir).join(STOPPED_FILE), &file)
             .inspect(|()| {
-                tracing::error!(at = other.url, "stopping: this member belongs to another cluster, which still runs")
+                tracing::error!(
+                    at = other.url,
+                    "stopping: this member belongs to another cluster, which is still running"
+                )
             })
             .inspect_err(|e| tracing::error!("this member belongs to another cluster, but cannot stop: {e:#}"))
             .is_ok()
@@ -62,9 +65,9 @@ pub(crate) async fn wait_for_decision(config: &Config, waiting: &Waiting) -> any
     }
     while let Some(other) = json_file::read::<StandbyFile>(&Path::new(dir).join(STOPPED_FILE))? {
         let reason = format!(
-            "it has created an empty cluster, but is a member of the cluster at {}, which has a quorum. To join that one again, \
-             run `actdctl member rejoin --data-dir={dir}`. To serve its own data for good, run `actdctl member stay-alone \
-             --data-dir={dir}`",
+            "it created an empty cluster, but is a member of the cluster at {}, which has a quorum. To rejoin that \
+             cluster, run `actdctl member rejoin --data-dir={dir}`. To keep serving its own data, run `actdctl member \
+             stay-alone --data-dir={dir}`",
             other.peer_urls.join(", ")
         );
         log_limiter.admit().inspect(|_| tracing::error!("not serving clients: {reason}"));

@@ -65,7 +65,7 @@ pub(crate) async fn join(
             Err(Failure::Temporary(reason)) => {
                 joining.failures += 1;
                 let wait = Duration::from_secs(1 << joining.failures.min(DOUBLINGS_MAX));
-                tracing::warn!(reason, retry_in = ?wait, "cannot join through the discovery service yet; trying again");
+                tracing::warn!(reason, retry_in = ?wait, "cannot join through the discovery service yet; retrying");
                 sleep(wait).await;
             }
         }
@@ -120,13 +120,13 @@ impl DiscoveryJoin<'_> {
         if !self.registered {
             self.client.put(&self.keys.own_key, self.registration).await?;
             self.registered = true;
-            tracing::info!(key = self.keys.own_key, value = self.registration, "registered at the discovery service");
+            tracing::info!(key = self.keys.own_key, value = self.registration, "registered with the discovery service");
             // Another member may have registered first and completed the cluster.
             (registrations, revision) = self.fetch_registrations().await?;
         }
         self.wait_until_complete(&mut registrations, revision).await?;
         let cluster = registrations.initial_cluster()?;
-        tracing::info!(initial_cluster = %cluster, "all members are registered at the discovery service");
+        tracing::info!(initial_cluster = %cluster, "all members are registered with the discovery service");
         Ok(cluster)
     }
 
@@ -164,7 +164,7 @@ impl DiscoveryJoin<'_> {
         tracing::info!(
             found = registrations.count(),
             needed = registrations.cluster_size(),
-            "waiting for members to register at the discovery service"
+            "waiting for members to register with the discovery service"
         );
         let members = WatchCreateRequest::prefix(&self.keys.members_prefix).from_revision(revision + 1);
         let mut changes = self.client.watch(members).await?;
@@ -184,7 +184,7 @@ fn add_registration(registrations: &mut Registrations, kv: &KeyValue) {
     match registrations.add(&kv.key, &kv.value, kv.create_revision) {
         Ok(()) => {
             let value = String::from_utf8_lossy(&kv.value);
-            tracing::info!(%key, %value, "found a member at the discovery service");
+            tracing::info!(%key, %value, "found a member through the discovery service");
         }
         Err(reason) => tracing::warn!(%key, "{reason}"),
     }

@@ -51,7 +51,7 @@ impl EarlierBackup {
             Err(_) => {}
         }
         if self.series.is_none() && self.began.elapsed() >= READ_TIMEOUT {
-            tracing::warn!("cannot check whether --backup-url has a backup: {}; going on", self.error);
+            tracing::warn!("cannot check whether --backup-url has a backup: {}; continuing", self.error);
             self.series = Some(Vec::new());
         }
         let Some(series) = &self.series else { return Backup::NotReadYet };

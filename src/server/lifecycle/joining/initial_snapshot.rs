@@ -25,8 +25,8 @@ pub(crate) fn find(config: &Config) -> anyhow::Result<Option<&str>> {
     let mut files = fs::read_dir(path).with_context(|| format!("cannot read {path} (--initial-snapshot)"))?;
     if files.any(|file| file.is_ok_and(|file| file.path().is_file())) {
         bail!(
-            "no cluster responds, and there are snapshots in {path}; name one of them in --initial-snapshot (in Bitnami's chart: \
-             startFromSnapshot) and restart all members; or move them away to begin without data"
+            "no cluster responds, and there are snapshots in {path}; specify one of them in --initial-snapshot (in \
+             Bitnami's chart: startFromSnapshot) and restart all members; or move them away to start without data"
         );
     }
     Ok(None)

@@ -72,14 +72,14 @@ impl InitialLog {
 
 pub(crate) async fn bootstrap_member(config: &Config, starting: &Starting) -> anyhow::Result<InitialLog> {
     let client = &starting.client;
-    starting.waiting.set("it asks the other members");
+    starting.waiting.set("it is querying the other members");
     if standby::is_standby(config) {
         let initial = initial_cluster(config)?;
         return auto_join::join_or_create(config, starting, &initial).await;
     }
     let cluster_exists = config.initial_cluster_state == "existing";
     if !config.discovery.endpoints.is_empty() {
-        starting.waiting.set("it waits until the discovery service lists all initial members");
+        starting.waiting.set("it is waiting for the discovery service to list all initial members");
         let (initial, own_id) = discover_members(config, cluster_exists).await?;
         // The discovery token is also the cluster token.
         let token = config.discovery.token.clone();
@@ -132,7 +132,7 @@ async fn discover_members(config: &Config, cluster_exists: bool) -> anyhow::Resu
     }
     let settings = &config.discovery;
     let own_id =
-        registration.new_cluster(&settings.token).member_id(&config.name).context("cannot compute the member id")?;
+        registration.new_cluster(&settings.token).member_id(&config.name).context("cannot compute the member ID")?;
     let keys = DiscoveryKeys::new(&settings.token, own_id);
     let initial = discovery::join(settings, keys, &registration.to_string())
         .await
@@ -186,8 +186,8 @@ pub(crate) async fn wait_for_earlier_members(Starting { client, waiting, .. }: &
         let mut earlier = views.filter(|view| view.cluster_id == ids.cluster && view.has_served(ids.member));
         let Some(RunningCluster { url, .. }) = earlier.next() else { return };
         let reason = format!(
-            "the member at {url} still runs with the data from before the restore; stop it, and restore it, too. To replace only \
-             this member, empty its data directory and add it as a new one"
+            "the member at {url} is still running with the data from before the restore; stop it, and restore it, too. \
+             To replace only this member, empty its data directory and add it as a new one"
         );
         log_limiter.admit().inspect(|_| tracing::warn!("cannot start with the restored data yet: {reason}"));
         waiting.set(&reason);
@@ -219,8 +219,8 @@ async fn join(config: &Config, client: &Client, initial: &InitialCluster) -> any
     // start again: it may lack acknowledged writes, and could help to elect a leader that lacks them, too.
     if running.has_served(own_id) {
         bail!(
-            "member {} has been started before, but its log is empty: its data was lost. Its vote could help to \
-             elect a leader that lacks acknowledged writes. Remove the member from the cluster and add it as a new one",
+            "member {} has been started before, but its WAL is empty: its data was lost. Its vote could help to elect \
+             a leader that lacks acknowledged writes. Remove the member from the cluster and add it as a new one",
             ids::hex(own_id)
         );
     }
@@ -295,7 +295,7 @@ async fn resolve(text: &str) -> Option<(String, String)> {
                 return Some((text.to_owned(), url.with_host(&address).to_string()));
             }
             Err(e) => {
-                tracing::warn!(host = url.host(), "cannot resolve a peer URL: {e}; trying again");
+                tracing::warn!(host = url.host(), "cannot resolve a peer URL: {e}; retrying");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

@@ -51,7 +51,7 @@ impl Root {
             return Ok(None);
         }
         let text =
-            std::fs::read_to_string(path).with_context(|| format!("cannot read the password of root in {path}"))?;
+            std::fs::read_to_string(path).with_context(|| format!("cannot read the root password from {path}"))?;
         let password = text.trim_end_matches(['\r', '\n']).to_owned();
         ensure!(!password.is_empty(), "the file {path} (--auth-root-password-file) contains no password");
         Ok(Some(Self { password, tls: tls.clone(), config: config.clone() }))
@@ -68,7 +68,7 @@ impl Root {
         self.call(members, async |client| {
             if let Some(id) = lost_id {
                 client.member_remove(MemberRemoveRequest { id }).await?;
-                tracing::warn!("this member has lost its data; removed its old id {id:x}");
+                tracing::warn!("this member has lost its data; removed its old ID {id:x}");
             }
             client.member_add(MemberAddRequest { peer_urls, is_learner: true }).await
         })
@@ -103,7 +103,7 @@ impl Root {
         let urls: Vec<_> = urls.filter(|url| Url::parse(url).is_ok_and(|url| self.may_get_password(&url))).collect();
         ensure!(
             !urls.is_empty(),
-            "no client URL of the others has a host of --initial-cluster; use `actdctl member add`"
+            "none of the other members' client URLs has a host listed in --initial-cluster; use `actdctl member add`"
         );
         let tls = self.tls.has_certificate().then(|| Connector::new(&self.tls)).transpose()?.map(Connector::for_grpc);
         let options = Options { tls, user: Some((ROOT.to_owned(), self.password.clone())), ..urls.into() };
@@ -128,7 +128,7 @@ pub(crate) async fn enable_authentication(node: &Node, root: Option<&Root>) {
             Ok(()) => tracing::info!("authentication is enabled"),
             Err(Error::Request(request::Error::Stopped)) => break,
             Err(e) => {
-                tracing::warn!("cannot enable authentication yet: {e}; trying again");
+                tracing::warn!("cannot enable authentication yet: {e}; retrying");
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }

@@ -82,7 +82,7 @@ pub(crate) async fn after_removal(
                 inquiry.on_answers(responses.into_iter().map(records_in).collect());
             }
             AfterRemoval::ReturnAsStandby { reason } => {
-                tracing::warn!("this member {reason}, and the cluster has replaced it; starting again as a standby");
+                tracing::warn!("this member {reason}, and the cluster has replaced it; restarting as a standby");
                 StandbyFile { cluster_id: ids.cluster, peer_urls, has_old_data: true }.write(config)?;
                 return Ok(End::Restart);
             }

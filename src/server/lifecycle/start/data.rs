@@ -92,8 +92,8 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
     if !log_exists && had_store {
         // A member without its log must not start (D-24).
         bail!(
-            "{} has a store, but there is no log in {}: the log was lost or replaced; put it back, or start with an empty \
-             data directory as a new member",
+            "{} has a store, but there is no WAL in {}: the WAL was lost or replaced; put it back, or start with an \
+             empty data directory as a new member",
             config.member_path().display(),
             config.wal_path().display()
         );
@@ -102,8 +102,8 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
         let initial = join::bootstrap_member(config, starting).await?;
         let is_creating = !initial.entries.is_empty();
         if is_creating && let Some(snapshot) = initial_snapshot::find(config)? {
-            tracing::info!(snapshot, "creating the cluster with the data of a snapshot");
-            starting.waiting.set("it restores --initial-snapshot");
+            tracing::info!(snapshot, "creating the cluster from a snapshot");
+            starting.waiting.set("it is restoring --initial-snapshot");
             initial_snapshot::restore(config, snapshot, initial, stores)
                 .with_context(|| format!("cannot restore {snapshot}"))?;
             return Box::pin(open(config, store_options, starting)).await;
@@ -123,7 +123,7 @@ pub(crate) async fn open(config: &Config, store_options: &Options, starting: &St
         tracing::info!("the data directory already has data; ignoring --initial-* and --discovery-*");
     }
     FirstStartFile::delete(config)?;
-    starting.waiting.set("it opens its data");
+    starting.waiting.set("it is opening its data");
 
     // IMPORTANT: after an error, these values are dropped before `stores`, so the store is closed while it is still
     // locked.
@@ -198,7 +198,7 @@ fn read(
     if last_compacted > 0 && !had_store {
         // A member without its store must not start (D-24).
         bail!(
-            "the log in {} begins after entry {}, so there was a store, but {} has none; restore the store or start \
+            "the WAL in {} begins after entry {}, so there was a store, but {} has none; restore the store or start \
              with an empty data directory as a new member",
             config.wal_path().display(),
             last_compacted,
@@ -309,8 +309,8 @@ fn write(
             None => {
                 recovery_file::delete_accepted(&config.member_path())?;
                 bail!(
-                    "cannot recover the cluster, because the end of the log removes this member; nothing was changed; start it once with \
-                 --force-new-cluster, which drops uncommitted entries"
+                    "cannot recover the cluster, because the end of the WAL removes this member; nothing was changed; \
+                 start it once with --force-new-cluster, which drops uncommitted entries"
                 )
             }
         };
@@ -369,13 +369,13 @@ pub(super) fn last_entry(log: &wal::Recovered) -> (u64, u64) {
 #[derive(Debug, thiserror::Error)]
 enum StoreMismatch {
     #[error(
-        "the store has applied entry {applied}, but the log ends at {last}: the log was lost or replaced; put it back, or \
-         start with an empty data directory as a new member"
+        "the store has applied entry {applied}, but the WAL ends at {last}: the WAL was lost or replaced; put it back, \
+         or start with an empty data directory as a new member"
     )]
     LogLost { applied: u64, last: u64 },
     #[error(
-        "the store has applied only entry {applied}, but the log begins after {begin}: the store is older than its log; put \
-         the newer store back, or start with an empty data directory as a new member"
+        "the store has applied only entry {applied}, but the WAL begins after {begin}: the store is older than its \
+         WAL; put the newer store back, or start with an empty data directory as a new member"
     )]
     StoreOlder { applied: u64, begin: u64 },
 }

@@ -42,7 +42,7 @@ impl Descriptors {
         let limit = getrlimit(Resource::Nofile);
         if limit.current != limit.maximum {
             let raised = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-            raised.context("cannot raise the limit of open files to the hard limit")?;
+            raised.context("cannot raise the open file limit to the hard limit")?;
         }
         Self::divide(limit.maximum.unwrap_or(u64::MAX), runtimes as u64)
     }

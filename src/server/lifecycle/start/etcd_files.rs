@@ -42,24 +42,24 @@ pub(crate) fn import(
     let shown_path = path.display();
     let Some(log) = log else {
         bail!(
-            "{shown_path} is the database of an etcd member, but its log is missing; put the log back, or make a new \
+            "{shown_path} is the database of an etcd member, but its WAL is missing; put the WAL back, or make a new \
              data directory from the database with actdctl snapshot restore --skip-hash-check"
         );
     };
     let file = File::open(&path).with_context(|| format!("cannot open {shown_path}"))?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        bail!("{shown_path} is used by another process; stop etcd first");
+        bail!("{shown_path} is in use by another process; stop etcd first");
     }
     let (last_index, _) = last_entry(ReadLog::new(log.clone())?.recovered());
     let (began, bytes) = (Instant::now(), file.metadata()?.len());
-    tracing::info!(database = %shown_path, bytes, "importing the data of etcd");
-    waiting.set("it imports the data of etcd");
+    tracing::info!(database = %shown_path, bytes, "importing etcd's data");
+    waiting.set("it is importing etcd's data");
     let source =
         DatabaseFile { file: file.try_clone()?, bytes, bytes_read: AtomicU64::new(0), last_report: Mutex::new(began) };
     let imported = match import::prepare_store(Box::new(source), stores, None) {
         Err(snapshot::Error::NoIndex) => {
             // The database belongs to an etcd 3.4 member that was stopped before it had applied its first request.
-            tracing::info!("the database has no data yet; applying the whole log instead");
+            tracing::info!("the database has no data yet; applying the whole WAL instead");
             return Ok(());
         }
         imported => imported.with_context(|| format!("cannot import {shown_path}"))?,
@@ -78,7 +78,7 @@ pub(crate) fn import(
     tracing::info!(
         index = imported.index,
         took = ?began.elapsed(),
-        "imported the data of etcd; its database is no longer used; keep it only if you may want to return to etcd"
+        "imported etcd's data; its database is no longer used; keep it only if you may want to return to etcd"
     );
     Ok(())
 }
@@ -101,7 +101,7 @@ impl Source for DatabaseFile {
         let mut last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);
         if last_report.elapsed() >= REPORT_INTERVAL {
             *last_report = Instant::now();
-            tracing::info!(percent = (100 * bytes_read / self.bytes.max(1)).min(99), "importing the data of etcd");
+            tracing::info!(percent = (100 * bytes_read / self.bytes.max(1)).min(99), "importing etcd's data");
         }
         Source::read_exact_at(&self.file, buffer, offset)
     }

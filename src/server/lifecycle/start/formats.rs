@@ -34,13 +34,13 @@ pub(crate) fn check(data_dir: &Path) -> anyhow::Result<()> {
     for (path, known, may_be_deleted) in stores.chain(small) {
         if let Some(version) = version_of(&path).filter(|version| *version > known) {
             let way_out = if may_be_deleted {
-                "delete this file, which only serves diagnosis"
+                "delete this file, which is used only for diagnostics"
             } else {
                 "save a snapshot with it, and restore this snapshot with the older release"
             };
             bail!(
-                "{} has format {version}, but this release of actd knows only format {known}; nothing was changed. Start \
-                 the newer release that wrote it. To go back, {way_out}",
+                "{} has format {version}, but this release of actd knows only format {known}; nothing was changed. \
+                 Start the newer release that wrote it. To roll back, {way_out}",
                 path.display()
             );
         }

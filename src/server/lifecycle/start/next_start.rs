@@ -28,7 +28,7 @@ pub(crate) fn find_obstacles(config: &Config, requested_certificate: Option<&str
     }
     // Open connections are not checked again, so the member notices nothing until it makes new ones.
     if let Some(file) = requested_certificate.filter(|file| lacks_client_usage(file)) {
-        add("certificate", format!("{file} lacks the usage clientAuth, so the other members refuse new connections"));
+        add("certificate", format!("{file} does not allow clientAuth, so the other members refuse new connections"));
     }
     // The errors may quote names of prefixes, or secrets, so they are not shown.
     if !is_pipe(&config.limits_file) && read_limits_file(config).is_err() {
@@ -57,7 +57,7 @@ fn find_data_obstacle(config: &Config) -> Option<String> {
     }
     match Wal::exists(&RealDisk, &config.wal_path()) {
         Ok(true) => None,
-        Ok(false) => Some(format!("the log in {} was deleted or moved", config.wal_path().display())),
+        Ok(false) => Some(format!("the WAL in {} was deleted or moved", config.wal_path().display())),
         Err(e) => Some(e.to_string()),
     }
 }

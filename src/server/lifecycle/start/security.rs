@@ -34,9 +34,9 @@ impl Security {
         let peers = settings(config, &config.peer_tls, "peer", &config.listen_peer_urls)?;
         if config.listen_peer_urls.iter().any(Url::is_secure) && accepts_clients_as_members(&clients, &peers) {
             tracing::warn!(
-                "clients and members share a certificate authority, so the certificate of a client may be enough to join \
-                 the cluster and read all data; set --peer-cert-allowed-cn or --peer-cert-allowed-hostname, or use \
-                 another authority in --peer-trusted-ca-file"
+                "clients and members share a certificate authority, so a client certificate may be enough to join the \
+                 cluster and read all data; set --peer-cert-allowed-cn or --peer-cert-allowed-hostname, or use a \
+                 different CA in --peer-trusted-ca-file"
             );
         }
         let acceptor = |settings: &tls::Settings, port| {

@@ -70,9 +70,9 @@ pub(crate) async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> 
             Ok(Err(Error::Request(request::Error::Stopped))) => {
                 return Err(anyhow!("stopped before the member could join its cluster"));
             }
-            Ok(Err(e)) => tracing::warn!(
-                "cannot register this member's name and client URLs in the cluster yet: {e}; trying again"
-            ),
+            Ok(Err(e)) => {
+                tracing::warn!("cannot register this member's name and client URLs in the cluster yet: {e}; retrying")
+            }
             Err(_) => match node.health().worst_cause().filter(|worst| worst.severity == Severity::Critical) {
                 Some(Problem { text, advice, .. }) => tracing::info!(advice, "not serving clients yet: {text}"),
                 None => tracing::info!("not serving clients yet: waiting for a leader, or for this member to catch up"),
@@ -83,7 +83,7 @@ pub(crate) async fn publish_name_and_urls(node: &Arc<Node>, config: &Config) -> 
         // A single member does not need the versions of others. It sets the cluster version before it serves clients,
         // so that every client sees this version.
         if let Err(e) = node.members.update_cluster_version(term).await {
-            tracing::warn!("cannot set the cluster version yet: {e}; trying again");
+            tracing::warn!("cannot set the cluster version yet: {e}; retrying");
         }
     }
     Ok(())

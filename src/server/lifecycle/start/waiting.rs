@@ -59,7 +59,7 @@ impl Waiting {
     /// Keeps at most `clients_max` connections for later. Beyond that, closes the oldest.
     pub(crate) fn start(ports: &mut [Port], security: &Security, clients_max: usize) -> io::Result<Self> {
         let (reason, (stop, stopped)) =
-            (Arc::new(ArcSwap::from_pointee("it opens its data".to_owned())), flume::bounded(0));
+            (Arc::new(ArcSwap::from_pointee("it is opening its data".to_owned())), flume::bounded(0));
         let port_share = clients_max / ports.len().max(1);
         let extra_connections = (port_share / 4).min(EXTRA_CONNECTIONS_MAX);
         let connections_max = CONNECTIONS_MIN + extra_connections;
@@ -75,7 +75,7 @@ impl Waiting {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
                     if let Err(e) = runtime.and_then(|runtime| runtime.block_on(early.serve(listener.into(), stopped)))
                     {
-                        tracing::warn!("cannot answer health checks during the start: {e}");
+                        tracing::warn!("cannot answer health checks during startup: {e}");
                     }
                 }
             })?;

@@ -84,7 +84,8 @@ async fn withdraw(local: Arc<LocalMember>, caller: Caller, name: Bytes, lease: i
             Ok(_) => return,
             Err(e @ (Error::Request(request::Error::Stopped) | Error::RequestTooLarge)) => {
                 let key = String::from_utf8_lossy(&key);
-                tracing::warn!(%key, "cannot delete the key of a canceled lock or election call: {e}; the key remains until its lease ends");
+                tracing::warn!(%key, "cannot delete the key of a canceled lock or election call: {e}; the key remains \
+                     until its lease expires");
                 return;
             }
             Err(_) => tokio::time::sleep(RETRY_PAUSE).await,

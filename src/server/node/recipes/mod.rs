@@ -82,7 +82,7 @@ pub enum Error {
         "the key of this call was deleted while it waited, for example by an earlier call with the same lease; call again"
     )]
     KeyDeleted,
-    #[error("this member stops; call again on another one")]
+    #[error("this member is stopping; retry on another member")]
     Stopping,
     #[error("lost watcher waiting for delete")]
     WatchEnded,

@@ -141,7 +141,7 @@ impl Tables {
         let is_disk_error = matches!(&error, lsm_tree::Error::Io(e) if e.raw_os_error().is_some());
         let path = table.path.display();
         let error = ::fjall::Error::from(error);
-        let mut text = format!("cannot read {path}: {error}. If the disk works: {REMEDY}");
+        let mut text = format!("cannot read {path}: {error}. If the disk is healthy: {REMEDY}");
         if is_disk_error {
             return Error::Fatal(text);
         }

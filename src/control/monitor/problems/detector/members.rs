@@ -115,7 +115,7 @@ fn find_away_members(now: &Observation, broken_links: &[Broken<'_>], spare_voter
         let text = if spare_voters == 0 {
             format!("{listed_names} cannot be reached; if another voter fails, all writes fail")
         } else {
-            format!("{listed_names} cannot be reached; {spare_voters} more may fail")
+            format!("{listed_names} cannot be reached; {spare_voters} more can fail safely")
         };
         found.add(&kinds::MEMBER_AWAY, Details::of_members(text, names));
     }
@@ -136,7 +136,7 @@ fn find_wrong_addresses(now: &Observation, broken_links: &[Broken<'_>], found: &
             // A member also gets no answer from itself if its certificate is wrong.
             AddressFault::NoAnswer if has_broken_link(member, broken_links) => {}
             AddressFault::NoAnswer => {
-                unreachable.push(Details::new(format!("nobody reaches {name} at {urls}")).member(name));
+                unreachable.push(Details::new(format!("no member can reach {name} at {urls}")).member(name));
             }
         }
     }

@@ -19,7 +19,7 @@ const CERTIFICATE_VALIDITY_MIN: Duration = Duration::from_secs(30 * 24 * 3600);
 pub(super) fn find_crashes(now: &Observation, found: &mut Found) {
     if now.crashes >= CRASHES_MIN && now.uptime < STABLE_TIME {
         let name = now.own_name();
-        let text = format!("{name} has ended {} times in a row without a clean stop", now.crashes);
+        let text = format!("{name} has exited {} times in a row without a clean shutdown", now.crashes);
         found.add(&kinds::MEMBER_CRASHES, Details::new(text).member(name));
     }
 }

@@ -75,7 +75,7 @@ impl RecentRefusals {
             self.most_denied = Some(owner.clone());
         }
         if let Some(owner) = &self.most_denied {
-            let text = format!("{}; most denied calls are of {owner}", details.text);
+            let text = format!("{}; most denied calls are from {owner}", details.text);
             *details = Details::new(text).owner(Some(owner));
         }
     }

@@ -55,10 +55,10 @@ impl Detector {
             if self.diagnosis.is_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
         if now.log_write_time > LOG_WRITE_TIME_MAX {
             let seconds = now.log_write_time.as_secs();
-            found.add(&kinds::DISK_HANGS, format!("a write of the log has not ended for {seconds} s"));
+            found.add(&kinds::DISK_HANGS, format!("a WAL write has been stuck for {seconds} s"));
         } else if now.store_sync_time > store_sync_time_max {
             let seconds = now.store_sync_time.as_secs();
-            found.add(&kinds::DISK_HANGS, format!("a sync of the store has not ended for {seconds} s"));
+            found.add(&kinds::DISK_HANGS, format!("a store fsync has been stuck for {seconds} s"));
         }
     }
 
@@ -105,7 +105,7 @@ impl Detector {
             return;
         }
         let compaction = if need_after_compaction.has_room(limit) {
-            format!("a compaction would lower the need to {}", format_bytes(need_after_compaction.bytes(limit)))
+            format!("a compaction would reduce this to {}", format_bytes(need_after_compaction.bytes(limit)))
         } else {
             "a compaction alone would not help enough".to_owned()
         };
@@ -180,11 +180,11 @@ fn describe_growth(now: &Observation, quota: u64, bytes_per_minute: u64) -> Stri
     let is_full_soon = (1..FORECAST_MINUTES_MAX).contains(&minutes);
     match &now.growing_prefix {
         Some(prefix) if is_full_soon => {
-            format!("grows by {growth} a minute (mostly below {prefix}) and is full in {minutes} minutes")
+            format!("grows by {growth} per minute (mostly below {prefix}) and will be full in {minutes} minutes")
         }
-        Some(prefix) => format!("grows by {growth} a minute (mostly below {prefix})"),
-        None if is_full_soon => format!("grows by {growth} a minute and is full in {minutes} minutes"),
-        None => format!("grows by {growth} a minute"),
+        Some(prefix) => format!("grows by {growth} per minute (mostly below {prefix})"),
+        None if is_full_soon => format!("grows by {growth} per minute and will be full in {minutes} minutes"),
+        None => format!("grows by {growth} per minute"),
     }
 }
 

@@ -68,7 +68,7 @@ impl Environment<MembershipCore> for Effects {
                 let member_dir = self.config.member_path();
                 if let Err(e) = Worker::default().run(move || identity_file::write(&member_dir, &identity)).await {
                     tracing::warn!(
-                        "{e:#}; after a restart, this member copies the identity of the cluster from the leader"
+                        "{e:#}; after a restart, this member will copy the cluster identity from the leader"
                     );
                 }
                 Message::IdentitySaved
