@@ -84,10 +84,10 @@ fn doctor_names_the_limit_that_writes_wait_for() {
     };
     // The log explains the wait at the gate.
     let output = wait_for_advice("reset it with `actdctl limit actor wal syncs_per_second=default`.");
-    assert!(output.contains("has changed from no limit to 10") && !output.contains("disk"), "{output}");
+    assert!(output.contains("was changed from no limit to 10") && !output.contains("disk"), "{output}");
     run_successfully(&server, "limit actor wal syncs_per_second=50");
     let output = wait_for_advice("Try: `actdctl limit gate proposals slots=4000 --for=10m`");
-    assert!(output.contains("has changed from 4000 to 4") && !output.contains("disk"), "{output}");
+    assert!(output.contains("was changed from 4000 to 4") && !output.contains("disk"), "{output}");
 }
 
 #[test]

@@ -160,6 +160,11 @@ fn a_cause_hides_its_victims_but_not_other_paths() {
     with_full_gates("rpc work", |now| saturate(now, "rpc-1"));
     with_full_gates("cpu quota", |now| starve(now, 0.9, 0.9));
     with_full_gates("cpu work", |now| starve(now, 0.0, 0.6));
+    with_full_gates("lists slots, wal syncs_per_second", |now| {
+        starve(now, 0.0, 0.6);
+        now.log_syncs.count += 10;
+        limit(now, "wal", "syncs_per_second").waited += 0.95;
+    });
     with_full_gates("lists slots", |now| now.leader = 0);
     with_full_gates("lists slots, peer-b member, raft queue_delay", |now| now.counters.peers[0].lag = Some(0.2));
     with_full_gates("lists slots, peer-b member, peer-c member", |now| {

@@ -218,9 +218,10 @@ impl Meter<'_> {
         let mut wait = Wait::new("cpu", by, writes.max(reads), Path::Writes);
         let unintended = others.iter().filter(|other| !other.series.intended);
         wait.share = unintended.map(|other| other.share).fold(wait.share, f64::max);
-        // No CPU time would end a pause.
-        let is_paused = others.iter().any(|other| other.series.by == "state");
-        wait.unless(!is_throttled && !lacks_cores || is_paused)
+        // No CPU time would end a pause, or a wait for the WAL's rate limit.
+        let is_held =
+            |other: &Wait| other.is_long() && ["state", "syncs_per_second"].contains(&other.series.by.as_str());
+        wait.unless(!is_throttled && !lacks_cores || others.iter().any(is_held))
     }
 
     fn wal(&self) -> Wait {
