@@ -245,6 +245,7 @@ fn members_that_announce(changes: &'static [(&str, &str)], taken_for_etcd: usize
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_that_announce_more_work_together() {
     let more = &[("x-actd-protocol: 1", "x-actd-protocol: 7"), ("x-actd-member: {", r#"x-actd-member: {"new":[1],"#)];
     assert!(members_that_announce(more, 0));

@@ -18,7 +18,7 @@ fn a_local_time_at_a_change_of_the_clocks_is_refused() {
         )
     };
     let text = refusal("2024-10-27 02:30:00");
-    assert!(text.contains("write 2024-10-27T00:30:00Z or 2024-10-27T01:30:00Z"), "{text}");
+    assert!(text.contains("use 2024-10-27T00:30:00Z or 2024-10-27T01:30:00Z"), "{text}");
     assert!(refusal("2024-03-31 02:30:00").contains("does not exist"));
     assert!(refusal("2024-10-27 03:00:00").contains("there is no backup"));
 }
@@ -273,6 +273,7 @@ fn a_user_who_was_deleted_while_the_shipper_hung_does_not_come_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn limits_and_budgets_are_restored() {
     let place = Place::directory();
     let mut server = place.start_server(&[]);

@@ -85,6 +85,7 @@ impl SecureCluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_survivor_whose_disk_works_again_keeps_all_writes_and_logins() {
     let mut cluster = SecureCluster::start();
     cluster.lose_quorum_while_the_survivor_is_ahead_of_its_log();

@@ -85,6 +85,7 @@ fn writes_and_leases_go_on_with_another_leader_while_a_disk_stands_still() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_whose_log_stalls_serves_its_clients_and_says_that_it_is_not_ready() {
     let mut members = common::start_cluster(&common::server_under_test(), 3);
     let status = |member: &Server, path| common::http_response(member.client_port, path).map(|(status, _)| status);

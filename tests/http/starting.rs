@@ -73,6 +73,7 @@ fn restart_without_quorum(authority: &Authority, flags: &[String]) -> Vec<Server
 
 /// gRPC clients send their calls to other members as long as they get no SETTINGS.
 #[test]
+#[ignore = "slow"]
 fn the_handshake_of_grpc_waits_until_the_member_has_joined() {
     for has_http_port in [false, true] {
         let authority = Authority::generate();

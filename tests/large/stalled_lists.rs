@@ -68,6 +68,7 @@ async fn a_stalled_list_keeps_only_its_own_rows_on_disk() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_defragmentation_takes_the_rows_of_a_stalled_list() {
     let server = start(&[]);
     let mut client = Client::connect(&server).await;

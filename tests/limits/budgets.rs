@@ -182,7 +182,7 @@ fn a_full_prefix_cannot_be_bypassed_and_raises_no_alarm() {
     assert!(existing == missing && !existing.is_empty(), "a stranger learns which keys exist");
     assert!(!run(&server, "--user=alice:pw put /full/2 v").status.success());
     let text =
-        eventually("alice", || Some(full("--user=alice:pw ")).filter(|text| text.contains("of alice are refused")));
+        eventually("alice", || Some(full("--user=alice:pw ")).filter(|text| text.contains("from alice are refused")));
     assert!(!text.contains("/full/"), "{text}");
     eventually("the prefix", || {
         full("--user=root:pw ").contains("writes from alice below /full/ are refused").then_some(())

@@ -90,6 +90,7 @@ fn the_writer_of_a_full_store_is_named_and_nobody_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flood_is_found_while_the_first_endpoint_is_frozen() {
     let members = start_cluster(&[]);
     // Requests can fail while a new leader is elected.

@@ -46,7 +46,7 @@ fn writes_share_few_syncs_and_the_tool_shows_their_wait() {
     run_successfully(&server, "limit actor wal syncs_per_second=10");
     let syncs = || server.metric("etcd_disk_wal_fsync_duration_seconds_count").unwrap();
     let (began, before) = (Instant::now(), syncs());
-    let load = Load::of_puts(&server);
+    let load = Load::of_puts_at_intervals(&server);
     load.wait_for_answers(200);
     assert!(syncs() - before <= 10.0 * began.elapsed().as_secs_f64() + 2.0);
     assert_eq!(server.metric(r#"actd_limit{limit="syncs_per_second",name="wal"}"#), Some(10.0));

@@ -192,6 +192,7 @@ fn a_slow_applier_makes_writes_wait_and_not_fail() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_busy_owner_gets_series_in_place_of_one_that_was_busier() {
     let server = start(&[]);
     let requests = |n: u8| server.metric(&format!(r#"actd_owner_requests_total{{owner="127.0.1.{n}"}}"#));

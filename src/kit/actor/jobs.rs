@@ -157,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn a_panic_in_a_job_is_an_error_for_its_caller() {
         let error = run_on_thread("test", || panic!("on purpose")).await.unwrap_err();
-        assert_eq!(error.to_string(), "the thread test has panicked");
+        assert_eq!(error.to_string(), "the thread test panicked");
     }
 
     #[tokio::test]

@@ -264,7 +264,7 @@ mod tests {
             ("actor snapshotter capacity 5", "actors have: raft queue_delay, raft gate_timeout, wal"),
             ("actor rpc test_batch 1", "there is no setting"),
             ("actor apply state paused", "there is no setting"),
-            ("owner alice speed 1", "there are requests_per_second,"),
+            ("owner alice speed 1", "valid settings are requests_per_second,"),
             ("owner alice bytes_per_second 0", "at least 1 B"),
             ("prefix  keys 1", "must not be empty"),
         ] {

@@ -168,7 +168,7 @@ fn the_store_and_its_quota() {
         (now.has_space_alarm, now.largest_prefix) = (true, Some("/jobs/".to_owned()));
     });
     assert!(text.starts_with("The store is full (NOSPACE alarm): 2.0 GiB of 2.0 GiB, grows by"), "{text}");
-    assert!(text.ends_with("a minute, most of it below /jobs/"), "{text}");
+    assert!(text.ends_with("per minute, most of it below /jobs/"), "{text}");
     check(&["space_alarm_left"], |now| now.has_space_alarm = true);
     check(&["corrupt"], |now| now.has_corrupt_alarm = true);
 
@@ -179,7 +179,7 @@ fn the_store_and_its_quota() {
         problems = run.observe(60, &now);
     }
     assert!(problems[0].text.contains("grows by 1"), "{}", problems[0].text);
-    assert!(problems[0].text.contains("is full in 2"), "{}", problems[0].text);
+    assert!(problems[0].text.contains("will be full in 2"), "{}", problems[0].text);
 }
 
 #[test]
