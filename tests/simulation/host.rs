@@ -12,6 +12,8 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 
 /// The lowest hard limit that Linux has by default.
 const OPEN_FILES_MAX: u64 = 4096;
+/// The name under which members know the working directory. fjall makes its paths absolute, and errors contain them.
+pub const WORKING_DIR: &str = "/proc/self/cwd";
 
 static CORES: AtomicUsize = AtomicUsize::new(0);
 
@@ -34,6 +36,7 @@ pub fn visible_path(path: &CStr) -> Option<&CStr> {
     if path == c"/proc/meminfo" {
         return Some(c"meminfo");
     }
-    let describes_host = ["/proc/", "/sys/"].iter().any(|dir| path.to_bytes().starts_with(dir.as_bytes()));
+    let is_in = |dir: &str| path.to_bytes().starts_with(dir.as_bytes());
+    let describes_host = (is_in("/proc/") || is_in("/sys/")) && !is_in(WORKING_DIR);
     (!describes_host).then_some(path)
 }

@@ -141,10 +141,23 @@ unsafe extern "C" fn sched_getaffinity(pid: libc::pid_t, size: size_t, set: *mut
     0
 }
 
+#[unsafe(no_mangle)]
+unsafe extern "C" fn getcwd(buffer: *mut c_char, size: size_t) -> *mut c_char {
+    let dir = [host::WORKING_DIR.as_bytes(), b"\0"].concat();
+    // SAFETY: the caller must pass `size` writable bytes.
+    unsafe {
+        if process::is_member() && dir.len() <= size {
+            buffer.copy_from(dir.as_ptr().cast(), dir.len());
+            return buffer;
+        }
+        if libc::syscall(libc::SYS_getcwd, buffer, size) < 0 { ptr::null_mut() } else { buffer }
+    }
+}
+
 /// Removes the directory of the run from a path.
 fn relative(path: &Path) -> &Path {
-    static ROOT: LazyLock<PathBuf> = LazyLock::new(|| std::env::current_dir().unwrap());
-    path.strip_prefix(&*ROOT).unwrap_or(path)
+    static ROOT: LazyLock<PathBuf> = LazyLock::new(|| fs::read_link(host::WORKING_DIR).unwrap());
+    path.strip_prefix(&*ROOT).or_else(|_| path.strip_prefix(host::WORKING_DIR)).unwrap_or(path)
 }
 
 /// Returns the path of a file that a member uses. `None` for other callers, and for pipes.
