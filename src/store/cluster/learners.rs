@@ -42,7 +42,7 @@ pub fn all_use_marks(others: &[MarkSupport]) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LearnerLimit {
     pub max: usize,
-    /// Whether `max` was lowered because another member's limit is unknown.
+    /// Whether `max` may still rise, because another member has not reported yet.
     pub is_provisional: bool,
     is_marked: bool,
 }
@@ -61,7 +61,7 @@ impl LearnerLimit {
         let known_max = reported.fold(own_max, usize::min);
         let is_uncertain = is_automatic || others.contains(&MarkSupport::Unknown);
         let max = if is_uncertain { known_max.min(ETCD_LEARNERS_MAX) } else { known_max };
-        Self { max, is_provisional: max < known_max, is_marked: false }
+        Self { max, is_provisional: is_uncertain && max < own_max, is_marked: false }
     }
 
     /// Returns the change that adds `learner`, or `None` if the limit is reached and the appliers cannot check it.
@@ -109,7 +109,8 @@ mod tests {
         assert_eq!(max(&[actd(3), IgnoresMarks], false), (3, false));
         assert_eq!(max(&[actd(2), IgnoresMarks], false), (2, false));
         assert_eq!(max(&[actd(3), Unknown], false), (1, true));
-        assert_eq!(max(&[actd(1), Unknown], true), (1, false));
+        // If the last member turns out to use marks, the limit is 3.
+        assert_eq!(max(&[actd(1), Unknown], true), (1, true));
     }
 
     #[test]
