@@ -428,10 +428,10 @@ fn only_the_hosts_in_the_initial_cluster_get_the_password() {
             .add_flags(&[format!("--advertise-client-urls=http://{}", stranger.local_addr().expect("an address"))]);
         servers[0].restart();
         servers[1].spawn();
-        wait_for_log(&servers[1..], "cannot join as root: no client URL").await;
+        wait_for_log(&servers[1..], "cannot join as root: none of the other members").await;
         let peer_urls = vec![format!("http://127.0.0.1:{}", servers[1].peer_port)];
         root.member_add(MemberAddRequest { peer_urls, is_learner: true }).await.expect("the learner is added");
-        wait_for_log(&servers[1..], "root cannot promote this member yet: no client URL").await;
+        wait_for_log(&servers[1..], "root cannot promote this member yet: none of the other members").await;
         stranger.set_nonblocking(true).expect("a listening socket");
         assert!(stranger.accept().is_err(), "the member has called the stranger");
     });

@@ -99,7 +99,7 @@ start_demo
 builtin kill -9 $(printed_pid m1) $(printed_pid m2) $(printed_pid m3)
 eventually '[[ -z $(listeners) ]]'
 actd 2>server.log &
-eventually 'grep "m1 has failed" demo.log && actdctl endpoint health'
+eventually 'grep "m1 failed" demo.log && actdctl endpoint health'
 [[ -z $(actdctl get --prefix "") ]]"#);
 }
 
@@ -116,7 +116,7 @@ actd --listen-client-urls=$urls --advertise-client-urls=$urls 2>server.log &
 eventually 'actdctl endpoint health'
 builtin kill -CONT $demo
 if wait $demo; then exit 1; fi
-grep "has failed" demo.log
+grep "failed. The last line" demo.log
 [[ $(actdctl lease list) == "found 0 leases" ]]"#);
 }
 
