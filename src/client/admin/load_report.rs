@@ -182,8 +182,9 @@ pub struct StagePoint {
 }
 
 impl StageHistory {
-    const INTERVAL_SECONDS: u64 = 10;
-    const POINTS_MAX: usize = 30;
+    /// A point is the average of the last five seconds. With a longer interval, a short trouble could fall between two.
+    const INTERVAL_SECONDS: u64 = 5;
+    const POINTS_MAX: usize = 60;
 
     /// Adds a point if one is due.
     pub fn add(&mut self, latencies: &[Latency], unix_time: Duration) {
