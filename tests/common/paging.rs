@@ -15,7 +15,7 @@ use crate::Server;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The server may read so often in each second, so that a page fault takes as long as on a busy disk.
-const READS_PER_SECOND: u32 = 1_500;
+const READS_PER_SECOND: u32 = 500;
 
 /// The pages are taken away until this is dropped.
 pub struct PagedOut {

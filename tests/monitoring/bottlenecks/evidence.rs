@@ -75,8 +75,8 @@ fn the_memory_of_a_member_is_paged_out() {
 fn leases_with_very_many_keys_expire() {
     let scene = Scene::start(1);
     let client = scene.greedy_client();
-    // When the renewals end, one of them expires in each second.
-    let leases = scene.runtime.block_on(join_all((10..16).map(async |ttl| client.clone().grant(ttl).await)));
+    // When the renewals end, two of them expire in each second. One would delay too few writes on a fast machine.
+    let leases = scene.runtime.block_on(join_all((0..10).map(async |n| client.clone().grant(10 + n / 2).await)));
     let mut renewer = client.clone();
     let renewals = Vec::from_iter(leases.iter().map(|id| LeaseKeepAliveRequest { id: *id }));
     let mut renew = async move || {

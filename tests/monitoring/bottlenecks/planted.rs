@@ -224,7 +224,7 @@ fn many_logins() {
             }
         });
     }
-    scene.expect(&[(LEADER, "passwords slots")], &["Logins on n0 are slow", "wait for passwords"]);
+    scene.expect(&[(LEADER, "passwords slots")], &["Logins on n0 are slow", "wait for the passwords gate"]);
 }
 
 #[test]

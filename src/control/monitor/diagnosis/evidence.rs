@@ -224,6 +224,8 @@ impl<'a> Scene<'a> {
         if running >= LARGE_SHARE && running >= blocked {
             return Some(State::Running);
         }
+        // The threads for clients read from sockets, so their reads say nothing about the disk.
+        let reads = if self.info.thread == "rpc" { 0.0 } else { reads };
         let faults = self.major_faults();
         if faults >= FAULTS_PER_SECOND && faults > reads {
             return Some(State::Paging);
