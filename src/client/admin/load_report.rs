@@ -182,7 +182,7 @@ pub struct StagePoint {
 }
 
 impl StageHistory {
-    /// A point is the average of the last five seconds. With a longer interval, a short trouble could fall between two.
+    /// Each point averages the last five seconds, so a longer interval would leave gaps that hide short slowdowns.
     const INTERVAL_SECONDS: u64 = 5;
     const POINTS_MAX: usize = 60;
 

@@ -42,7 +42,7 @@ pub fn all_use_marks(others: &[MarkSupport]) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LearnerLimit {
     pub max: usize,
-    /// Whether `max` may still rise, because another member has not reported yet.
+    /// Whether `max` is lower than this member's own limit while another member's limit is unknown.
     pub is_provisional: bool,
     is_marked: bool,
 }
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(max(&[actd(3), IgnoresMarks], false), (3, false));
         assert_eq!(max(&[actd(2), IgnoresMarks], false), (2, false));
         assert_eq!(max(&[actd(3), Unknown], false), (1, true));
-        // If the last member turns out to use marks, the limit is 3.
+        // The limit rises to 3 if the unknown member later reports that it understands marks.
         assert_eq!(max(&[actd(1), Unknown], true), (1, true));
     }
 

@@ -224,7 +224,7 @@ impl<'a> Scene<'a> {
         if running >= LARGE_SHARE && running >= blocked {
             return Some(State::Running);
         }
-        // The threads for clients read from sockets, so their reads say nothing about the disk.
+        // RPC threads leave disk reads to the reader, so their read calls are no evidence against paging.
         let reads = if self.info.thread == "rpc" { 0.0 } else { reads };
         let faults = self.major_faults();
         if faults >= FAULTS_PER_SECOND && faults > reads {
