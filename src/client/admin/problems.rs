@@ -517,7 +517,7 @@ problems! {
         scope: Member, names: Nothing, course: Steady, delay: Seconds(0), below: [],
         "A member is sending its clients to other members",
         "Clients that have other endpoints fail over to them. Clients that have only this endpoint cannot connect.",
-        "Repair its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`.";
+        "Check its disk, and whether it gets enough CPU time. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`.";
     LINK_BROKEN, Warning, "link_broken", "actdLinkBroken",
         scope: Member, names: Nothing, course: Intermittent, delay: Seconds(0), below: [],
         "Members are running but cannot reach each other",

@@ -47,7 +47,9 @@ impl DiskFault {
     pub fn refusal(self) -> &'static str {
         match self {
             Self::Full => "this member has stepped aside because of a full disk; use another member",
-            Self::Stalled => "this member has stepped aside because of a stalled disk; use another member",
+            Self::Stalled => {
+                "this member has stepped aside because its writes to disk have stalled; use another member"
+            }
         }
     }
 }

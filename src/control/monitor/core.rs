@@ -262,7 +262,9 @@ impl Monitor {
         health.quorum_time = diagnosis.quorum_time(&now);
         health.needs_kernel_counters = diagnosis.needs_kernel_counters();
         health.busiest_writer = diagnosis.busiest_writer();
-        health.sync_time_without_core += diagnosis.sync_time_without_core();
+        let delays = diagnosis.sync_delays();
+        health.sync_delays.for_disk += delays.for_disk;
+        health.sync_delays.for_core += delays.for_core;
         health.evidence_for_root = diagnosis.current().filter_map(|(finding, _)| finding.for_root.clone()).collect();
         let before = self.update(|health| {
             Arc::make_mut(&mut health.slow_log).add(std::mem::take(&mut now.slow_calls), now.unix_time);

@@ -47,6 +47,7 @@ use actd_client::admin::{
     load_report::BOTTLENECK_SHARE,
     problems::{Problem, Severity},
 };
+use actd_kit::actor::threads::KernelCounts;
 use actd_store::request::stages::{Class, Stage};
 
 pub(crate) use self::{advice::MANY_LEASES, finding::Finding};
@@ -110,6 +111,13 @@ impl Path {
             _ => Self::Writes,
         }
     }
+}
+
+/// For how many seconds slow WAL fsyncs have waited for the disk, and for how many they have only lacked a core.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct SyncDelays {
+    pub for_disk: f64,
+    pub for_core: f64,
 }
 
 /// One or more episodes on a path.
@@ -268,15 +276,23 @@ impl Diagnosis {
         self.last_periods(RECENT_PERIODS).throttled_share() > BOTTLENECK_SHARE
     }
 
-    /// Returns the part of the last period's slow fsyncs in which the WAL writer has waited for a core, and not for the
-    /// disk. Time that already counts as a pause of the process is left out.
-    pub(crate) fn sync_time_without_core(&self) -> Duration {
+    /// Returns whether a thread has run or waited for a core for most of the time since the last update.
+    pub(crate) fn is_cpu_bound(&self, thread: &str, now: &Observation) -> bool {
+        let Some(period) = self.last.as_ref().map(|last| Period::between(last, now)) else { return false };
+        let KernelCounts { running, for_core, .. } = period.threads.get(thread).copied().unwrap_or_default().counts;
+        running + for_core > BOTTLENECK_SHARE * period.seconds
+    }
+
+    /// Divides the delay of the last period's slow fsyncs. A pause of the process is in neither part.
+    pub(crate) fn sync_delays(&self) -> SyncDelays {
         let lost = |period: &Period| {
             let ThreadTimes { busy, counts } = period.threads.get("wal").copied().unwrap_or_default();
             let lacks_core = counts.for_core > busy - counts.running - counts.for_core;
             if lacks_core { (period.slow_syncs.time.min(counts.for_core) - period.frozen).max(0.0) } else { 0.0 }
         };
-        Duration::from_secs_f64(self.last_periods(1).sum(lost))
+        let last = self.last_periods(1);
+        let for_core = last.sum(lost);
+        SyncDelays { for_core, for_disk: last.sum(|period| period.slow_syncs.time) - for_core }
     }
 
     pub(crate) fn expired_leases_per_second(&self) -> f64 {

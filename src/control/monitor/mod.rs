@@ -85,8 +85,8 @@ pub struct Health {
     pub needs_kernel_counters: bool,
     /// For the report to the other members.
     pub busiest_writer: Option<BusiestWriter>,
-    /// Likewise: the total time by which fsyncs have only seemed slow, because the WAL writer had no core.
-    pub sync_time_without_core: Duration,
+    /// Likewise, as sums since the start.
+    pub sync_delays: diagnosis::SyncDelays,
     /// The prefixes that the findings leave out while authentication is enabled.
     pub evidence_for_root: Vec<String>,
     /// The load in the last hour and the last day.

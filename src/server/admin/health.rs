@@ -29,7 +29,7 @@ use crate::{
 };
 
 const NOT_JOINED: &str = "the member has not joined its cluster yet";
-const DISK_STALLED: &str = "the disk is not storing the entries that the other members commit";
+const DISK_STALLED: &str = "the WAL is not keeping up with the entries that the other members commit";
 const STORE_DAMAGED: &str = "a store file is damaged";
 /// An RPC thread hangs if it begins no new task for this time.
 const HANG_TIME: Duration = Duration::from_secs(30);

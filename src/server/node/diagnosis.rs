@@ -17,6 +17,7 @@ use actd_kit::{
         Gate, Stats, freezes,
         knobs::Reading,
         placement::{kind_of, rpc_thread_of},
+        stopwatch::LONG_WAIT,
         threads,
         tuning::{ActorState, Setting},
     },
@@ -61,6 +62,8 @@ impl Node {
         let reader = &self.local.limits().reader;
         let measured = actors.iter().filter(|actor| MEASURED_ACTORS.contains(&kind_of(actor.name)));
         let actors = Vec::from_iter(measured.map(|actor| self.actor_times(actor, now)));
+        // A WAL write that has only just begun to hang must be told from one that lacks a core.
+        let needs_kernel = self.health().needs_kernel_counters || self.turn_time("wal", now) > LONG_WAIT;
         let read_kernel =
             || Kernel { throttled: threads::throttled_periods(), threads: threads::read_threads(is_measured_thread) };
         Counters {
@@ -77,7 +80,7 @@ impl Node {
             disk_reads: waits(&reader.disk_times, reader.oldest_disk_read(now)),
             budgets: waits(&metrics.budget_wait.with(&[]), Duration::ZERO),
             expired_leases: metrics.lease_expiry_delays.with(&[]).counts().total() as f64,
-            kernel: (self.health().needs_kernel_counters && sim::machine().is_none()).then(read_kernel),
+            kernel: (needs_kernel && sim::machine().is_none()).then(read_kernel),
         }
     }
 

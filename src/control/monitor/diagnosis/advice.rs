@@ -118,7 +118,11 @@ fn for_load(state: State, scene: &Scene<'_>) -> Advice {
         (_, Some(Share { of: Work::Snapshots, .. }), _) => {
             (Cause::Snapshot, "Wait until the member has installed its snapshot.".to_owned(), None)
         }
-        _ => (Cause::Cores, "No single client causes this load. `actdctl top` shows all of them.".to_owned(), None),
+        _ => {
+            let text = "These numbers do not show which client causes this load. `actdctl top` lists the requests, \
+                        bytes and watchers of each.";
+            (Cause::Cores, text.to_owned(), None)
+        }
     };
     Advice { cause, text, trial, client: client.map(|client| client.of) }
 }

@@ -289,10 +289,12 @@ impl<'a> Scene<'a> {
         self.slow.threads().values().map(|thread| thread.counts.major_faults).sum()
     }
 
-    /// Returns the time of a WAL fsync. If some were slow, it is their time.
+    /// Returns the time of a WAL fsync. If half of the slow seconds had a slow one, it is the time of those.
     pub(super) fn sync_time(&self) -> f64 {
         let (all, slow) = (self.slow.waits(|period| period.syncs), self.slow.waits(|period| period.slow_syncs));
-        let ended = if slow.count > 0.0 { LONG_WAIT + slow.average() } else { all.average() };
+        let stalled = self.slow.filter(|period| period.slow_syncs.count > 0.0 || period.syncs.oldest > LONG_WAIT);
+        let has_stalls = slow.count > 0.0 && 2 * stalled.0.len() >= self.slow.0.len();
+        let ended = if has_stalls { LONG_WAIT + slow.average() } else { all.average() };
         if all.count > 0.0 { ended } else { all.oldest }
     }
 
@@ -416,6 +418,14 @@ fn find_part(path: Path, slow: &Window<'_>, symptom: Option<&Symptom>, now: &Obs
     {
         return series;
     }
+    // Each period knows whether the WAL writer has mostly waited for the disk, or for its rate limit.
+    let of_wal = Vec::from_iter(slow.0.iter().flat_map(|it| &it.waits).filter(|wait| wait.series.name == "wal"));
+    let frequency = |wait: &&&Wait| of_wal.iter().filter(|other| other.series == wait.series).count();
+    if stage == Some(Stage::Wal)
+        && let Some(wait) = of_wal.iter().max_by_key(frequency)
+    {
+        return wait.series.clone();
+    }
     let peer = || {
         let waited_for = |id: &u64| slow.sum(|period| period.peers.get(id).map_or(0.0, |peer| peer.waited_for));
         let rank = |id: &u64| ((waited_for(id) * 1e3) as u64, *id == now.leader);
@@ -426,7 +436,6 @@ fn find_part(path: Path, slow: &Window<'_>, symptom: Option<&Symptom>, now: &Obs
         (Path::Handshakes, _) => "handshakes",
         (Path::Lists, _) => "reader",
         (Path::Events, _) => "watch_hub",
-        (_, Some(Stage::Wal)) => "wal",
         (_, Some(Stage::Apply)) => "apply",
         (_, Some(Stage::Raft)) => "raft",
         (_, Some(Stage::Gate | Stage::Replicate)) => peer().unwrap_or("proposals"),

@@ -4,6 +4,7 @@ mod findings;
 
 use std::time::Instant;
 
+use actd_client::admin::load_report::StageHistory;
 use actd_kit::actor::{
     knobs::KNOBS,
     threads::{KernelCounts, ThreadReading},
@@ -48,7 +49,7 @@ pub(crate) fn kernel(now: &mut Observation) -> &mut Kernel {
     now.counters.kernel.get_or_insert(Kernel { throttled: 0.0, threads })
 }
 
-fn thread<'a>(now: &'a mut Observation, name: &str) -> &'a mut KernelCounts {
+pub(crate) fn thread<'a>(now: &'a mut Observation, name: &str) -> &'a mut KernelCounts {
     &mut kernel(now).threads.iter_mut().find(|thread| thread.name == name).unwrap().counts
 }
 
@@ -237,6 +238,22 @@ fn budgets_and_background_work_are_intended() {
     };
     check("apply compaction_percent (intended), budget quota (intended)", second);
     assert_eq!(Run::new().play(8, second).problems(), []);
+}
+
+#[test]
+fn the_history_of_stages_shows_every_slow_second() {
+    for slow_second in 1..=10 {
+        let (mut run, mut history) = (Run::new(), StageHistory::default());
+        for second in 1..=20 {
+            run.play(1, |now| {
+                let writes = &mut now.counters.requests[Class::Write as usize];
+                writes.count += 1.0;
+                writes.times[Stage::Wal as usize] += if second == slow_second { 0.5 } else { 0.001 };
+            });
+            history.add(&run.diagnosis.latencies(), run.now.unix_time);
+        }
+        assert!(history.0.iter().any(|point| point.micros["write"]["wal"] > 100_000), "{history:?}");
+    }
 }
 
 #[test]

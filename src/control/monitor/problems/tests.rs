@@ -11,7 +11,7 @@ use actd_store::{cluster::repair::Replacement, memory_need::MemoryNeed};
 use super::{Detector, MemberObservation, MemoryObservation, Observation, settings::CommonFlags, silence::Silences};
 use crate::{
     guard::{DiskFault, disks::DiskObservation},
-    monitor::diagnosis::tests::kernel,
+    monitor::diagnosis::tests::{kernel, thread},
 };
 
 /// The ids of the members in these tests. Member 1 is the one that looks for problems.
@@ -289,6 +289,23 @@ fn under_a_cpu_limit_a_checkpoint_may_take_longer_before_the_disk_is_blamed() {
     assert!(blames_disk(0.0, 15));
     assert!(!blames_disk(0.9, 55));
     assert!(blames_disk(0.9, 65));
+}
+
+#[test]
+fn a_long_wal_write_is_blamed_on_the_disk_only_if_its_thread_is_blocked() {
+    let blames_disk = |running: f64, for_core: f64| {
+        let (mut detector, mut now, mut found) = (Detector::default(), healthy(), Vec::new());
+        for second in 0..4 {
+            now.uptime = Duration::from_secs(second);
+            now.log_write_time = now.uptime;
+            thread(&mut now, "wal").running += running;
+            thread(&mut now, "wal").for_core += for_core;
+            found = detector.update(&now);
+        }
+        ids(&found).contains(&"disk_hangs")
+    };
+    assert!(blames_disk(0.0, 0.0));
+    assert!(!blames_disk(0.05, 0.9));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use actd_control::{
 };
 use actd_kit::{
     actor::{
-        Environment, Sender, Worker,
+        Environment, Sender, Worker, freezes,
         placement::{ActorThreads, stop_actor},
         threads::ThreadStats,
         timers::unix_time,
@@ -323,6 +323,8 @@ fn observe(node: &Node) -> Observation {
     let (owners, all_owners) = local.accounts().owners.reports_and_total(now);
     let store = local.storage().load();
     let shows_keys = !view.auth.is_enabled();
+    // A pause of the whole process says nothing about its disk.
+    let without_freezes = |age: Duration| age.saturating_sub(freezes::between(now - age, now));
     Observation {
         members: members.collect(),
         has_joined: node.has_joined.initialized(),
@@ -343,8 +345,8 @@ fn observe(node: &Node) -> Observation {
         failing_owners: failing_owners::find(&owners).collect(),
         most_denied: failing_owners::most_denied(&owners),
         log_syncs: node.log_syncs(),
-        log_write_time: node.turn_time("wal", now),
-        store_sync_time: node.maintenance.store_writer.write_time(now),
+        log_write_time: without_freezes(node.turn_time("wal", now)),
+        store_sync_time: without_freezes(node.maintenance.store_writer.write_time(now)),
         refusals: refusals::counts().refusals,
         found: find_problems(node, &owners, shows_keys, now),
         ..Observation::default()

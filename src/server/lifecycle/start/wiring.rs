@@ -283,7 +283,6 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
     let backup = handles.backup.status.load();
     let is_stopping = handles.is_stopping.load(Ordering::Relaxed);
     let health = handles.monitor.health();
-    let slow_sync_time = handles.metrics.wal_sync_excess.with(&[]).sum();
     MemberReport {
         is_standby: handles.settings.is_standby,
         disk_room: deletions::own_room(&guard, &handles.storage, &view.kv),
@@ -307,8 +306,8 @@ fn own_report(handles: &Handles, snapshot_bytes: u64) -> MemberReport {
         is_log_late: health.is_log_late(),
         writer: health.busiest_writer.clone(),
         stalls: Some(Stalls {
-            frozen_ms: (freezes::total(Instant::now()) + health.sync_time_without_core).as_millis() as u64,
-            disk_ms: slow_sync_time.saturating_sub(health.sync_time_without_core).as_millis() as u64,
+            frozen_ms: ((freezes::total(Instant::now()).as_secs_f64() + health.sync_delays.for_core) * 1e3) as u64,
+            disk_ms: (health.sync_delays.for_disk * 1e3) as u64,
         }),
         ..MemberReport::new(guard.is_disk_full, health.reported_problems())
     }

@@ -226,9 +226,10 @@ fn neither_the_disk_nor_a_new_writer_is_blamed_for_a_wal_writer_that_gets_no_cor
             load(now, Work::Puts, "uploader", "/a/", &[(Measure::WrittenBytes, 20.0 * MIB)]);
             victim(now, "web-app", "/demo/");
         });
-        (run.problems()[0].cause.unwrap(), run.diagnosis.sync_time_without_core().as_millis())
+        let SyncDelays { for_disk, for_core } = run.diagnosis.sync_delays();
+        (run.problems()[0].cause.unwrap(), [for_disk, for_core].map(|seconds| (seconds * 1e3).round()))
     };
-    assert_eq!([0.125, 0.5].map(with), [(Cause::Log, 0), (Cause::Cores, 500)]);
+    assert_eq!([0.125, 0.5].map(with), [(Cause::Log, [700.0, 0.0]), (Cause::Cores, [200.0, 500.0])]);
 }
 
 #[test]
@@ -408,6 +409,37 @@ fn a_changed_limit_is_named_with_the_command_that_resets_it() {
     );
     assert!(found.advice.contains("reset it with `actdctl limit actor wal syncs_per_second=default --member=a`."));
     assert_eq!(trial(&found).unwrap(), "actor wal syncs_per_second=unlimited --member=a");
+}
+
+#[test]
+fn a_low_rate_of_fsyncs_is_named_although_few_writes_wait_for_it() {
+    let found = finding(|now| {
+        add(now, Class::Write, 4, Stage::Wal, 90);
+        now.log_syncs.count += 4;
+        let limit = limit(now, "wal", "syncs_per_second");
+        (limit.value, limit.change) = (10, Some(("wal".to_owned(), Source::Member)));
+        limit.waited += 0.36;
+    });
+    assert_eq!(found.cause, Some(Cause::Limit), "{found:?}");
+}
+
+#[test]
+fn one_slow_fsync_does_not_explain_the_slow_writes_of_other_seconds() {
+    let found = finding(|now| {
+        writes(now, 15, Stage::Wal, 90);
+        now.log_syncs.count += 100;
+        slow_syncs(now, (now.uptime.as_secs() == 18).into(), 60);
+    });
+    assert_eq!(found.cause, Some(Cause::Unknown), "{found:?}");
+}
+
+#[test]
+fn a_load_without_a_known_client_is_not_called_a_load_of_many_clients() {
+    let found = finding(|now| {
+        add(now, Class::Event, 100, Stage::Hub, 200);
+        thread(now, "rpc-0").running += 0.9;
+    });
+    assert!(found.advice.starts_with("These numbers do not show which client"), "{found:?}");
 }
 
 #[test]

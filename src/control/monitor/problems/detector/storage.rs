@@ -43,7 +43,7 @@ impl Detector {
             let text = if fault == DiskFault::Full {
                 format!("{name}, because of a full disk")
             } else {
-                format!("{name}, because of a stalled disk")
+                format!("{name}, because its writes to disk have stalled")
             };
             found.add(&kinds::STEPPED_ASIDE, text);
         }
@@ -53,10 +53,12 @@ impl Detector {
     fn find_hanging_disk(&self, now: &Observation, found: &mut Found) {
         let store_sync_time_max =
             if self.diagnosis.is_throttled() { THROTTLED_STORE_SYNC_TIME_MAX } else { STORE_SYNC_TIME_MAX };
-        if now.log_write_time > LOG_WRITE_TIME_MAX {
+        // Without a core, a write takes seconds even on a healthy disk.
+        let is_blocked = |thread| !self.diagnosis.is_cpu_bound(thread, now);
+        if now.log_write_time > LOG_WRITE_TIME_MAX && is_blocked("wal") {
             let seconds = now.log_write_time.as_secs();
             found.add(&kinds::DISK_HANGS, format!("a WAL write has been stuck for {seconds} s"));
-        } else if now.store_sync_time > store_sync_time_max {
+        } else if now.store_sync_time > store_sync_time_max && is_blocked("store-writer") {
             let seconds = now.store_sync_time.as_secs();
             found.add(&kinds::DISK_HANGS, format!("a store fsync has been stuck for {seconds} s"));
         }
