@@ -282,7 +282,7 @@ groups:
         annotations:
           runbook_url: config/manual/runbook.md#actdsteppedaside
           summary: "{{ $labels.instance }}: A member is sending its clients to other members"
-          description: "Clients that have other endpoints fail over to them. Clients that have only this endpoint cannot connect. Repair its disk. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`."
+          description: "Clients that have other endpoints fail over to them. Clients that have only this endpoint cannot connect. Check its disk, and whether it gets enough CPU time. It accepts clients again when it has caught up. To let them in before that, run `actdctl limit actor guard step_aside=false --member=MEMBER`."
       - alert: actdLinkBroken
         expr: count_over_time(max without (cause) (actd_problem{problem="link_broken"})[15m:15s]) >= 16
         for: 1m

@@ -88,7 +88,10 @@ impl<'a> Candidate<'a> {
         let lease = client.lease_time_to_live(LeaseTimeToLiveRequest { id: self.session.lease(), keys: false }).await?;
         match lease.ttl {
             ..0 => Err(session_expired()),
-            0.. => Err(Status::unavailable("the key of this session was deleted while it waited; call again").into()),
+            0.. => Err(Status::unavailable(
+                "this session's key was deleted while the session was waiting; retry the request",
+            )
+            .into()),
         }
     }
 

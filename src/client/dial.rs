@@ -300,7 +300,9 @@ fn describe(error: &io::Error) -> String {
             format!("{error}; {USES_NO_TLS}")
         }
         io::ErrorKind::UnexpectedEof => {
-            "the server ended the TLS handshake; check the port, and whether the server uses TLS".to_owned()
+            "the server closed the connection during the TLS handshake; check the port, and whether the server \
+             uses TLS"
+                .to_owned()
         }
         _ => error.to_string(),
     }

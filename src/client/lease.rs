@@ -87,7 +87,7 @@ impl KeepAlive {
                     return Ok(Some(response));
                 }
                 Ok(Err(status)) => status,
-                Err(_) => Status::unavailable("the member does not answer"),
+                Err(_) => Status::unavailable("the member is not responding"),
             };
             self.stream = None;
             if needs_login(&status) && self.client.can_log_in() && !has_logged_in {
@@ -123,7 +123,7 @@ impl KeepAlive {
         }
         let stream = self.stream.as_mut().expect("the stream was opened above");
         let response = stream.responses.message().await?;
-        let response = response.ok_or_else(|| Status::unavailable("the server ended the stream"))?;
+        let response = response.ok_or_else(|| Status::unavailable("the server closed the stream"))?;
         if let Some(member) = &self.picked_member {
             member.report_success();
         }

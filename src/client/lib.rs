@@ -642,7 +642,7 @@ async fn with_time_limit<T>(
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     let Some(limit) = limit else { return call.await };
-    timeout(limit, call).await.unwrap_or_else(|_| Err(Status::unavailable("the member does not answer")))
+    timeout(limit, call).await.unwrap_or_else(|_| Err(Status::unavailable("the member is not responding")))
 }
 
 /// The error of the HTTP library for calls that a stopping server has not accepted, as its GOAWAY frame shows.

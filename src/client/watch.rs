@@ -261,7 +261,7 @@ impl WatchResponses {
         }
         let stream = self.stream.as_mut().expect("the stream was opened above");
         let response = stream.responses.message().await?;
-        let response = response.ok_or_else(|| Status::unavailable("the server ended the stream"))?;
+        let response = response.ok_or_else(|| Status::unavailable("the server closed the stream"))?;
         stream.picked_member.report_success();
         stream.has_started = true;
         Ok(response)

@@ -28,7 +28,7 @@ fn a_member_whose_clock_is_behind_does_not_decide_what_a_time_means() {
     run_on(&servers[0], &format!("undo --prefix=key --revision={good} --yes"));
 
     // The member has noticed that its clock was wrong, so it claims nothing about that time.
-    eventually("the clocks are compared", || servers[2].log().matches("the clock of a peer differs").count() == 2);
+    eventually("the clocks are compared", || servers[2].log().matches("a peer's clock differs").count() == 2);
     (0..2).for_each(|_| _ = next_second());
     clock.shift(0);
     assert_eq!(run_on(&servers[0], &get), "good\n");

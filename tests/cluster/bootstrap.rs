@@ -488,7 +488,7 @@ fn repeated_refusals_are_logged_once() {
         assert_eq!(send_post(peer_port, "/raft", "", b""), 412);
         assert_eq!(send_post(peer_port, "/raft", &valid_headers, b""), 404);
     }
-    for text in ["of another cluster", "with an incompatible version", "of an unknown sender"] {
+    for text in ["from another cluster", "with an incompatible version", "from an unknown sender"] {
         member.wait_for(text, || count_in_member_log(dir.path(), text) > 0);
         assert_eq!(count_in_member_log(dir.path(), text), 1, "{text}");
     }

@@ -320,7 +320,7 @@ fn wiped_initial_members_wait_for_the_later_ones() {
         // They remember the member with data, even if it is down and they start again.
         site.members.iter_mut().for_each(Member::kill);
         start(&mut site, &[0, 1]);
-        expect_waiting(&mut site, 0, "and does not answer now").await;
+        expect_waiting(&mut site, 0, "but is not responding now").await;
 
         start(&mut site, &[2]);
         site.wait_for_doctor(2, "No quorum").await;

@@ -590,7 +590,7 @@ fn members_warn_if_they_apply_entries_with_different_settings() {
         cluster.members[1].terminate().await;
         cluster.members[1].add_flag("--max-learners=2");
         cluster.restart(1);
-        let warns = || cluster.members.iter().all(|member| member.log().contains("a peer has other settings"));
+        let warns = || cluster.members.iter().all(|member| member.log().contains("a peer has different settings"));
         eventually_async(async || warns()).await;
     });
 }

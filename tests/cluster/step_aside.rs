@@ -117,7 +117,9 @@ fn a_full_leader_steps_aside_without_the_monitor_and_only_while_the_others_serve
     let leader = eventually("a leader", || members.iter().find(|member| leads(member)));
     run_successfully(leader, &format!("move-leader {id}"));
     members.iter().for_each(|member| _ = run_successfully(member, "limit actor monitor state=paused"));
-    eventually("doctor names the pause", || doctor(&members[0], "").contains(", so no other problem is found"));
+    eventually("doctor names the pause", || {
+        doctor(&members[0], "").contains(", so other problems are not being detected")
+    });
 
     disk.grow(400);
     eventually("it steps aside", || is_aside(&members[0]));

@@ -17,7 +17,7 @@ use common::{
 
 use crate::support::{doctor, run};
 
-const REASON: &str = "does not serve clients yet: no answer from n1";
+const REASON: &str = "is not serving clients yet: no answer from n1";
 
 #[test]
 fn a_member_that_waits_for_others_says_so_and_keeps_its_clients_waiting() {

@@ -27,7 +27,7 @@ use crate::{
 
 const MEMORY_FLAG: &str = "--max-client-memory-bytes=16777216";
 const OBJECT_BYTES: usize = 8_000;
-const SLOW_READER_LOG: &str = "closed a connection that reads too slowly";
+const SLOW_READER_LOG: &str = "closed a connection that was reading too slowly";
 
 struct Scene {
     server: Server,

@@ -17,62 +17,58 @@ const REQUESTS: &[(&str, &str, &str)] = &[
     (
         "GET /health",
         "",
-        "Whether the member works, as in etcd. `exclude=NOSPACE` ignores that alarm, and `serializable=true` the quorum.",
+        "Whether the member is healthy, as in etcd. `exclude=NOSPACE` ignores that alarm; `serializable=true` skips the quorum check.",
     ),
-    ("GET /livez", "", "Whether the process answers, and no thread for clients hangs."),
+    ("GET /livez", "", "Whether the process responds and no client-serving thread is hung."),
     ("GET /readyz", "", "Whether the member can serve clients. `verbose` adds its problems."),
-    ("GET /version", "", "The versions of etcd and actd, the commit and the kind of build."),
+    ("GET /version", "", "The etcd and actd versions, the commit and the build type."),
     ("GET /metrics", "", "The [metrics](metrics.md), for Prometheus."),
-    ("GET /dashboard", "", "The dashboard. Its scripts are below this path."),
-    ("GET /cluster", "ClusterStatus", "The state and the problems of all members."),
-    ("GET /history?period=day", "", "Rates, latencies and sizes of this member in the last `hour` or `day`."),
+    ("GET /dashboard", "", "The dashboard. Its scripts are served under this path."),
+    ("GET /cluster", "ClusterStatus", "The status and problems of all members."),
+    ("GET /history?period=day", "", "This member's rates, latencies and sizes over the last `hour` or `day`."),
     (
         "GET /incidents?since=1h",
         "Story",
-        "The [incidents](incidents.md) of all members. Under authentication, only root sees prefixes. `public=true` omits them.",
+        "The [incidents](incidents.md) of all members. With authentication enabled, only root sees prefixes. `public=true` omits them.",
     ),
     (
         "GET /slowlog?limit=20",
         "SlowLog",
-        "The [slowest requests](monitoring.md#the-slow-log) of all members. Keys need the permission to read them, and a client port.",
+        "The [slowest requests](monitoring.md#the-slow-log) of all members. Keys are shown only on the client port, and require read permission.",
     ),
-    ("GET /actors", "LoadReport", "The load of this member."),
+    ("GET /actors", "LoadReport", "This member's load."),
     ("GET /actors/wal", "ActorLoad", "One actor."),
     (
         "PATCH /actors/wal",
         "ChangedValue",
-        "Sets the `state` of an actor of this member: `running` or `paused`. This is meant for tests.",
+        "Sets a local actor's `state` to `running` or `paused`. Intended for testing.",
     ),
     ("GET /gates", "GateLoad", "A list of all gates."),
     ("GET /gates/proposals", "GateLoad", "One gate."),
-    (
-        "GET /limits",
-        "LimitReport",
-        "The [limits](limits.md) that differ from their defaults, as far as this member knows.",
-    ),
+    ("GET /limits", "LimitReport", "The [limits](limits.md) that differ from their defaults, as seen by this member."),
     (
         "PATCH /limits",
         "ChangeReport",
-        "Changes limits of the cluster or of one member. The body is a [LimitChange](#limitchange).",
+        "Changes limits cluster-wide or on one member. The body is a [LimitChange](#limitchange).",
     ),
-    ("GET /causes", "", "The prefixes behind the current problems."),
+    ("GET /causes", "", "The key prefixes causing the current problems."),
     (
         "GET /du?prefix=/app/",
         "PrefixSizes",
-        "The size of a prefix and of its largest children. Needs the permission to read it.",
+        "The size of a prefix and of its largest children. Requires read permission.",
     ),
     (
         "GET /blame?key=/app/&prefix=true&limit=20",
         "KeyChanges",
-        "Who has changed keys, and when. Needs the permission to read them.",
+        "Who changed the keys, and when. Requires read permission.",
     ),
-    ("GET /revision?at=1798027387", "RevisionAt", "The revision at the beginning of this second since 1970."),
-    ("POST /leave", "", "This member leaves its cluster, and stops."),
+    ("GET /revision?at=1798027387", "RevisionAt", "The revision at the start of the given second (Unix time)."),
+    ("POST /leave", "", "Removes this member from its cluster, and stops it."),
     ("GET /debug/vars", "", "The command line and the state of raft."),
     (
         "GET /debug/pprof/goroutine",
         "",
-        "With `--enable-pprof`: what each actor and thread does. `profile?seconds=10` is a CPU profile.",
+        "With `--enable-pprof`: what each actor and thread is doing. `profile?seconds=10` returns a CPU profile.",
     ),
 ];
 
@@ -112,7 +108,7 @@ fn json_type(rust: &str) -> String {
     match rust.strip_suffix('>').and_then(|rust| rust.split_once('<')) {
         Some(("Option", inner)) => format!("{} or null", json_type(inner)),
         Some(("Vec" | "BTreeSet", inner)) => format!("list of {}", json_type(inner)),
-        Some((_, inner)) => format!("{} by name", json_type(inner.split_once(", ").map_or(inner, |(_, value)| value))),
+        Some((_, inner)) => format!("map of {}", json_type(inner.split_once(", ").map_or(inner, |(_, value)| value))),
         None => match rust.rsplit("::").next().unwrap_or(rust) {
             "String" => "text".to_owned(),
             "bool" => "boolean".to_owned(),
@@ -150,7 +146,7 @@ fn describe_types(source: &str) -> String {
         } else if is_in_type && !code.is_empty() {
             text += &match code.strip_prefix("pub ").and_then(|field| field.split_once(": ")) {
                 Some((_, rust)) if has_note("flatten") => {
-                    format!("| the fields of | {} | {comment} |\n", json_type(rust))
+                    format!("| all fields of | {} | {comment} |\n", json_type(rust))
                 }
                 Some((name, rust)) => {
                     let renamed = notes.iter().find_map(|note| note.split_once("rename = \"")?.1.split('"').next());

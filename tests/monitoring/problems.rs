@@ -214,7 +214,7 @@ fn clients_that_repeat_a_mistake_are_named_with_their_error() {
     });
     let problem = expect_subjects(&server, "calls_fail", &["too_large", "compacted", "deadline"]);
     assert_eq!(problem.about_subject("compacted").unwrap().owner.as_deref(), Some("127.0.0.3"));
-    assert!(problem.text.contains(r#"calls of 127.0.0.2 failed with "request is too large""#), "{problem:?}");
+    assert!(problem.text.contains(r#"calls from 127.0.0.2 failed with "request is too large""#), "{problem:?}");
     assert_eq!(server.metric(r#"actd_owner_errors_total{grpc_code="OutOfRange",owner="127.0.0.3"}"#), Some(12.0));
 }
 
@@ -235,7 +235,7 @@ fn paged_lists_that_are_compacted_and_a_connection_at_its_stream_limit_are_named
         let _streams = join_all([(); 2].map(|()| WatchStream::with_watcher(&watcher, create.clone()))).await;
         let problem = expect_subjects(&server, "calls_fail", &["compacted", "stream_limit"]);
         assert_eq!(problem.about_subject("stream_limit").unwrap().owner.as_deref(), Some("127.0.0.3"));
-        assert!(problem.text.contains("12 of the last 60 calls of 127.0.0.2") && !problem.text.contains("secret"));
+        assert!(problem.text.contains("12 of the last 60 calls from 127.0.0.2") && !problem.text.contains("secret"));
     });
 }
 
@@ -384,7 +384,7 @@ fn from_the_start_of_authentication_only_root_sees_prefixes_addresses_and_failed
             if output.contains(text) { Ok(()) } else { Err(output) }
         });
     };
-    fail_until_root_sees("--user=mallory:pw get key", r#"the last failed login of 127.0.0.1 was as "mallory""#);
+    fail_until_root_sees("--user=mallory:pw get key", r#"the last failed login from 127.0.0.1 was as "mallory""#);
     fail_until_root_sees("--user=alice:pw get key", "the last failed call from alice came from 127.0.0.1:");
     for page in pages().into_iter().chain([doctor(&server, "")]) {
         assert!(["secret", "mallory", "came from"].iter().all(|hidden| !page.contains(hidden)), "{page}");

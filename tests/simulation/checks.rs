@@ -176,7 +176,7 @@ impl World {
         assert!(!is_damaged, "a snapshot has arrived damaged");
         let mut has_continued = BTreeSet::new();
         for Line { machine, text, .. } in lock(&LINES).iter() {
-            if text.starts_with("continuing a database snapshot") && !text.contains("position=0 ") {
+            if text.starts_with("resuming a database snapshot") && !text.contains("position=0 ") {
                 has_continued.insert(*machine);
             } else if text.contains("a database snapshot") && has_continued.remove(machine) && text.starts_with("sent")
             {

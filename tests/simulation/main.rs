@@ -62,7 +62,7 @@ const REQUIRED_LOG_TEXTS: &[&str] = &[
     "a member has lost its data",
     "promoted the standby",
     "restarting as a standby",
-    "recovered the cluster with this member only",
+    "recovered the cluster with this member as its only member",
     "this data directory is a copy",
     "has a backup of an earlier cluster",
     "has no quorum, so it cannot add this member",

@@ -1,19 +1,19 @@
-//! The response of `/incidents`: what has happened in the cluster. All times are milliseconds since 1970, by the clock
-//! of the member that has answered.
+//! The response from `/incidents`: the cluster's incident timeline. All times are Unix milliseconds, on the responding
+//! member's clock.
 
 use serde::{Deserialize, Serialize};
 
 use super::problems::Severity;
 
-/// The incidents of all members that have answered, each one once.
+/// The deduplicated incidents from all members that responded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Story {
     pub now_ms: u64,
-    /// Incidents that have ended before this time are left out.
+    /// Incidents that ended before this time are omitted.
     pub since_ms: u64,
     pub members: Vec<Witness>,
-    /// The oldest first.
+    /// Oldest first.
     pub incidents: Vec<Incident>,
 }
 
@@ -26,16 +26,16 @@ pub struct Witness {
     pub error: Option<String>,
     /// The member has no records before this time, for example because its disk is new.
     pub recorded_since_ms: Option<u64>,
-    /// The member has dropped some incidents up to this time, to make room for newer ones.
+    /// Some incidents before this time were dropped to make room for newer ones.
     pub dropped_until_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// The id is one of [`super::problems::PROBLEM_KINDS`].
+    /// The id is the problem's `id`.
     Problem,
-    /// A change of the leader. The id is its cause.
+    /// A leader change. The id is its cause.
     Leader,
     /// The id is `added`, `promoted`, `moved` or `removed`.
     Membership,
@@ -43,7 +43,7 @@ pub enum Kind {
     Process,
     Setting,
     Deletion,
-    /// A kind that only a newer release knows.
+    /// A kind added in a newer release.
     #[serde(other)]
     Other,
 }
@@ -54,11 +54,11 @@ pub struct Incident {
     pub id: String,
     pub severity: Severity,
     pub start_ms: u64,
-    /// `None` while the incident lasts. Equal to `start_ms` if it had no duration.
+    /// `None` while the incident is ongoing. Equal to `start_ms` for instantaneous events.
     pub end_ms: Option<u64>,
     pub text: String,
-    /// How often the incident occurred between `start_ms` and `end_ms`.
+    /// The number of occurrences between `start_ms` and `end_ms`.
     pub count: u32,
-    /// The names of the members that have recorded it.
+    /// The names of the members that recorded it.
     pub seen_by: Vec<String>,
 }

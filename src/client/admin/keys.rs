@@ -2,26 +2,26 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The response of `/du`.
+/// The response from `/du`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrefixSizes {
     #[serde(flatten)]
     pub total: PrefixSize,
-    /// The largest children, in descending order of their size.
+    /// The largest children, in descending order of size.
     pub children: Vec<ChildSize>,
     pub others: OtherChildren,
-    /// Who has written these bytes, in descending order of their shares. Only set with `writers=true`.
+    /// The owners that wrote this data, largest share first. Only set with `writers=true`.
     pub writers: Vec<Writer>,
-    /// The members that could not be asked for writers.
+    /// Members whose writer information is unavailable.
     pub missing_members: Vec<MissingMember>,
 }
 
-/// An owner, and the part of the stored bytes that it has written. The part is estimated from a sample.
+/// An owner and its share of the stored bytes, estimated by sampling.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Writer {
-    /// `None` stands for all bytes whose author no member knows.
+    /// `None` if the writer is unknown.
     pub name: Option<String>,
     pub share: f64,
 }
@@ -29,13 +29,13 @@ pub struct Writer {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrefixSize {
-    /// Only a readable form if the prefix is not valid UTF-8. Then `prefix_base64` has its bytes.
+    /// If the prefix is not valid UTF-8, this is for display only, and `prefix_base64` holds the exact bytes.
     pub prefix: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix_base64: Option<String>,
-    /// Number of keys that are not deleted.
+    /// Number of live keys.
     pub keys: u64,
-    /// Includes old revisions that are not compacted yet.
+    /// Includes old revisions that have not been compacted.
     pub bytes: u64,
     /// `None` if the prefix is small, or if its growth is not known yet.
     pub growth_bytes_per_hour: Option<i64>,
@@ -50,7 +50,7 @@ pub struct ChildSize {
     pub is_key: bool,
 }
 
-/// The sum of the children that are not listed.
+/// Totals for the remaining children.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OtherChildren {
@@ -59,7 +59,7 @@ pub struct OtherChildren {
     pub bytes: u64,
 }
 
-/// The response of `/blame`.
+/// The response from `/blame`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyChanges {
@@ -68,7 +68,7 @@ pub struct KeyChanges {
     pub missing_members: Vec<MissingMember>,
 }
 
-/// A change of a key. `time`, `by` and `from` are `None` if no member knows them.
+/// A change to a key. `time`, `by` and `from` are `None` if unknown.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyChange {
@@ -81,7 +81,7 @@ pub struct KeyChange {
     pub from: Option<String>,
 }
 
-/// A member that could not be asked.
+/// A member that could not be queried.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MissingMember {
@@ -89,11 +89,11 @@ pub struct MissingMember {
     pub reason: String,
 }
 
-/// The response of `/revision`. IDs are hexadecimal.
+/// The response from `/revision`. IDs are hexadecimal.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RevisionAt {
-    /// `None` if the member did not run at this time, was behind, or has forgotten it.
+    /// `None` if the member was down or lagging at that time, or no longer has the record.
     pub revision: Option<i64>,
     pub oldest_revision: Option<i64>,
     /// The first second, at or after the requested one, whose revision is known and not compacted.
@@ -104,7 +104,7 @@ pub struct RevisionAt {
     pub epoch_links: Vec<String>,
     /// Empty if there is no continuous backup.
     pub backup_url: String,
-    /// The member's clock when it received the request, in milliseconds since 1970.
+    /// When the member received the request, in Unix milliseconds on its own clock.
     pub received_ms: i64,
     pub answered_ms: i64,
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::problems::quote_for_shell;
 
-/// What a limit belongs to.
+/// What a limit applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -40,26 +40,26 @@ pub enum Source {
     Member,
 }
 
-/// The request of `PATCH /limits`.
+/// The request body for `PATCH /limits`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LimitChange {
     pub kind: Kind,
     pub name: String,
-    /// For each setting a number, or a text such as `64MiB`, `unlimited` or `default`.
+    /// Maps each setting to a number, or a string such as `64MiB`, `unlimited` or `default`.
     #[serde(default)]
     pub values: BTreeMap<String, Value>,
-    /// Whether all settings that are not in `values` go back to their defaults.
+    /// Whether to reset settings not listed in `values` to their defaults.
     #[serde(default)]
     pub reset: bool,
-    /// The name of the member that receives the request, if the change is only for it. `None` means the whole cluster.
+    /// To change only the member that receives the request, give its name. `None` means the whole cluster.
     pub member: Option<String>,
     /// A duration such as `10m`, after which the previous values apply again.
     #[serde(rename = "for")]
     pub duration: Option<String>,
 }
 
-/// A new value for one limit, which the server recommends. It is displayed as the arguments of `actdctl limit`.
+/// A limit change that the server recommends, displayed as arguments to `actdctl limit`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Suggestion {
@@ -79,27 +79,27 @@ impl fmt::Display for Suggestion {
     }
 }
 
-/// The response of `PATCH /limits`.
+/// The response from `PATCH /limits`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChangeReport {
     pub changed: BTreeMap<String, ChangedValue>,
-    /// A member has a change of the whole cluster if its [`LimitReport`] has at least this version.
+    /// A cluster-wide change has reached a member once its [`LimitReport`] shows at least this version.
     pub version: u64,
 }
 
-/// The response of `GET /limits`: what differs from the defaults, as far as one member knows.
+/// The response from `GET /limits`: one member's view of the limits that differ from their defaults.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitReport {
-    /// The name of the member that has answered.
+    /// The responding member's name.
     pub member: String,
-    /// Grows with each change of the whole cluster.
+    /// Increases with each cluster-wide change.
     pub version: u64,
     /// Whether the member runs with `--ignore-stored-limits`.
     pub ignores_stored: bool,
     pub limits: Vec<Limit>,
-    /// Owners with a budget that have not connected to this member since its start.
+    /// Owners that have a budget but have not connected since this member started.
     pub unseen_owners: Vec<String>,
 }
 
@@ -114,18 +114,18 @@ pub struct Limit {
     pub value: String,
     pub default: String,
     pub source: Source,
-    /// The member that the value is for, if the source is [`Source::Member`].
+    /// The member that the value applies to, if `source` is `member`.
     pub member: Option<String>,
-    /// Who has set the value. Empty if this is unknown.
+    /// Who set the value. Empty if unknown.
     pub by: String,
     pub time: Option<String>,
-    /// The time until a value that was set with `--for` ends.
+    /// The time until a value set with `--for` expires.
     pub remaining_seconds: Option<u64>,
-    /// Whether the member that has answered uses this value.
+    /// Whether this value is in effect on the responding member.
     pub is_in_force: bool,
-    /// Why the member refuses this value.
+    /// Why the member rejected this value.
     pub error: Option<String>,
-    /// How many keys or bytes a prefix has.
+    /// The prefix's current usage, in keys or bytes.
     pub used: Option<String>,
 }
 
@@ -177,23 +177,23 @@ const SIZE_UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
 ];
 
-/// A limit of an actor or a gate that operators can change, with its use in the last seconds.
+/// An adjustable limit on an actor or gate, and its usage over the last few seconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KnobLoad {
     pub kind: Kind,
     pub name: String,
     pub setting: String,
-    /// What it limits, and what another value gains and costs.
+    /// What it limits, and the trade-offs of changing it.
     pub help: String,
     /// The value with its unit, in a format that [`LimitChange`] accepts.
     pub value: String,
     pub used: String,
-    /// For how many seconds work has waited for this limit in each second. Requests that wait together all count.
+    /// Seconds spent waiting on this limit per second, summed over all requests.
     pub waited: f64,
 }
 
-/// An item in the response of `/gates`.
+/// An item in the response from `/gates`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GateLoad {
@@ -202,7 +202,7 @@ pub struct GateLoad {
     pub bytes_used: usize,
     pub waiting: usize,
     pub waits: u64,
-    /// How many requests are admitted at the moment. `queue_delay` can make this less than `slots`.
+    /// The current concurrency limit. `queue_delay` can reduce it below `slots`.
     pub window: usize,
     /// `None` means no limit.
     pub slots: Option<usize>,

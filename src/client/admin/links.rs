@@ -10,16 +10,16 @@ use super::problems::LINK_BROKEN;
 /// A report has to stay small, so that it passes a link with a wrong MTU.
 const REPORTED_REASON_CHARS_MAX: usize = 120;
 
-/// The connections between one member and its peer, as the member sees them. A direction without a fault works.
+/// A member's view of its connections with one peer. A direction is healthy if no fault is listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Link {
     /// The id of the other member.
     pub peer: String,
-    /// The member's connections to the URL of the peer. It hears the peer on these.
+    /// The member's connections to the peer's URL, which carry messages from the peer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outgoing: Option<LinkFault>,
-    /// The peer's connections to the URL of the member.
+    /// The peer's connections to the member's URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub incoming: Option<LinkFault>,
 }
@@ -29,10 +29,10 @@ pub struct Link {
 pub struct LinkFault {
     /// Why the connections fail.
     pub cause: LinkCause,
-    /// The text of the error, if it is known.
+    /// The error message, if known.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Whether the other side has ended the connection. It then knows more.
+    /// Whether the other side closed the connection. If so, check there for details.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_remote: bool,
 }
@@ -40,19 +40,19 @@ pub struct LinkFault {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LinkCause {
-    /// There is no connection, and only the side that dials could say why.
+    /// There is no connection, and only the connecting side knows why.
     NotConnected,
-    /// Nothing listens at the URL.
+    /// Nothing is listening at the URL.
     Refused,
-    /// Packets are lost, or the process is frozen.
+    /// Packets are being dropped, or the process is frozen.
     TimedOut,
-    /// One side does not accept the certificate of the other.
+    /// One side rejects the other's certificate.
     Certificate,
-    /// The process at one end is not the member that the other end expects.
+    /// The process at one end is not the expected member.
     OtherProcess,
-    /// Small messages pass and large ones do not, as with a wrong MTU.
+    /// Small messages get through but large ones do not, which suggests an MTU mismatch.
     LargeMessages,
-    /// Also stands for the causes that later releases add.
+    /// Includes causes added in newer releases.
     #[default]
     #[serde(other)]
     Other,

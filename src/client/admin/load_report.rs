@@ -9,10 +9,10 @@ use super::{
     problems::Problem,
 };
 
-/// A part is a bottleneck if work waits long for it for more than this share of the time.
+/// A part is a bottleneck if it causes long waits for more than this fraction of the time.
 pub const BOTTLENECK_SHARE: f64 = 0.5;
 
-/// The response of `/actors`, without the fields that only the dashboard reads.
+/// The response from `/actors`, excluding dashboard-only fields.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LoadReport {
@@ -21,13 +21,13 @@ pub struct LoadReport {
     pub problems: Vec<Problem>,
     pub actors: Vec<ActorLoad>,
     pub knobs: Vec<KnobLoad>,
-    /// The worst first.
+    /// Worst first.
     pub parts: Vec<Part>,
-    /// For each kind of request that the member has served in the last five seconds. Empty up to release 0.4.0.
+    /// One entry per kind of request served in the last five seconds. Empty in release 0.4.0 and earlier.
     pub latencies: Vec<Latency>,
     /// The owners with the highest rates, in descending order of cost.
     pub owners: Vec<OwnerLoad>,
-    /// The load by prefix, the highest cost first. While authentication is enabled, only root gets all prefixes.
+    /// The load by prefix, highest cost first. If authentication is enabled, only root sees all prefixes.
     pub prefixes: Vec<PrefixLoad>,
 }
 
@@ -40,7 +40,7 @@ impl LoadReport {
     }
 }
 
-/// The member that has answered the request.
+/// The responding member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberLoad {
@@ -53,15 +53,15 @@ pub struct MemberLoad {
     pub keys: usize,
     pub store_bytes: u64,
     pub requests_per_second: Option<f64>,
-    /// Writes of this member's clients. They are part of the requests.
+    /// Writes from this member's clients. Included in `requests_per_second`.
     pub writes_per_second: Option<f64>,
-    /// Applied log entries. They contain the writes of all members' clients.
+    /// Applied log entries, including writes made through other members.
     pub entries_per_second: f64,
     /// The sum of [`OwnerLoad::cost`] over all owners.
     pub cost: f64,
 }
 
-/// A member, as the answering member sees it.
+/// A member, as seen by the responding member.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberConnection {
@@ -71,10 +71,9 @@ pub struct MemberConnection {
     pub role: String,
     pub is_self: bool,
     pub connected: bool,
-    /// Number of log entries that the member has not received yet. Only the leader knows it.
+    /// Number of log entries that the member has not received yet. Only the leader reports this.
     pub lag_entries: Option<u64>,
-    /// The member's links to the others, from its last report. `None` if they are unknown: the member does not answer,
-    /// or runs etcd.
+    /// The member's links to its peers, as last reported. `None` if the member is unreachable or runs etcd.
     pub links: Option<Vec<super::links::Link>>,
 }
 
@@ -90,43 +89,43 @@ pub struct ActorLoad {
     /// The type of the message that the actor is handling.
     pub doing: Option<String>,
     pub doing_seconds: f64,
-    /// The share of the time in which the actor worked or was paused.
+    /// The fraction of time that the actor spent working or paused.
     pub busy: f64,
     pub per_second: f64,
     pub wait_p99_seconds: Option<f64>,
     pub service_p99_seconds: Option<f64>,
     pub refused: u64,
     pub restarts: u64,
-    /// Whether the actor only looks after the member, so that no request passes through it.
+    /// Whether the actor only does background maintenance, and handles no client requests.
     pub is_housekeeping: bool,
     pub is_paused: bool,
 }
 
-/// An actor, a gate, `cpu`, `budget` or `handshakes`: something for which work can wait.
+/// Anything that can delay work: an actor, a gate, `cpu`, `budget` or `handshakes`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Part {
     pub name: String,
     /// `None` if the part is neither an actor nor a gate.
     pub kind: Option<Kind>,
-    /// The messages in an actor's mailbox, or the callers that wait at a gate.
+    /// The number of messages in an actor's mailbox, or callers waiting at a gate.
     pub queued: usize,
-    /// The permits of a gate that are in use.
+    /// The number of gate slots in use.
     pub admitted: Option<usize>,
-    /// The limit for `queued` of an actor, or for `admitted` of a gate.
+    /// The limit on `queued` for an actor, or on `admitted` for a gate.
     pub capacity: Option<usize>,
     pub per_second: Option<f64>,
     pub busy: Option<f64>,
-    /// The wait for an actor. Of a gate, only the callers that have had to wait count.
+    /// Time spent queued. For a gate, this excludes callers that were admitted immediately.
     pub wait_p99_seconds: Option<f64>,
-    /// The time in which an actor handles a message. For `wal`, that of a sync.
+    /// The time an actor takes to handle a message. For `wal`, the fsync latency.
     pub work_p99_seconds: Option<f64>,
     pub is_paused: bool,
-    /// Their `help` is empty.
+    /// The `help` field is empty here.
     pub limits: Vec<KnobLoad>,
     /// The rate of `actd_bottleneck_seconds_total` in the last five seconds.
     pub waited: f64,
-    /// That rate in percent, for each second of the last minute. Zeros at the beginning are left out.
+    /// The same rate as a percentage, for each second of the last minute. Leading zeros are omitted.
     pub history: Vec<u8>,
     /// Set if `waited` is above 0.5.
     pub bottleneck: Option<Bottleneck>,
@@ -135,10 +134,10 @@ pub struct Part {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bottleneck {
-    /// The key of a limit, or `disk`, `link`, `member`, `work` or `quota`.
+    /// The cause: a limit's setting name, or `disk`, `link`, `member`, `work` or `quota`.
     pub by: String,
-    /// Whether the wait is the purpose of a limit: a budget, the limit of background work, or a changed limit of a gate
-    /// that holds back only one client or prefix. `problems` explains the other waits.
+    /// Whether this is deliberate throttling: by a budget, a limit on background work, or a custom gate limit that
+    /// delays only one client or prefix. `problems` explains all other waits.
     pub intended: bool,
 }
 
@@ -150,7 +149,7 @@ impl Part {
     }
 }
 
-/// The average time of one kind of request.
+/// The average latency of one kind of request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Latency {
@@ -167,17 +166,17 @@ impl Latency {
     }
 }
 
-/// The average stages of requests at some recent moments, the oldest first.
+/// Recent samples of the average time per request stage, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct StageHistory(pub Vec<StagePoint>);
 
-/// The average stages of requests at one moment.
+/// A sample of the average time per request stage.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StagePoint {
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub time: u64,
-    /// The microseconds in each stage, for `write` and for `read`.
+    /// Microseconds spent in each stage, for `write` and `read`.
     pub micros: BTreeMap<String, BTreeMap<String, u64>>,
 }
 
@@ -203,7 +202,7 @@ impl StageHistory {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StageTime {
-    /// As in the label `stage` of `actd_request_stage_seconds`.
+    /// Matches the `stage` label of `actd_request_stage_seconds`.
     pub stage: String,
     pub seconds: f64,
 }
@@ -220,13 +219,13 @@ pub struct OwnerLoad {
     pub name: String,
     pub requests_per_second: f64,
     pub refused_per_second: f64,
-    /// The part of the time in which the applier worked for this owner.
+    /// The fraction of time that the applier spent on this owner's requests.
     pub apply: f64,
     pub rows_per_second: f64,
     /// Size of responses and events.
     pub bytes_per_second: f64,
     pub written_bytes_per_second: f64,
-    /// The estimated number of cores that the owner's requests keep busy. It serves to compare owners.
+    /// The estimated CPU usage of the owner's requests, in cores. Use it to compare owners.
     pub cost: f64,
     pub watchers: f64,
     pub requests: f64,
@@ -250,7 +249,7 @@ impl OwnerLoad {
 /// The name for all keys whose prefix has no counters of its own.
 pub const OTHER_KEYS: &str = "(other)";
 
-/// The load that the clients of one member cause below a prefix. Each operation of a transaction counts as a request.
+/// The load on a prefix from one member's clients. Each operation in a transaction counts as a request.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PrefixLoad {
@@ -261,16 +260,16 @@ pub struct PrefixLoad {
     pub lists_per_second: f64,
     pub writes_per_second: f64,
     pub deletes_per_second: f64,
-    /// Requests that the budget of a prefix has refused.
+    /// Requests rejected by a prefix budget.
     pub refused_per_second: f64,
     pub written_bytes_per_second: f64,
-    /// Size of the rows in responses, and of events.
+    /// Size of returned key-value pairs and watch events.
     pub sent_bytes_per_second: f64,
     pub events_per_second: f64,
     pub watchers: u64,
-    /// Number of keys that are not deleted. It is the same on all members, and so is `bytes`.
+    /// Number of live keys. This and `bytes` are the same on all members.
     pub keys: u64,
-    /// Includes old revisions that are not compacted yet.
+    /// Includes old revisions that have not been compacted.
     pub bytes: u64,
     /// Like [`OwnerLoad::cost`].
     pub cost: f64,

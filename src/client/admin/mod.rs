@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 pub enum DataFault {
     Missing,
     OfOtherCluster,
-    /// One that only a newer release knows.
+    /// A fault added in a newer release.
     #[serde(other)]
     Other,
 }
@@ -33,20 +33,20 @@ pub struct MemberStatus {
     pub name: String,
     pub client_urls: Vec<String>,
     pub peer_urls: Vec<String>,
-    /// Whether this is the member that has answered the request.
+    /// Whether this is the responding member.
     pub is_self: bool,
-    /// False if the member did not answer. Then only the fields above, `role` and `error` are set.
+    /// Whether the member responded. If not, only `role`, `error` and the fields above are set.
     pub answers: bool,
     pub error: Option<String>,
-    /// Set if the member runs, but cannot answer because of its data.
+    /// Set if the member is running, but its data is missing or belongs to another cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_fault: Option<DataFault>,
     pub role: String,
-    /// The etcd version that the member speaks.
+    /// The etcd version that the member implements.
     pub version: String,
-    /// The member's release of actd.
+    /// The member's actd release.
     pub release: String,
-    /// Number of log entries that the leader has, but this member does not. `None` if it is unknown.
+    /// How far this member lags behind the leader, in log entries. `None` if unknown.
     pub lag_entries: Option<u64>,
     pub revision: i64,
     pub store_bytes: u64,
@@ -55,17 +55,17 @@ pub struct MemberStatus {
     pub disk_free_bytes: Option<u64>,
     pub disk_sync_p99_seconds: Option<f64>,
     pub requests_per_second: Option<f64>,
-    /// Requests that have failed by the member's fault, or have taken over 5 s. The client's own errors do not count.
+    /// Requests that failed with a server error or took over 5 s. Client errors are excluded.
     pub failed_per_second: Option<f64>,
     pub read_p99_seconds: Option<f64>,
     pub write_p99_seconds: Option<f64>,
     pub connections: usize,
     pub problems: Vec<Problem>,
-    /// Why the member does not serve, as far as it knows without asking the others.
+    /// Why the member is not ready, based on its local state.
     pub not_ready_reason: Option<String>,
     /// The member's links to the others. Empty if it runs etcd.
     pub links: Vec<Link>,
-    /// `cost`, `owners` and `prefixes` are what `/actors` shows to a caller without a login.
+    /// `cost`, `owners` and `prefixes` match what `/actors` shows to an unauthenticated caller.
     pub cost: f64,
     pub owners: Vec<OwnerLoad>,
     pub prefixes: Vec<PrefixLoad>,
@@ -73,14 +73,14 @@ pub struct MemberStatus {
     pub parts: Vec<load_report::Part>,
     /// As in `/actors`.
     pub latencies: Vec<load_report::Latency>,
-    /// The stages of writes and reads in the last five minutes.
+    /// Write and read latency by stage, over the last five minutes.
     pub stage_history: Vec<load_report::StagePoint>,
     /// The last log entry that this member has synced. It may have applied later ones.
     pub last_index: u64,
     /// The term of the entry at `last_index`.
     pub last_term: u64,
     pub cluster_id: String,
-    /// Tells apart clusters with the same cluster id. Empty if it is unknown.
+    /// Distinguishes clusters that have the same cluster id. Empty if unknown.
     pub identity: String,
 }
 
@@ -90,7 +90,7 @@ impl MemberStatus {
     }
 }
 
-/// The response of `/cluster`.
+/// The response from `/cluster`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ClusterStatus {
     pub members: Vec<MemberStatus>,

@@ -21,9 +21,9 @@ pub const HEADLINE_CHARS_MAX: usize = 100;
 pub enum Severity {
     /// Clients are affected now.
     Critical,
-    /// Clients will be affected if nobody does anything, or if another fault follows.
+    /// Clients will be affected if you take no action, or if another fault occurs.
     Warning,
-    /// The cluster is healthy, but this is worth knowing. The mistakes of single clients are notes, too.
+    /// The cluster is healthy, but this is worth knowing. Also used for misbehaving clients.
     Note,
 }
 
@@ -128,10 +128,11 @@ pub struct About {
     pub member: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// Each prefix in the text must be in such a field, so that it can be hidden.
+    /// Every prefix mentioned in the text must appear here, so that it can be redacted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<String>,
-    /// Depends on the kind: what leaks, a kind of error, a limit, a file, or the id of another member's problem.
+    /// Depends on the problem: a leaking resource, an error type, a limit, a file, or the id of another member's
+    /// problem.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
 }
@@ -199,7 +200,7 @@ impl From<String> for Details {
     }
 }
 
-/// Why requests are slow. The causes from `member` on often follow from an earlier one on another member.
+/// Why requests are slow. `member` and the values below it are often symptoms of a problem on another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cause {
@@ -212,51 +213,51 @@ pub enum Cause {
     Limit,
     Handshakes,
     Throttling,
-    /// The member has waited for major page faults.
+    /// The member was stalled by major page faults.
     Memory,
-    /// The process did not run.
+    /// The process was paused.
     Frozen,
     Log,
     Store,
     Member,
     Network,
     Cores,
-    /// A client is slow to send or to read, and the member is not.
+    /// A client, rather than the member, is slow to send or read.
     Client,
     #[serde(other)]
     Unknown,
 }
 
-/// A problem that exists now.
+/// A current problem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     pub id: String,
     pub severity: Severity,
     /// Time at which the problem began, in RFC 3339 format.
     pub since: String,
-    /// Set if slow work has ended in the last minute: the time, in the same format. The problem is then a note.
+    /// When a slowdown ended, in the same format. It remains listed as a note for a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<String>,
-    /// What is wrong: the title of the kind, and details such as names and numbers. For slow work, it is a headline.
+    /// The problem's title, followed by details such as names and numbers. For a slowdown, a one-line summary.
     pub text: String,
-    /// Sentences with what was measured.
+    /// Supporting measurements, as sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evidence: Vec<String>,
-    /// What this kind of problem usually does to clients.
+    /// How this kind of problem usually affects clients.
     pub effect: String,
     /// Empty if there is nothing to do.
     pub advice: String,
-    /// The limit that the advice suggests to try.
+    /// The limit change that `advice` suggests trying.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<Suggestion>,
-    /// Only `slow_requests` and `disk_slow` have one.
+    /// Only set for `slow_requests` and `disk_slow`.
     pub cause: Option<Cause>,
     #[serde(flatten)]
     pub about: About,
-    /// For a problem that is about several members, owners or prefixes.
+    /// Any other members, owners or prefixes involved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_about: Vec<About>,
-    /// Whether `/causes` may tell root more. Members always send it.
+    /// Whether root may find more details at `/causes`. Always present in responses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_more_for_root: Option<bool>,
 }

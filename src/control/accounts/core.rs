@@ -434,7 +434,7 @@ fn log_refusal(error: &str) {
 }
 
 fn disk_timeout() -> Result<(), String> {
-    Err("the disk does not respond".to_owned())
+    Err("the disk is not responding".to_owned())
 }
 
 impl Actor for AccountsCore {

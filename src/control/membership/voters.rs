@@ -35,7 +35,7 @@ impl MembershipCore {
     }
 
     pub(super) fn on_pods_checked(&mut self, result: Result<Option<String>, Failure>, turn: &mut Turn<Self>) {
-        let result = result.inspect_err(|e| tracing::info!("cannot yet remove the member of a deleted pod: {e}"));
+        let result = result.inspect_err(|e| tracing::info!("cannot remove a deleted pod's member yet: {e}"));
         self.missing_pods = result.unwrap_or_default();
         turn.at_next_tick(POD_CHECK_INTERVAL, Message::CheckPods);
     }

@@ -146,7 +146,7 @@ impl Actor for Monitor {
         let is_paused = self.wiring.handle.sender.stats.controls.state() == ActorState::Paused;
         if !std::mem::replace(&mut self.is_paused, is_paused) && is_paused {
             let name = &self.wiring.name;
-            let text = format!("monitor on {name}, so no other problem is found");
+            let text = format!("monitor on {name}, so other problems are not being detected");
             let details = Details::new(text).member(name).subject("monitor");
             let mut problem = Problem::new(&ACTOR_PAUSED, format_time(turn.unix_time), &details.text);
             problem.set_about(details.about);

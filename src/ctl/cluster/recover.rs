@@ -161,7 +161,7 @@ impl Remains {
             let state = if !member.answers {
                 match member.data_fault {
                     Some(DataFault::Missing) => "has no data yet".to_owned(),
-                    Some(DataFault::OfOtherCluster) => "has the data of another cluster".to_owned(),
+                    Some(DataFault::OfOtherCluster) => "has data from another cluster".to_owned(),
                     _ => "does not answer".to_owned(),
                 }
             } else if runs_etcd(member) && member.last_index == 0 {

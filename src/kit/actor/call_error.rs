@@ -28,7 +28,7 @@ call_errors! {
     /// Load shedding has rejected the call.
     Shed, "shed", "too many requests for an overloaded member";
     /// The client uses more than its share of the memory.
-    AboveShare, "above_share", "too many requests of this client";
+    AboveShare, "above_share", "too many requests from this client";
     RateLimit, "rate_limit", "rate limit reached";
     PrefixFull, "prefix_full", "prefix is full";
     Timeout, "timeout", "request timed out";

@@ -33,7 +33,8 @@ pub async fn listen(url: &Url, reuse_port: bool) -> io::Result<Listener> {
         return UnixListener::bind(&path).map(Listener::Unix).map_err(with_url);
     }
     let addresses = names::resolve(url.authority()).await.map_err(with_url)?;
-    let address = choose_address(addresses).ok_or_else(|| with_url(io::Error::other("the name has no address")))?;
+    let address = choose_address(addresses)
+        .ok_or_else(|| with_url(io::Error::other("the host name does not resolve to any address")))?;
     listen_tcp(address, reuse_port).map(Listener::Tcp).map_err(with_url)
 }
 

@@ -193,7 +193,7 @@ impl State {
 
     /// Returns whether a row of a key belongs to the result.
     fn accept_key_row(&mut self, key: &[u8], value: &Bytes) -> Result<bool, &'static str> {
-        let (row, _) = Revision::from_row_key(key).ok_or("the key of a row is invalid")?;
+        let (row, _) = Revision::from_row_key(key).ok_or("a row key is invalid")?;
         let is_beyond_limit = self.is_after_base() && self.limit.is_some_and(|limit| row.main > limit.revision);
         if row.main <= self.revision || is_beyond_limit {
             return Ok(false);

@@ -60,7 +60,7 @@ pub struct ChangeDir {
 impl Target {
     /// Does not access the target yet. With a key, all objects are encrypted.
     pub fn new(url: &BackupUrl, key: Option<Key>) -> Result<Self, Error> {
-        let invalid = |e| Error::Failed(format!("the path of the backup is invalid: {e}"));
+        let invalid = |e| Error::Failed(format!("the backup path is invalid: {e}"));
         let key = key.map(Arc::new);
         if let Some(machine) = sim::machine() {
             return Ok(Self { store: machine.bucket(), root: Path::default(), directory: None, key });

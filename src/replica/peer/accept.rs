@@ -48,7 +48,8 @@ const SMALL_POST_BYTES_MAX: usize = 64 << 10;
 /// Time limit for receiving a posted message.
 const POST_TIMEOUT: Duration = Duration::from_secs(60);
 
-const UNKNOWN_TRANSFER: &str = "cannot continue the transfer: this member has restarted, or receives another snapshot";
+const UNKNOWN_TRANSFER: &str =
+    "cannot continue the transfer: this member has restarted, or is receiving another snapshot";
 
 /// Response body on the peer port.
 pub enum Body {
@@ -218,7 +219,7 @@ impl Transport {
                     peer = wire::header_text(request.headers(), wire::SENDER_ID),
                     cluster = wire::header_text(request.headers(), wire::CLUSTER_ID_HEADER),
                     suppressed,
-                    "refused a peer of another cluster"
+                    "refused a peer from another cluster"
                 );
             }
             return Ok(Some(error_response(StatusCode::PRECONDITION_FAILED, wire::OTHER_CLUSTER_ID)));
@@ -234,7 +235,7 @@ impl Transport {
         }
         let Some(peer) = self.find_sender(sender, request.headers()) else {
             if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::UnknownSender) {
-                tracing::warn!(peer = hex(sender), suppressed, "refused a message of an unknown sender");
+                tracing::warn!(peer = hex(sender), suppressed, "refused a message from an unknown sender");
             }
             return Err(Box::new(error_response(StatusCode::NOT_FOUND, "error sender not found")));
         };
@@ -256,7 +257,8 @@ impl Transport {
             tracing::warn!(
                 peer = hex(sender),
                 suppressed,
-                "refused a second process with the id of a connected member; it may run on a copy of the data directory"
+                "refused a second process with the ID of a connected member; it may be running on a copy of the \
+                 data directory"
             );
         }
         Some(error_response(StatusCode::CONFLICT, "another process with this member id is connected"))
@@ -273,7 +275,7 @@ impl Transport {
         let Some(sender) = wire::parse_id(sender) else { return error_response(StatusCode::NOT_FOUND, "invalid from") };
         if self.shared.events.is_removed(sender) {
             if let Some(suppressed) = self.shared.admit_refusal_log(RefusalReason::RemovedMember) {
-                tracing::warn!(peer = hex(sender), suppressed, "refused a stream of a removed member");
+                tracing::warn!(peer = hex(sender), suppressed, "refused a stream from a removed member");
             }
             return error_response(StatusCode::GONE, "removed member");
         }

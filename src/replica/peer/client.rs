@@ -60,7 +60,7 @@ pub enum Error {
     #[error("{url}: the member has no data yet")]
     NoData { url: String, consent: Option<Consent> },
     /// The member has refused the request, because the identity of its cluster is another one.
-    #[error("{url}: the member has the data of another cluster")]
+    #[error("{url}: the member has data from another cluster")]
     OtherCluster { url: String, identity: Identity },
     /// The member adds or promotes no member without a certificate, because authentication is enabled.
     #[error("{url}: {reason}")]

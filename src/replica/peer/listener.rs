@@ -197,7 +197,7 @@ async fn accept_connections(socket: Socket, service: PeerPortService, clients: C
         while let Some(result) = connections.try_join_next() {
             if result.is_err_and(|e| e.is_panic()) {
                 // A panic closes only this connection, as on the client port.
-                tracing::error!("the handler of a peer request panicked; its connection is closed");
+                tracing::error!("a peer request handler panicked; its connection was closed");
             }
         }
     }

@@ -141,15 +141,20 @@ impl Target {
                 Err(e) => return Err(failure(&e.to_string())),
             };
             if !chunks().has(received) {
-                return Err(failure("too many bytes were lost to continue"));
+                return Err(failure("too much data was lost to resume the transfer"));
             }
             if received > position {
                 position = received;
                 progress_time = Instant::now();
             } else if progress_time.elapsed() > resume::IDLE_TIMEOUT {
-                return Err(failure("no more bytes arrive"));
+                return Err(failure("the transfer has stalled"));
             }
-            tracing::info!(peer = hex(self.id), position, reason, "continuing a database snapshot on a new connection");
+            tracing::info!(
+                peer = hex(self.id),
+                position,
+                reason,
+                "resuming a database snapshot transfer on a new connection"
+            );
         }
     }
 
@@ -179,7 +184,7 @@ impl Target {
                 Ok(Err(_)) | Err(_) => {}
             }
         }
-        Err(Failure::other(format!("cannot continue within {:?}", resume::RECONNECT_TIMEOUT)))
+        Err(Failure::other(format!("cannot resume the transfer within {:?}", resume::RECONNECT_TIMEOUT)))
     }
 
     /// Posts on a new connection.

@@ -87,7 +87,9 @@ impl SentChunks {
     /// Returns some bytes from `position` on.
     pub(super) fn poll_at(&mut self, position: u64, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         if position != self.end {
-            return Poll::Ready(Some(self.kept_at(position).ok_or_else(|| io::Error::other("the bytes are gone"))));
+            return Poll::Ready(Some(
+                self.kept_at(position).ok_or_else(|| io::Error::other("the data to resend is no longer buffered")),
+            ));
         }
         let next = ready!(self.source.poll_recv(cx));
         match &next {
@@ -202,7 +204,7 @@ async fn forward(
                 chunk = current.bytes.next() => Next::Chunk(chunk),
             }
         };
-        match timeout(idle_timeout, next).await.map_err(|_| "the sender has not continued in time")? {
+        match timeout(idle_timeout, next).await.map_err(|_| "the sender did not resume the transfer in time")? {
             Next::Attempt(attempt) => current = attempt.ok_or("another transfer has begun")?,
             Next::Chunk(None) => return Ok(()),
             Next::Chunk(Some(Err(_))) => current.bytes = no_connection(),
@@ -210,7 +212,7 @@ async fn forward(
                 let known = received_bytes
                     .load(Relaxed)
                     .checked_sub(current.position)
-                    .ok_or("the sender has left out bytes")?;
+                    .ok_or("the sender skipped part of the data")?;
                 current.position += chunk.len() as u64;
                 metrics.received_bytes.increment(chunk.len() as u64);
                 chunk.advance(known.min(chunk.len() as u64) as usize);
@@ -280,11 +282,11 @@ mod tests {
         for reception in [&gap, &replaced] {
             interrupt(reception, "ab", true).await;
         }
-        assert_eq!(gap.clone().receive(rest(3, &["d"])).await.unwrap_err(), "ab (the sender has left out bytes)");
+        assert_eq!(gap.clone().receive(rest(3, &["d"])).await.unwrap_err(), "ab (the sender skipped part of the data)");
         let result = replaced.result.clone();
         drop(replaced);
         assert_eq!(result.await.unwrap_err(), "ab (another transfer has begun)");
-        assert_eq!(late.result.clone().await.unwrap_err(), " (the sender has not continued in time)");
+        assert_eq!(late.result.clone().await.unwrap_err(), " (the sender did not resume the transfer in time)");
     }
 
     #[tokio::test]

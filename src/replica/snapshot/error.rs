@@ -20,7 +20,7 @@ pub enum Error {
     Storage(#[from] storage::Error),
     #[error("cannot access the database file: {0}")]
     Io(#[from] std::io::Error),
-    #[error("the receiver of the snapshot has disconnected")]
+    #[error("the snapshot receiver has disconnected")]
     Disconnected,
 }
 

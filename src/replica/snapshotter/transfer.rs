@@ -326,7 +326,7 @@ impl StoreTransfers {
             Ok(false) => {
                 tracing::info!(index, "ignored a snapshot from the leader: raft no longer needs it");
                 if is_newer && let Err(e) = import::discard(&self.dir, index) {
-                    tracing::warn!("cannot delete the store of the snapshot at {index}: {e}");
+                    tracing::warn!("cannot delete the store built from the snapshot at index {index}: {e}");
                 }
             }
             Err(_) => bail!("failed to process raft message (the member is stopping)"),

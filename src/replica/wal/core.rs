@@ -70,7 +70,7 @@ impl WalWriter {
         let purged = self.wal.purge(record.index(), self.keep_files);
         // If old segments cannot be deleted now, the writer tries again after the next snapshot record.
         if let Err(e) = purged {
-            tracing::warn!("cannot delete old segments of the write-ahead log: {e}");
+            tracing::warn!("cannot delete old write-ahead log segments: {e}");
         }
         // But if `purge` has failed to sync the directory, the log is poisoned: it refuses all further writes. Return
         // that error.

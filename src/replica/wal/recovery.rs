@@ -259,7 +259,7 @@ impl SecondPass {
             kind::METADATA => match &self.metadata {
                 Some((_, first)) if first != record.data => {
                     return Err(
-                        "a metadata record differs from the first one: there are segments of different members".into(),
+                        "a metadata record differs from the first one: the segments come from different members".into(),
                     );
                 }
                 Some(_) => {}

@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
                 // The record is valid, but its length field has the wrong padding. So the next record would be read
                 // from the wrong offset.
                 Some(_) if frame != FrameSize::of(frame.record_bytes) => {
-                    return Ok(ReadOutcome::Damaged("the padding in the length field of a record is wrong"));
+                    return Ok(ReadOutcome::Damaged("the padding in a record's length field is wrong"));
                 }
                 Some(next) => Ok(next),
                 None if has_zero_sector(body_start, body) => Err("a part of the record was never written"),
@@ -190,7 +190,10 @@ impl<'a> Reader<'a> {
             self.buffer_start = start;
             if self.file.read_at(start, &mut self.buffer)? < wanted {
                 self.buffer.clear();
-                return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the file was truncated while reading it"));
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the file was truncated while it was being read",
+                ));
             }
         }
         let buffer_offset = (start - self.buffer_start) as usize;

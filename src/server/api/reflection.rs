@@ -53,7 +53,7 @@ impl Reflection {
             let mut library = ServerReflectionClient::new(service.clone());
             Box::pin(async move {
                 let mut answers = library.server_reflection_info(tokio_stream::once(request)).await?.into_inner();
-                answers.message().await?.ok_or_else(|| Status::internal("the reflection service has no answer"))
+                answers.message().await?.ok_or_else(|| Status::internal("the reflection service returned no response"))
             })
         }))
     }

@@ -36,7 +36,7 @@ pub enum Error {
          `actdctl compaction now` between large deletions"
     )]
     NoMemoryForWrite(OutOfMemory),
-    #[error("cannot list the keys of the lease: {0}; ask for its time to live without the keys")]
+    #[error("cannot list the lease's keys: {0}; ask for its time to live without the keys")]
     NoMemoryForLeaseKeys(OutOfMemory),
     #[error("too many large responses at once; their memory limit was exhausted for {timeout:?}")]
     TooManyLongResponses { timeout: Duration },

@@ -157,7 +157,7 @@ impl Membership {
             let was_unknown = has_unknown_result.swap(true, Relaxed);
             let promoted = self.local.peer_client.promote(&url, id, caller.token.as_deref(), time_left).await;
             if let Err(e @ client::Error::NoValidResponse { .. }) = &promoted {
-                tracing::warn!("cannot forward the promotion of a learner to the leader: {e}");
+                tracing::warn!("cannot forward a learner promotion request to the leader: {e}");
             } else {
                 has_unknown_result.store(was_unknown, Relaxed);
             }

@@ -61,7 +61,7 @@ impl Watches {
         let describe = |(watcher, prefix): (watch_hub::SlowWatcher, String)| {
             let prefix = Some(&prefix).filter(|prefix| *prefix != OTHER_KEYS);
             let below = prefix.map_or_else(String::new, |prefix| format!(" below {prefix}"));
-            let reason = if watcher.is_blocked { ", because it reads too slowly" } else { "" };
+            let reason = if watcher.is_blocked { ", because it is reading too slowly" } else { "" };
             let seconds = Some(watcher.since.elapsed().as_secs()).filter(|seconds| *seconds >= BEHIND_SECONDS_MIN)?;
             let text = format!("a watcher of {}{below} has been behind for {seconds} s{reason}", watcher.owner);
             Some(Details::new(text).owner(Some(&watcher.owner)).prefix(prefix))

@@ -461,7 +461,7 @@ async fn sync_endpoints(client: Client, interval: Duration) {
                 known_endpoints = endpoints;
             }
             Ok(_) => {}
-            Err(status) => tracing::warn!("cannot get the members of the cluster: {status}"),
+            Err(status) => tracing::warn!("cannot get the cluster's member list: {status}"),
         }
     }
 }

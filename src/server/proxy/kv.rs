@@ -51,7 +51,10 @@ pub(crate) async fn write_and_invalidate<T, E: Into<Status>>(
 ) -> Result<Response<T>, Status> {
     let _at_end = InvalidateOnDrop { reads, invalidate };
     let result = timeout(WRITE_TIMEOUT, write).await;
-    result.map_err(|_| Status::deadline_exceeded("the cluster does not answer"))?.map(Response::new).map_err(Into::into)
+    result
+        .map_err(|_| Status::deadline_exceeded("the cluster is not responding"))?
+        .map(Response::new)
+        .map_err(Into::into)
 }
 
 /// Removes cached reads at the end of a call. Even if the call fails or is canceled, it may have been executed.

@@ -83,7 +83,7 @@ async fn renew_batch(batch: Vec<Renewal>) -> LeaseAndToken {
 
 async fn renew_lease(client: &Client, id: i64) -> RenewalResult {
     let renewed = timeout(RENEWAL_TIMEOUT, client.lease_keep_alive_once(id)).await;
-    match renewed.map_err(|_| Status::unavailable("the cluster does not answer"))? {
+    match renewed.map_err(|_| Status::unavailable("the cluster is not responding"))? {
         // Like etcd, return a TTL of 0 if the lease does not exist.
         Err(Error::LeaseNotFound(_)) => Ok(LeaseKeepAliveResponse { id, ..Default::default() }),
         renewed => Ok(renewed?),

@@ -68,7 +68,7 @@ pub(crate) async fn register(client: Client, prefix: String, address: String, ho
             Ok::<(), actd_client::Error>(())
         };
         match registered.await {
-            Ok(()) => tracing::warn!("the registration of this proxy has expired; registering again"),
+            Ok(()) => tracing::warn!("this proxy's registration has expired; registering again"),
             Err(status) => tracing::warn!("cannot register this proxy: {status}; retrying"),
         }
         sleep(RETRY_PAUSE).await;

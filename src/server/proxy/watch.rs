@@ -503,7 +503,7 @@ impl Proxy {
                 tokio::select! {
                     biased;
                     () = overflow_notice.notified() => {
-                        Some((Err(Status::resource_exhausted("the client reads its events too slowly")), None))
+                        Some((Err(Status::resource_exhausted("the client is reading its events too slowly")), None))
                     }
                     response = receiver.recv() => {
                         let response = response?;

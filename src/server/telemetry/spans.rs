@@ -261,7 +261,7 @@ impl SpanExporter for LoggedExporter {
             Err(e) if !was_failing => {
                 tracing::warn!("cannot send spans to the collector: {e}; dropping them until it responds")
             }
-            Ok(()) if was_failing => tracing::info!("the collector accepts spans again"),
+            Ok(()) if was_failing => tracing::info!("the collector is accepting spans again"),
             _ => {}
         }
         result

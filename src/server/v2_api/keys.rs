@@ -189,7 +189,7 @@ fn to_v2_error(e: node::Error) -> Error {
     match e {
         node::Error::Request(request::Error::V2(e)) => e,
         e => {
-            tracing::warn!("cannot answer a request of the v2 API: {e}");
+            tracing::warn!("cannot answer a v2 API request: {e}");
             Error::new(ErrorCode::Raft, format!("etcdserver: {e}"))
         }
     }

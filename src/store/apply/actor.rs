@@ -228,11 +228,11 @@ fn start_hash_job(wiring: &Wiring, job: CompactionHashJob, is_urgent: IsUrgent) 
         };
         match job.run(pause) {
             Ok(hash) => report.hash = Some(hash),
-            Err(e) => tracing::warn!("cannot compute the hash of a compaction: {e}; the compaction itself continues"),
+            Err(e) => tracing::warn!("cannot compute the compaction hash: {e}; the compaction itself continues"),
         }
     };
     if let Err(e) = jobs::start_thread("compaction-hash", run) {
-        tracing::warn!("cannot start a thread for the hash of a compaction: {e}; the compaction itself continues");
+        tracing::warn!("cannot start a thread for the compaction hash: {e}; the compaction itself continues");
     }
 }
 

@@ -110,8 +110,8 @@ pub enum Wait {
     )]
     Consent(String),
     #[error(
-        "a member with data has run at {0}, and does not answer now; start it. To discard its data and create a new \
-         cluster, stop this member and empty its data directory"
+        "a member with data used to run at {0}, but is not responding now; start it. To discard its data and create \
+         a new cluster, stop this member and empty its data directory"
     )]
     KnownMembers(String),
     #[error(

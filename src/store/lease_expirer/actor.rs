@@ -147,7 +147,8 @@ impl<H: Host> LeaseExpirerActor<H> {
             tracing::warn!(
                 stalled_ms,
                 suppressed,
-                "this member could not answer renewals, so it is extending all leases by the length of the outage"
+                "this member could not process lease renewals, so it is extending all leases by the length of the \
+                 outage"
             );
         }
         self.expirer.on_stalled(stalled_ms, now);

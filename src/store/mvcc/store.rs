@@ -878,6 +878,6 @@ pub(super) fn read_compaction_revision(storage: &dyn Storage, meta_key: &[u8]) -
     let Some(value) = storage.get(Bucket::Meta, meta_key)? else { return Ok(None) };
     match Revision::from_row_key(&value) {
         Some((rev, false)) => Ok(Some(rev.main)),
-        _ => Err(Error::damaged("the revision of a compaction is invalid")),
+        _ => Err(Error::damaged("a compaction revision is invalid")),
     }
 }

@@ -97,7 +97,7 @@ impl StoreDir {
             check_format(&stores.path(&name))?;
         }
         if let Err(e) = make_private(&stores.root) {
-            tracing::warn!("cannot remove the permissions of other users from {}: {e}", stores.root.display());
+            tracing::warn!("cannot remove other users' permissions from {}: {e}", stores.root.display());
         }
         Ok(stores)
     }

@@ -161,7 +161,7 @@ impl<F: Files> PieceStorage<F> {
     /// Fails if another thread writes files. In a member, only the actor `store_writer` does, one step at a time.
     pub(super) fn manifests(&self) -> Result<MutexGuard<'_, Manifests>, Error> {
         self.manifests.try_lock().map_err(|e| match e {
-            TryLockError::WouldBlock => Error::Fatal("two threads write the files of the store".into()),
+            TryLockError::WouldBlock => Error::Fatal("two threads are writing to the store's files".into()),
             TryLockError::Poisoned(_) => Error::Fatal("an earlier checkpoint has panicked".into()),
         })
     }

@@ -123,7 +123,7 @@ impl Piece {
     fn find_error(&self, previous: Option<&Piece>) -> Option<&'static str> {
         let dead_count = self.dead_rows.len();
         if self.file.rows.keys() != (&self.first_key[..]..=&self.last_key[..]) {
-            Some("its file begins or ends with another row")
+            Some("its file begins or ends with an unexpected row")
         } else if shared_prefix(&self.first_key) != shared_prefix(&self.last_key) {
             Some("its first and last revision are too far apart")
         } else if previous.is_some_and(|previous| previous.last_key >= self.first_key) {

@@ -98,7 +98,7 @@ fn checkpoint(store: &FjallStorage, files: &Files, progress: Progress) -> Result
     store.record_applied(progress.applied_index)?;
     files.metrics.store_sync_times.record(began.elapsed());
     if let Err(e) = files.dir.record_progress(progress) {
-        tracing::warn!("cannot record how far the store is synced: {e}");
+        tracing::warn!("cannot record the store's last synced position: {e}");
     }
     Ok(())
 }

@@ -303,7 +303,7 @@ impl Recorder {
             self.record_members(&old, members, now_ms);
         }
         if let Some(version) = changed_version(old.cluster_version(), members.cluster_version()) {
-            let text = format!("The version of the cluster changed to {version}");
+            let text = format!("The cluster version changed to {version}");
             self.add(Record::new(Kind::Setting, "version", Severity::Note, now_ms, &text));
         }
         if is_auth_enabled != was_enabled {

@@ -45,13 +45,13 @@ pub struct Account {
 
 /// The id of each cause for a change of the leader, and the words for it.
 const CAUSES: [(&str, Severity, &str); 13] = [
-    ("operator", Severity::Note, "an operator moved the leadership"),
+    ("operator", Severity::Note, "an operator transferred leadership"),
     ("stop", Severity::Note, "the former leader was stopped"),
     ("removed", Severity::Note, "the former leader was removed from the cluster"),
     ("transfer", Severity::Note, "the former leader handed over, and only it knows why"),
     ("first", Severity::Note, "no leader was known since its start"),
     ("slow_leader", Severity::Warning, "the former leader was much slower than the others"),
-    ("disk_full", Severity::Warning, "the disk of the former leader was almost full"),
+    ("disk_full", Severity::Warning, "the former leader's disk was almost full"),
     ("disk_stalled", Severity::Warning, "the former leader's disk stalled"),
     ("no_quorum", Severity::Warning, "the former leader lost contact with a quorum"),
     ("crash", Severity::Warning, "the former leader's process exited without a handover"),

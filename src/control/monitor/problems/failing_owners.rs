@@ -34,7 +34,7 @@ pub fn find(owners: &[Report]) -> impl Iterator<Item = Details> {
     let failing = mistaken(owners).filter_map(|owner| {
         let (kind, count) = main_mistake(owner)?;
         let calls = owner.recent_calls.max(count);
-        let text = format!("{count} of the last {calls} calls of {} failed with \"{}\"", owner.name, kind.words());
+        let text = format!("{count} of the last {calls} calls from {} failed with \"{}\"", owner.name, kind.words());
         Some(Details::new(text).owner(Some(&owner.name)).subject(kind.id()))
     });
     let at_limit = highest(owners, |owner| owner.connections_at_stream_limit as f64, OWNERS_MAX).map(|owner| {
@@ -70,7 +70,7 @@ pub fn describe_origins(owners: &[Report]) -> Vec<String> {
             last_failure.address.map(|address| format!("the last failed call from {name} came from {address}")),
         );
         texts.extend(
-            last_failure.login_name.iter().map(|user| format!("the last failed login of {name} was as {user:?}")),
+            last_failure.login_name.iter().map(|user| format!("the last failed login from {name} was as {user:?}")),
         );
     }
     texts
@@ -102,7 +102,7 @@ mod tests {
         }
         let start = Instant::now();
         let texts = || Vec::from_iter(find(&owners.reports(start)).map(|details| details.text));
-        assert_eq!(texts(), [r#"20 of the last 200 calls of wrong failed with "rpc not supported for learner""#]);
+        assert_eq!(texts(), [r#"20 of the last 200 calls from wrong failed with "rpc not supported for learner""#]);
         assert_eq!(most_denied(&owners.reports(start)).unwrap(), "denied");
         (0..=6).for_each(|n| owners.sample(start + n * Duration::from_secs(5)));
         assert_eq!(texts(), [""; 0]);

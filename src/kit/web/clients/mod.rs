@@ -417,7 +417,7 @@ impl Shared {
                 break;
             }
             largest.close_holder(
-                "clients hold too much memory; closed the connection that holds the most",
+                "clients are using too much memory; closed the connection that was using the most",
                 bytes + shared,
             );
             shared_total -= shared.min(shared_total);

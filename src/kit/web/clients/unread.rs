@@ -186,7 +186,10 @@ impl Clients {
         // ones.
         let largest = slow.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         for (state, bytes) in slow.into_iter().filter(|(_, bytes)| *bytes >= largest / 2) {
-            state.close_holder("responses are waiting for memory; closed a connection that reads too slowly", bytes);
+            state.close_holder(
+                "responses are waiting for memory; closed a connection that was reading too slowly",
+                bytes,
+            );
         }
     }
 }

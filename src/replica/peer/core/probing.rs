@@ -85,7 +85,7 @@ impl Probes {
         if self.stalls < STALLS_MIN {
             return None;
         }
-        let reason = "small messages pass and large ones do not; check the MTU";
+        let reason = "small messages get through but large ones do not; check the MTU";
         Some(LinkFault::new(LinkCause::LargeMessages, reason.to_owned()))
     }
 }
@@ -160,12 +160,15 @@ impl Peer {
             LargeProbe::Stalled => {
                 probes.stalls = probes.stalls.saturating_add(1);
                 if probes.stalls == STALLS_MIN {
-                    tracing::warn!(peer, "small messages of a peer arrive and large ones do not; check the MTU");
+                    tracing::warn!(
+                        peer,
+                        "small messages from a peer are arriving but large ones are not; check the MTU"
+                    );
                 }
             }
             LargeProbe::Passed => {
                 if probes.stalls >= STALLS_MIN {
-                    tracing::info!(peer, "large messages of a peer arrive again");
+                    tracing::info!(peer, "large messages from a peer are arriving again");
                 }
                 probes.stalls = 0;
             }
@@ -182,7 +185,7 @@ impl Peer {
         let difference = answer.clock.seconds_ahead(turn.now, turn.unix_time);
         let clocks_differ = difference.abs() > CLOCK_DIFFERENCE_SECONDS_MAX;
         if clocks_differ && !self.probes.clocks_differed {
-            tracing::warn!(peer, "the clock of a peer differs from the local one by {difference:.3} s");
+            tracing::warn!(peer, "a peer's clock differs from the local clock by {difference:.3} s");
         }
         self.probes.clocks_differed = clocks_differ;
     }
@@ -195,8 +198,8 @@ impl Peer {
         if settings_differ && !self.probes.settings_differed {
             tracing::warn!(
                 peer = hex(self.wiring.id),
-                "a peer has other settings, so the data can differ if a member runs etcd; give all members the same \
-                 values. This member has {own}; the peer has {settings}"
+                "a peer has different settings, so the data can differ if a member runs etcd; give all members the \
+                 same values. This member has {own}; the peer has {settings}"
             );
         }
         self.probes.settings_differed = settings_differ;

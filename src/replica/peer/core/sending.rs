@@ -175,7 +175,7 @@ impl Peer {
     fn send_snapshot(&mut self, request: SnapshotRequest, message: Message, turn: &mut Turn<Self>) {
         let older_transfer = self.transfer.take();
         if let Some(Transfer::Running { cancel, .. }) = older_transfer {
-            tracing::info!(peer = hex(self.wiring.id), "replacing a database snapshot by a newer one");
+            tracing::info!(peer = hex(self.wiring.id), "replacing a database snapshot with a newer one");
             sim::plant_bug!(TransfersCancelEachOther, std::mem::forget(cancel));
         }
         self.transfer = Some(Transfer::Waiting { request, message: Box::new(message) });

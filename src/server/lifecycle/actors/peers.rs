@@ -148,7 +148,7 @@ impl PeerEvents for RaftForwarder {
                 reported_by = reporter.name,
                 "cannot continue: this data directory is a copy, and the original member is connected to the cluster; \
                  to add a member, start it with an empty data directory. If this is the original after a restart, \
-                 messages of its previous process were still arriving: start it again"
+                 messages from its previous process were still arriving: start it again"
             );
             actd_kit::actor::shell::exit();
         }

@@ -137,7 +137,7 @@ pub(crate) async fn check_at_start(node: &Arc<Node>) -> anyhow::Result<()> {
         let Some(other) = request_hash(node, member, own.revision, false, HASH_TIMEOUT).await else { continue };
         if other.compact_revision == own.compact_revision && other.hash != own.hash {
             bail!(
-                "{} found data inconsistency with peers: {} has other data at revision {}",
+                "{} found data inconsistency with peers: {} has different data at revision {}",
                 hex(own_id),
                 hex(member.id),
                 own.revision

@@ -392,7 +392,7 @@ async fn add_as_root(client: &Client, root: &Root, members: &[Member], own: Opti
         Some(own) if own.is_learner && !own.is_started() => Ok(()),
         // This process may be a second one with the flags of a member that still has its data.
         Some(own) if !matches!(ask(client, &own.peer_urls).await, Answer::NoData(_)) => {
-            bail!("the peer URL of this member does not lead to this process")
+            bail!("this member's peer URL does not point to this process")
         }
         _ => root.add(members, own.map(|own| own.id)).await,
     }
@@ -427,7 +427,7 @@ pub fn set_data_aside(config: &Config) -> anyhow::Result<()> {
         let free_name = (1..).map(|n| PathBuf::from(format!("{to}-{n}"))).find(|path| !path.exists());
         let to = free_name.context("all names are in use")?;
         fs::rename(from, &to).with_context(|| {
-            format!("cannot move the data of the removed member from {} to {}", from.display(), to.display())
+            format!("cannot move the removed member's data from {} to {}", from.display(), to.display())
         })?;
         tracing::warn!(
             "this member was removed from its cluster; moved its data to {}, which it no longer uses",

@@ -174,7 +174,7 @@ fn lock_directory(config: &Config) -> anyhow::Result<StoreDir> {
         .with_context(|| format!("cannot create the data directory {}", member_dir.display()))?;
     let data_dir = Path::new(&config.data_dir);
     if data_dir.join("proxy").exists() {
-        bail!("the data directory {} has the data of an etcd proxy; choose another --data-dir", config.data_dir);
+        bail!("the data directory {} contains data from an etcd proxy; choose another --data-dir", config.data_dir);
     }
     Ok(StoreDir::open(data_dir)?)
 }
@@ -315,7 +315,7 @@ fn write(
             }
         };
         force_new_cluster(&mut log, &mut recovered_log, apply_core, changes, renew_identity, learners_max)?;
-        tracing::warn!("recovered the cluster with this member only");
+        tracing::warn!("recovered the cluster with this member as its only member");
     } else if plan.forces_new_cluster {
         let own_member = Member {
             id: member_id,

@@ -166,7 +166,7 @@ async fn may_be_health_check(socket: &TcpStream) -> bool {
 }
 
 fn respond(path: &str, reason: &str) -> Response {
-    let text = format!("the member does not serve clients yet: {reason}");
+    let text = format!("the member is not serving clients yet: {reason}");
     let mut response = match path {
         "/health" => {
             let json = serde_json::json!({ "health": "false", "reason": text });

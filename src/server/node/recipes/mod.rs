@@ -79,7 +79,8 @@ pub enum Error {
     #[error("mutex: session is expired")]
     SessionExpired,
     #[error(
-        "the key of this call was deleted while it waited, for example by an earlier call with the same lease; call again"
+        "this call's key was deleted while the call was waiting, for example by an earlier call with the same lease; \
+         retry the request"
     )]
     KeyDeleted,
     #[error("this member is stopping; retry on another member")]
