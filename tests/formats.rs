@@ -23,7 +23,7 @@ use tokio::{
 
 use crate::support::{enable_auth, get_json, run_successfully};
 
-const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
+const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 const ROOT: &str = "--user=root:pw";
 
 fn archive(release: &str) -> PathBuf {
