@@ -45,6 +45,7 @@ use std::{
 
 use actd_kit::sim::{self, Bug};
 use rand::{SeedableRng, rngs::StdRng};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::{
     bugs::BUGS,
@@ -111,7 +112,11 @@ fn run_without_faults(seed: u64, bug: Option<Bug>, skipped: &str) -> Report {
     child.args(["--exact", "run_in_this_process", "--ignored", "--nocapture"]);
     child.env("SIM_SEED", seed.to_string()).env("SIM_BUG", format!("{bug:?}")).env("SIM_DIR", dir.path());
     let output = child.env("SIM_SKIP", skipped).output().unwrap();
-    Report { seed, text: String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned() }
+    let mut text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+    if output.status.code().is_none() {
+        text += &format!("\nFAILED the simulation has crashed or hangs: {}\n", output.status);
+    }
+    Report { seed, text }
 }
 
 /// Leaves out each fault that the failure does not need. Returns the last run that has failed, and how to repeat it.
@@ -152,8 +157,11 @@ fn run_in_this_process() {
     let (Some(seed), Some(dir)) = (setting("SIM_SEED"), std::env::var_os("SIM_DIR")) else { return };
     let bug = BUGS.iter().map(|(bug, ..)| *bug).find(|bug| std::env::var("SIM_BUG") == Ok(format!("{:?}", Some(bug))));
     bug.into_iter().for_each(sim::enable);
-    // SAFETY: this only asks the kernel to end the process if it hangs.
-    unsafe { libc::alarm(setting("SIM_TIMEOUT").unwrap_or(180) as u32) };
+    // On a busy machine, a seed takes many times as long as its CPU time. The alarm is only for deadlocks.
+    let cpu_seconds = setting("SIM_TIMEOUT").unwrap_or(180);
+    setrlimit(Resource::Cpu, Rlimit { current: Some(cpu_seconds), maximum: Some(cpu_seconds) }).unwrap();
+    // SAFETY: this only asks the kernel to end the process after that time.
+    unsafe { libc::alarm(5 * cpu_seconds as u32) };
     system_calls::simulate(seed);
     // The library for metrics compares the processor's clock with this one once, until enough time has passed.
     system_calls::with_running_clock(|| drop(actd_server::telemetry::Metrics::new(false)));
