@@ -61,7 +61,8 @@ pub enum Error {
     Key { object: String, reason: &'static str },
     #[error(
         "the backup contains two histories with different entries up to log index {index}, as after a virtual machine was \
-         copied or reverted with its memory; only earlier times and later bases can be restored (see the object {object})"
+         cloned or reverted to a memory snapshot; you can only restore to an earlier time, or from a later base backup \
+         (see the object {object})"
     )]
     Diverged { object: String, index: u64 },
     /// The target cannot be reached, or the backup does not contain what was asked for.

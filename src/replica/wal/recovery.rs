@@ -276,7 +276,7 @@ impl SecondPass {
                 let position = entry.index() - start_snapshot.index() - 1;
                 if position > self.entries.len() as u64 {
                     let expected = entry.index() - position + self.entries.len() as u64;
-                    return Err(format!("entry {} follows, but entry {expected} is missing", entry.index()));
+                    return Err(format!("entry {expected} is missing before entry {}", entry.index()));
                 }
                 // An entry replaces the earlier entry with the same index, and all entries after that.
                 self.entries.truncate(position as usize);

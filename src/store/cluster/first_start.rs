@@ -97,7 +97,7 @@ pub enum Step {
 pub enum Wait {
     #[error("it is checking that no earlier cluster exists")]
     Checking,
-    #[error("no member of a running cluster responds; start one, or check --initial-cluster")]
+    #[error("cannot reach any member of an existing cluster; start one of its members, or check --initial-cluster")]
     NoCluster,
     #[error(
         "no answer from {0}, which may have data; start all initial members. To create a new cluster without their \

@@ -298,9 +298,11 @@ impl<'a> Scene<'a> {
         if all.count > 0.0 { ended } else { all.oldest }
     }
 
+    /// Returns the limit as it was in the slow seconds, because somebody may have reset it since.
     pub(super) fn limit(&self) -> Option<&'a LimitState> {
         let Series { name, by, .. } = &self.part;
-        self.now.counters.limits.iter().find(|limit| limit.setting.name == *name && limit.setting.key == *by)
+        let changed = self.slow.0.iter().rev().flat_map(|period| &period.changed_limits);
+        changed.chain(&self.now.counters.limits).find(|limit| limit.setting.name == *name && limit.setting.key == *by)
     }
 
     pub(super) fn peer(&self) -> Option<&'a MemberObservation> {

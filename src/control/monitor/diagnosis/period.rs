@@ -7,7 +7,7 @@ use actd_kit::actor::threads::KernelCounts;
 use actd_replica::peer::Stalls;
 use actd_store::request::stages::{ByClass, Class, Stage};
 
-use super::{Breakdown, Counters, NOTABLE_SHARE, Path, Requests, Waits, waits::Wait};
+use super::{Breakdown, Counters, LimitState, NOTABLE_SHARE, Path, Requests, Waits, waits::Wait};
 use crate::{guard::disks::LogSyncs, monitor::problems::Observation};
 
 /// The parts of an observation that the next one is compared with.
@@ -35,6 +35,7 @@ pub(super) struct Period {
     pub requests: ByClass<Requests>,
     pub waits: Vec<Wait>,
     pub slow_paths: Vec<Path>,
+    pub changed_limits: Vec<LimitState>,
     pub breakdown: Breakdown,
     /// By their name. Empty if they were not measured, and then `throttled` is 0.
     pub threads: BTreeMap<String, ThreadTimes>,
@@ -77,6 +78,7 @@ impl Period {
             requests: std::array::from_fn(|class| after.requests[class].combine(&before.requests[class], |a, b| a - b)),
             waits: Vec::new(),
             slow_paths: Vec::new(),
+            changed_limits: after.limits.iter().filter(|limit| limit.change.is_some()).cloned().collect(),
             breakdown: after.breakdown.since(&before.breakdown),
             threads: thread_times(before, after).unwrap_or_default(),
             throttled: kernels.map_or(0.0, |(before, after)| after.throttled - before.throttled),

@@ -50,7 +50,8 @@ impl OldRevisions {
                 "No client runs compactions, so start all members with --auto-compaction-retention=1h."
             }
             Some(false) if self.compacted_at.is_some() => {
-                "A client runs the compactions: make it compact more often, or raise the quota."
+                "If a client compacts regularly, make it compact more often, or raise the quota. Otherwise, start all \
+                 members with --auto-compaction-retention=1h."
             }
             _ => "Find out which client is supposed to compact regularly, and whether it still does.",
         };

@@ -154,7 +154,7 @@ pub(super) static KEYS_BEHIND_PROBLEMS: ProblemKind = kind(
     "keys_behind_problems",
     Note,
     &[Below::Itself],
-    "The keys behind these problems",
+    "Details that only root may see",
     "See above.",
-    "`actdctl du` and `actdctl blame --prefix` show more about these keys.",
+    "If a prefix is named here, `actdctl du` and `actdctl blame` show more about its keys.",
 );

@@ -90,7 +90,7 @@ fn new_entry_at_an_old_index_replaces_all_later_entries() {
 #[test]
 fn missing_entry_is_rejected() {
     let text = LogBuilder::new().entries(1, [1, 2, 4]).open_error();
-    assert!(text.contains("entry 4 follows, but entry 3 is missing"), "{text}");
+    assert!(text.contains("entry 3 is missing before entry 4"), "{text}");
     assert!(text.contains("/member/wal/0000000000000000-0000000000000000.wal, offset 144"), "{text}");
     assert!(text.contains("Restore"), "{text}");
 }

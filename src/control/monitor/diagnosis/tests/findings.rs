@@ -413,14 +413,21 @@ fn a_changed_limit_is_named_with_the_command_that_resets_it() {
 
 #[test]
 fn a_low_rate_of_fsyncs_is_named_although_few_writes_wait_for_it() {
-    let found = finding(|now| {
+    let mut run = Run::new();
+    run.play(12, |now| {
         add(now, Class::Write, 4, Stage::Wal, 90);
         now.log_syncs.count += 4;
         let limit = limit(now, "wal", "syncs_per_second");
         (limit.value, limit.change) = (10, Some(("wal".to_owned(), Source::Member)));
         limit.waited += 0.36;
     });
+    let found = run.problems().remove(0);
     assert_eq!(found.cause, Some(Cause::Limit), "{found:?}");
+    run.play(6, |now| {
+        let limit = limit(now, "wal", "syncs_per_second");
+        (limit.value, limit.change) = (limit.default, None);
+    });
+    assert_eq!(run.problems()[0].evidence, found.evidence, "the reset does not change the past");
 }
 
 #[test]
