@@ -50,8 +50,7 @@ impl OldRevisions {
                 "No client runs compactions, so start all members with --auto-compaction-retention=1h."
             }
             Some(false) if self.compacted_at.is_some() => {
-                "If a client compacts regularly, make it compact more often, or raise the quota. Otherwise, start all \
-                 members with --auto-compaction-retention=1h."
+                "Auto-compaction is off, so make sure that a client compacts often enough, or raise the quota."
             }
             _ => "Find out which client is supposed to compact regularly, and whether it still does.",
         };
