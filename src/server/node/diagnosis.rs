@@ -87,7 +87,8 @@ impl Node {
     fn breakdown(&self, owners: &[owners::Report], all_owners: &owners::Totals, actors: &[ActorTimes]) -> Breakdown {
         let costs = &self.local.view().costs;
         let time_of = |kind| actors.iter().filter(|it| kind_of(it.name) == kind).map(|it| it.work).sum::<f64>();
-        let is_of_snapshots = |knob: &Reading| knob.setting.name == "snapshotter";
+        let is_of_snapshots =
+            |Reading { setting, .. }: &Reading| setting.name == "snapshotter" && setting.key == "bytes_per_second";
         let snapshot_bytes = self.registry.knobs().into_iter().find(is_of_snapshots).map_or(0.0, |knob| knob.used);
         let (entry_bytes, of_clients) = (costs.entry_bytes() as f64, all_owners.amounts());
 
