@@ -307,7 +307,7 @@ fn a_snapshot_continues_after_its_connection_was_reset() {
         eventually_async(async || count_snapshot_logs(&cluster.members[follower], 0, "received") > 0).await;
         cluster.network.heal();
         wait_until_consistent(&cluster).await;
-        assert!(cluster.members.iter().any(|member| count_snapshot_logs(member, 0, "continuing") > 0));
+        assert!(cluster.members.iter().any(|member| count_snapshot_logs(member, 0, "resuming") > 0));
     });
 }
 
